@@ -15,7 +15,7 @@ use crate::measures::{Measures, between};
 use crate::plan::{Group, Who, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{sys, upkeep};
+use crate::{power_cut, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -63,8 +63,7 @@ pub async fn run_group(
         group.works.iter().partition(|work| work.wants_fresh_cluster());
     if !shared.is_empty() {
         let mut clusters = Vec::new();
-        // kine is a single server, and takes nothing but updates.
-        let takes_part = |subject: &&Subject| subject.kind != Kind::Kine || group.servers == 1;
+        let takes_part = |subject: &&Subject| shared.iter().any(|work| does(subject, group, *work));
         for subject in compared(subjects).filter(takes_part) {
             clusters.push(start(group, subject, settings, 0, clusters.len()).await?);
         }
@@ -149,7 +148,7 @@ async fn rounds(
         // Turn and turn about: neither is always first.
         let mut order: Vec<usize> = (0..clusters.len()).collect();
         order.rotate_left(round % clusters.len());
-        order.retain(|index| does(clusters[*index].subject.kind, work));
+        order.retain(|index| does(&clusters[*index].subject, group, work));
         for index in order {
             let cluster = &mut clusters[index];
             let (measures, recorder) = run(work, cluster, settings)
@@ -166,8 +165,10 @@ async fn rounds(
     Ok(case)
 }
 
-fn does(kind: Kind, work: Work) -> bool {
-    kind != Kind::Kine || matches!(work, Work::Update { .. })
+/// kine is a single server, and takes nothing but updates.
+fn does(subject: &Subject, group: &Group, work: Work) -> bool {
+    let updates = matches!(work, Work::Update { .. } | Work::PowerCut);
+    subject.kind != Kind::Kine || (group.servers == 1 && updates)
 }
 
 fn report_failure(case: &str, subject: &str, recorder: &Recorder) {
@@ -370,7 +371,7 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
 /// The idle trace, on all subjects at once: it uses a hundredth of the machine, and bytes are exact.
 async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Result<Case, Failure> {
     let mut clusters = Vec::new();
-    for subject in subjects.iter().filter(|subject| subject.kind != Kind::Kine) {
+    for subject in subjects.iter().filter(|subject| does(subject, group, Work::Idle)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
         // As many objects as a small cluster has.
         let connections = cluster.connections(3, PATIENCE).await?;
@@ -414,16 +415,23 @@ async fn alone(
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut case = Case { name: group.case(work), ..Case::default() };
-    for subject in compared(subjects).filter(|subject| subject.kind != Kind::Kine) {
+    // Where in its work a cut finds a server is a matter of chance.
+    let rounds = if work == Work::PowerCut { settings.rounds } else { 1 };
+    let subjects = compared(subjects).filter(|subject| does(subject, group, work));
+    for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
         let later = usize::from(work == Work::Upkeep);
         let mut cluster = start(group, subject, settings, later, 0).await?;
         let measures = match work {
             Work::Memory => memory(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,
+            Work::PowerCut => power_cut::measure(&mut cluster).await,
             _ => restart(&mut cluster).await,
         };
         let measures = measures.map_err(|e| format!("{} {}: {e}", case.name, subject.name))?;
-        case.rounds.insert(subject.name.clone(), vec![measures]);
+        case.rounds.entry(subject.name.clone()).or_default().push(measures);
+    }
+    if work == Work::PowerCut {
+        case.rounds.values_mut().for_each(|rounds| *rounds = vec![power_cut::total(rounds)]);
     }
     Ok(case)
 }

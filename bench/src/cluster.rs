@@ -169,6 +169,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether requests take the cards' time, or none, while something is prepared.
+    pub fn slow(&self, slow: bool) -> Result<(), Box<dyn Error>> {
+        self.media.iter().try_for_each(|medium| medium.slow(slow))
+    }
+
     fn log(&self, index: usize) -> PathBuf {
         self.shared.join(format!("{}.log", index + 1))
     }

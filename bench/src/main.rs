@@ -9,6 +9,7 @@ mod load;
 mod measures;
 mod plan;
 mod plot;
+mod power_cut;
 mod report;
 mod rig;
 mod share;

@@ -39,12 +39,14 @@ pub enum Work {
     Upkeep,
     /// Start with 256 MB of data, after a clean stop and after a kill. On clusters of its own.
     Restart,
+    /// 16 clients update objects until all servers lose their power. On clusters of its own.
+    PowerCut,
 }
 
 impl Work {
     /// Whether it wants a cluster that has done nothing before.
     pub fn wants_fresh_cluster(self) -> bool {
-        matches!(self, Self::Idle | Self::Memory | Self::Restart | Self::Upkeep)
+        matches!(self, Self::Idle | Self::Memory | Self::Restart | Self::Upkeep | Self::PowerCut)
     }
 }
 
@@ -66,6 +68,7 @@ impl fmt::Display for Work {
             Self::Idle => write!(f, "idle"),
             Self::Memory => write!(f, "memory"),
             Self::Restart => write!(f, "restart"),
+            Self::PowerCut => write!(f, "power-cut"),
             Self::Upkeep => write!(f, "upkeep"),
         }
     }
@@ -111,6 +114,7 @@ pub fn everything() -> Vec<Group> {
         Work::Idle,
         Work::Memory,
         Work::Restart,
+        Work::PowerCut,
     ]);
     let busy = CLIENTS[2..].iter().map(|clients| Work::Put { clients: *clients, size: 256 });
     let busy: Vec<Work> = busy.collect();
@@ -125,7 +129,7 @@ pub fn everything() -> Vec<Group> {
     let mut alone: Vec<Work> = vec![Work::Isolated];
     alone.extend(puts(256));
     alone.extend(updates);
-    alone.extend([Work::Idle, Work::Restart]);
+    alone.extend([Work::Idle, Work::Restart, Work::PowerCut]);
     vec![
         group("typical-a1", 3, main),
         group("typical-a1", 1, alone),

@@ -91,6 +91,28 @@ impl Medium {
         }
     }
 
+    /// From now on every request fails.
+    pub fn cut_power(&self) -> Result<(), Box<dyn Error>> {
+        self.switchable()?.ask("cut").map(drop)
+    }
+
+    /// Mounts what a power cut has left: half of the writes that no flush covered, and a part of one more.
+    pub fn restore_power(&self) -> Result<(), Box<dyn Error>> {
+        let card = self.switchable()?;
+        let device = card.device.as_deref().ok_or("the card has no device")?;
+        // While the card takes nothing, so that the page cache is lost.
+        run("umount", &[text(&card.mount_point())])?;
+        card.ask("restore 0.5 prefix 1")?;
+        run("mount", &["-o", MOUNT_OPTIONS, device, text(&card.mount_point())]).map(drop)
+    }
+
+    fn switchable(&self) -> Result<&Emulated, &'static str> {
+        match self {
+            Self::Emulated(card) => Ok(card),
+            Self::Directory { .. } => Err("the power of a real card cannot be cut from here"),
+        }
+    }
+
     /// Forgets what the kernel has of it in memory, as after a reboot.
     pub fn forget_cache(&self) -> Result<(), Box<dyn Error>> {
         if let Self::Emulated(card) = self

@@ -35,10 +35,10 @@ const JOIN: Duration = Duration::from_secs(300);
 /// gets the whole state anew, and one that joins.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     let mut measures = Measures::new();
-    slow(cluster, true)?;
+    cluster.slow(true)?;
     note(&mut measures, "young", &write(cluster, Duration::from_secs(60)).await?);
 
-    slow(cluster, false)?;
+    cluster.slow(false)?;
     let connections = cluster.connections(9, PATIENCE).await?;
     puts::fill(&connections, 50_000, 2_048).await;
     let leader = cluster.term_and_leader().await?.1;
@@ -47,15 +47,15 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     compact(&mut client).await?;
     client.defragment().await?;
     cluster.wait_until_quiet().await?;
-    slow(cluster, true)?;
+    cluster.slow(true)?;
     note(&mut measures, "quiet", &write(cluster, CHECKPOINTS).await?);
     note(&mut measures, "checkpoint", &write(cluster, CHECKPOINTS).await?);
 
     // As much history as a small cluster makes in five minutes, but all at once.
-    slow(cluster, false)?;
+    cluster.slow(false)?;
     puts::fill(&connections, 3_000, 2_048).await;
     cluster.wait_until_quiet().await?;
-    slow(cluster, true)?;
+    cluster.slow(true)?;
     let (recorder, done) = tokio::join!(write(cluster, LEAST), compact(&mut client));
     done?;
     note(&mut measures, "compaction", &recorder?);
@@ -80,10 +80,6 @@ fn note(measures: &mut Measures, what: &str, recorder: &Recorder) {
     for measure in ["p99_ms", "max_ms", "failed"] {
         measures.insert(format!("{what}_{measure}"), seen[measure]);
     }
-}
-
-fn slow(cluster: &Cluster, slow: bool) -> Result<(), Failure> {
-    cluster.media.iter().try_for_each(|medium| medium.slow(slow))
 }
 
 async fn write(cluster: &Cluster, length: Duration) -> Result<Recorder, Failure> {
@@ -131,12 +127,12 @@ async fn refill(
 ) -> Result<(), Failure> {
     let away = (leader + 1) % cluster.len();
     cluster.end(away, sys::SIGTERM);
-    slow(cluster, false)?;
+    cluster.slow(false)?;
     let connections = cluster.connections(9, PATIENCE).await?;
     puts::fill(&connections, MISSED_OBJECTS, 2_048).await;
     drop(connections);
     cluster.wait_until_quiet().await?;
-    slow(cluster, true)?;
+    cluster.slow(true)?;
     note(measures, "two", &write(cluster, CHECKPOINTS).await?);
     let connections = cluster.connections(CLIENTS, PATIENCE).await?;
     let writing =

@@ -8,7 +8,12 @@ use tokio::task::JoinSet;
 use super::{Random, Recorder};
 
 /// Objects of each client, so that no two clients meet.
-const OBJECTS: usize = 50;
+pub const OBJECTS: usize = 50;
+
+/// The key of one object of one client.
+pub fn key(client: usize, object: usize) -> String {
+    format!("/registry/bench/{client:04}/{object:04}")
+}
 
 /// Puts a value in the place of the one with this revision; 0 stands for none. The new revision, or `Err` with the one that is there.
 pub async fn replace(
@@ -57,7 +62,7 @@ async fn update_on(mut client: KvClient, recorder: Recorder, number: usize, size
             return;
         }
         let object = turn % OBJECTS;
-        let key = format!("/registry/bench/{number:04}/{object:04}");
+        let key = key(number, object);
         let (bytes, value) = (key.len() + size, random.object(size));
         let begin = Instant::now();
         match replace(&mut client, &key, value, revisions[object]).await {
