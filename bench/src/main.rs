@@ -28,7 +28,7 @@ use bench::{Case, Settings};
 use subject::Subject;
 
 const USAGE: &str = "\
-bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [other=PROGRAM]
+bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [other=PROGRAM,PROGRAM]
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
 
@@ -112,9 +112,8 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let mut subjects = vec![etcd.clone(), ours.clone(), sd];
     let kine = options.get("kine").map(|program| Subject::kine(PathBuf::from(program)));
     subjects.extend(kine.clone());
-    if let Some(program) = options.get("other") {
-        subjects.push(ours.another(PathBuf::from(program)));
-    }
+    let others = options.get("other").into_iter().flat_map(|programs| programs.split(','));
+    subjects.extend(others.map(|program| ours.another(PathBuf::from(program))));
     let results = results_directory(&options);
     let named: Vec<&Subject> = [&etcd, &ours].into_iter().chain(&kine).collect();
     let heading = heading(&named, &settings, arguments);

@@ -109,9 +109,10 @@ impl Subject {
         changed
     }
 
-    /// Another build of the same, to see what a change brings.
+    /// Another build of the same, to see what a change brings. Its column has the name of its file.
     pub fn another(&self, program: PathBuf) -> Self {
-        Self { name: "other".into(), program, ..self.clone() }
+        let name = format!("other-{}", program.file_name().unwrap_or_default().display());
+        Self { name, program, ..self.clone() }
     }
 
     /// What it says it is.
