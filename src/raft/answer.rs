@@ -50,9 +50,11 @@ impl Answer for Node {
                 Method::PreVote => node.answer_pre_vote(from, request).await,
                 Method::TransferLeader => node.answer_transfer(from, request).await,
                 Method::Following => node.answer_following(from, request).await,
-                Method::ReadIndex | Method::ChangeMembers => {
-                    node.answer_forwarded(method, request).await
+                Method::ReadIndex => {
+                    node.askers().note(from);
+                    node.answer_read_index().await
                 }
+                Method::ChangeMembers => node.answer_change_members(request).await,
                 Method::Hello | Method::Admit | Method::Lease => {
                     Err(Refused::NotReady(format!("raft does not answer {method:?}")))
                 }
@@ -72,7 +74,7 @@ impl Answer for Node {
         match method {
             StreamMethod::Append => self.answer_appends(from, requests),
             StreamMethod::Snapshot => snapshot::answer(self.clone(), from, requests),
-            StreamMethod::Propose => relayed::answer(self.clone(), requests),
+            StreamMethod::Propose => relayed::answer(self.clone(), from, requests),
         }
     }
 }

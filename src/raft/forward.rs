@@ -22,12 +22,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use tokio::sync::{oneshot, watch};
 
 use super::outcome;
-use super::transport::{CallError, Method, Refused};
+use super::transport::{CallError, Refused};
 use super::types::{self, Waiter, Written};
 use super::{Member, Node, ProposeError, Status};
 use crate::apply::Outcome;
@@ -404,26 +403,6 @@ impl Node {
         let mut applied = self.counters().applied.subscribe();
         let reached = applied.wait_for(|applied| index <= *applied).await;
         reached.map(drop).map_err(|_closed| ProposeError::Stopped)
-    }
-
-    /// Answers a request that another member's client made.
-    pub(super) async fn answer_forwarded(
-        &self,
-        method: Method,
-        request: Bytes,
-    ) -> Result<Bytes, Refused> {
-        match method {
-            Method::ReadIndex => self.answer_read_index().await,
-            Method::ChangeMembers => self.answer_change_members(request).await,
-            Method::Append
-            | Method::Vote
-            | Method::PreVote
-            | Method::TransferLeader
-            | Method::Following
-            | Method::Hello
-            | Method::Admit
-            | Method::Lease => Err(Refused::NotReady(format!("{method:?} is not sent on"))),
-        }
     }
 }
 

@@ -9,7 +9,7 @@
 //! - `log_store`, `state_machine`, `network`: what openraft asks of us, each a thin translation.
 //! - [`transport`]: the way to other nodes, as this module needs it. `wire` is what is said,
 //!   `pipeline` and `snapshot` how entries and whole states travel, `answer` the other end of all
-//!   of it.
+//!   of it. `notice` leaves out the messages that the next entries make needless.
 //! - `forward`, `read`: writes and linearizable reads through any member; `relay` and `relayed`: a
 //!   write's way to the leader.
 //! - [`change`]: the membership; `duties` and `lead`: what a leader does about it by itself.
@@ -46,6 +46,7 @@ mod hearing;
 mod lead;
 mod log_store;
 mod network;
+mod notice;
 mod outcome;
 mod pipeline;
 mod promise;

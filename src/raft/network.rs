@@ -32,6 +32,7 @@ use openraft::{OptionalSend, RaftNetworkFactory};
 
 use super::Member;
 use super::hearing::Hearing;
+use super::notice::{self, Askers};
 use super::pipeline;
 use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
 use super::snapshot::{self, Snapshot, SnapshotData};
@@ -52,6 +53,7 @@ pub(super) struct Peers {
     id: NodeId,
     counters: Arc<Counters>,
     hearing: Hearing,
+    askers: Askers,
 }
 
 impl Peers {
@@ -61,7 +63,12 @@ impl Peers {
         counters: Arc<Counters>,
         hearing: Hearing,
     ) -> Self {
-        Self { transport, id, counters, hearing }
+        Self { transport, id, counters, hearing, askers: Askers::default() }
+    }
+
+    /// The followers that these connections send every notice.
+    pub(super) fn askers(&self) -> Askers {
+        self.askers.clone()
     }
 
     fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
@@ -151,6 +158,7 @@ impl Peer {
         // without any pause.
         let mut input = Box::pin(input);
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        let input = notice::thinned(input, self.to.id, self.peers.askers());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
         let setup = option.soft_ttl();
         let open = pipeline::open(&*self.peers.transport, &self.to, input, setup);

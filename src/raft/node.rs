@@ -20,6 +20,7 @@ use super::checkpointer::{CheckpointRequest, Checkpointer, bytes_written};
 use super::hearing::Hearing;
 use super::log_store::LogStore;
 use super::network::Peers;
+use super::notice::Askers;
 use super::promise::{self, Promise};
 use super::read::{self, Reader};
 use super::relay::Relay;
@@ -114,6 +115,7 @@ pub(super) struct Shared {
     transport: Arc<dyn Transport>,
     /// Its clients' writes on their way to the leader.
     relay: Relay,
+    askers: Askers,
     checkpoint_requests: mpsc::UnboundedSender<CheckpointRequest>,
     reads: mpsc::Sender<read::Request>,
     caution: Caution,
@@ -217,6 +219,7 @@ impl Node {
         );
         let hearing = Hearing::new(limits::leader_silent_max(options.election_max));
         let peers = Peers::new(Arc::clone(&transport), id, Arc::clone(&counters), hearing.clone());
+        let askers = peers.askers();
         let raft = Raft::new(id.get(), config, peers, log_store, machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -253,6 +256,7 @@ impl Node {
             counters,
             mark,
             relay: Relay::new(Arc::clone(&transport), leader),
+            askers,
             transport,
             checkpoint_requests,
             reads,
@@ -395,6 +399,10 @@ impl Node {
     /// The way of a write to the leader.
     pub(super) fn relay(&self) -> &Relay {
         &self.shared.relay
+    }
+
+    pub(super) fn askers(&self) -> &Askers {
+        &self.shared.askers
     }
 
     /// Itself.

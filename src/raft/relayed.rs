@@ -40,10 +40,11 @@ const OWED_MAX: usize = 4_096;
 /// Answers a follower's stream.
 pub(super) fn answer(
     node: Node,
+    from: NodeId,
     requests: BoxStream<Result<Bytes, CallError>>,
 ) -> BoxStream<Result<Bytes, Refused>> {
     let (tell, told) = mpsc::unbounded_channel();
-    let relayed = Relayed { node, requests: Some(requests), owed: Vec::new(), tell, told };
+    let relayed = Relayed { node, from, requests: Some(requests), owed: Vec::new(), tell, told };
     Box::pin(stream::unfold(relayed, |mut relayed| async move {
         let reply = relayed.next_reply().await?;
         Some((Ok(reply.encode_to_vec().into()), relayed))
@@ -52,6 +53,7 @@ pub(super) fn answer(
 
 struct Relayed {
     node: Node,
+    from: NodeId,
     /// Until the caller has ended.
     requests: Option<BoxStream<Result<Bytes, CallError>>>,
     /// One for each command without an answer.
@@ -97,6 +99,7 @@ impl Relayed {
 
     /// Puts a message's commands into the log. Returns the answers to those that are not let in.
     async fn take(&mut self, proposals: Vec<wire::Proposal>) -> Vec<wire::Proposed> {
+        self.node.askers().note(self.from);
         let mut turned_away = Vec::new();
         for wire::Proposal { number, command } in proposals {
             match self.admit(command) {
