@@ -345,7 +345,7 @@ Keys of the configuration, see
 .BR k3s\-server.yaml (5).
 .TP
 K3S_SERVER_LOG
-Which lines are written, such as \fIinfo,k3s_server::raft=debug\fR.
+Which lines are written, such as \fIinfo,k3s_server::raft=debug\fR. The finest level is debug.
 .TP
 STATE_DIRECTORY, RUNTIME_DIRECTORY, CREDENTIALS_DIRECTORY, NOTIFY_SOCKET, WATCHDOG_USEC
 As systemd sets them.

@@ -5,14 +5,16 @@
 //! nothing any more, on any member: who takes a card out of the cluster because it is lost means
 //! what is on it, too.
 
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Request, State};
-use axum::middleware::Next;
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode};
-use tonic::codegen::Service as _;
+use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -23,6 +25,7 @@ use super::error::EtcdError;
 use super::intake;
 use crate::apply;
 use crate::client::REMOVED;
+use crate::env::BoxFuture;
 use crate::pki::Caller;
 use crate::raft::Role;
 use crate::types::NodeId;
@@ -59,19 +62,45 @@ pub(super) fn needs_leader(metadata: &MetadataMap) -> bool {
     metadata.get(NEEDS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// What the middleware needs.
+/// Every service, behind the gate. Clones are the same.
+///
+/// It stands around the router. A layer of the router would be cloned and boxed for every call.
 #[derive(Clone, Debug)]
-pub(super) struct Gate {
-    pub(super) api: Api,
+pub struct Gate(Arc<Behind>);
+
+#[derive(Debug)]
+struct Behind {
+    api: Api,
+    services: Router,
     /// Metrics and health, for what does not speak gRPC.
-    pub(super) pages: Router,
+    pages: Router,
 }
 
-/// The middleware.
-pub(super) async fn gate(State(gate): State<Gate>, request: Request, next: Next) -> Response {
-    let Gate { api, mut pages } = gate;
+impl Gate {
+    pub(super) fn new(api: Api, services: Router, pages: Router) -> Self {
+        Self(Arc::new(Behind { api, services, pages }))
+    }
+}
+
+impl Service<Request> for Gate {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        let behind = Arc::clone(&self.0);
+        Box::pin(async move { Ok(pass(&behind, request).await) })
+    }
+}
+
+async fn pass(behind: &Behind, request: Request) -> Response {
+    let Behind { api, services, pages } = behind;
     let owner = request.extensions().get::<Caller>().and_then(|caller| caller.identity);
-    if let Some(why) = owner.and_then(|owner| removed(&api, owner.node)) {
+    if let Some(why) = owner.and_then(|owner| removed(api, owner.node)) {
         let text = format!("{REMOVED}{why}");
         return if is_grpc(request.headers()) {
             Status::permission_denied(text).into_http::<tonic::body::Body>().into_response()
@@ -80,12 +109,10 @@ pub(super) async fn gate(State(gate): State<Gate>, request: Request, next: Next)
         };
     }
     if !is_grpc(request.headers()) {
-        return match pages.call(request).await {
-            Ok(page) => page,
-            Err(never) => match never {},
-        };
+        let Ok(page) = pages.clone().call(request).await;
+        return page;
     }
-    if let Err(error) = admit(&api, request.uri().path(), request.headers()).await {
+    if let Err(error) = admit(api, request.uri().path(), request.headers()).await {
         return refusal(error);
     }
     let path = request.uri().path().to_owned();
@@ -100,8 +127,8 @@ pub(super) async fn gate(State(gate): State<Gate>, request: Request, next: Next)
         }
         Some(_) | None => None,
     };
-    let (request, taken_in) = intake::meter(&api, request);
-    let mut response = next.run(request).await;
+    let (request, taken_in) = intake::meter(api, request);
+    let Ok(mut response) = services.clone().call(request).await;
     // A unary call is carried out; a stream keeps its own.
     drop(taken_in);
     word_as_etcd(response.headers_mut(), &path);

@@ -5,12 +5,14 @@
 //! - What one connection can make us hold is bounded: streams, header bytes, reset streams, message
 //!   size, requests on their way in (`intake`), and the answers that it has not read (`budget`).
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware;
+use axum::extract::Request;
+use axum::response::Response;
 use futures_util::stream::{Stream, StreamExt as _};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -18,6 +20,8 @@ use tokio::sync::Notify;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
+use tower::util::MapRequest;
+use tower::{Layer, Service};
 
 use super::admin::AdminService;
 use super::api::Api;
@@ -25,7 +29,7 @@ use super::auth::AuthService;
 use super::budget::{Observed, Payer};
 use super::cluster::ClusterService;
 use super::election::ElectionService;
-use super::gate::{self, Gate};
+use super::gate::Gate;
 use super::kv::KvService;
 use super::lease::LeaseService;
 use super::lock::LockService;
@@ -79,17 +83,19 @@ pub enum ServeError {
 /// read.
 ///
 /// `incoming` yields accepted connections, after TLS where there is TLS. An error in it is one
-/// failed connection, not the end. `pages` answers what is not gRPC. `around` puts layers of the
-/// caller, such as counters, around all routes.
-pub async fn serve<IO>(
+/// failed connection, not the end. `pages` answers what is not gRPC. `around` is a layer of the
+/// caller, such as counters, around all services.
+pub async fn serve<IO, S>(
     api: Api,
     pages: axum::Router,
-    around: impl FnOnce(axum::Router) -> axum::Router,
+    around: impl Layer<Gate, Service = S>,
     incoming: impl Stream<Item = io::Result<IO>>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError>
 where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send,
 {
     let settings = *api.settings();
     let budget = api.budget().clone();
@@ -107,16 +113,16 @@ where
     };
     let clock = Arc::clone(&api.parts().env.clock);
     // Each where the services look for it.
-    let unpack = middleware::map_request(async |mut request: axum::extract::Request| {
+    let unpack = |mut request: Request<tonic::body::Body>| {
         let extensions = request.extensions_mut();
         if let Some(Payer { account, lane, info }) = extensions.remove::<Payer<IO::ConnectInfo>>() {
             extensions.insert(account);
             extensions.insert(lane);
             extensions.insert(info);
         }
-        request
-    });
-    let routes = Routes::from(around(routes(&api, pages).await?.layer(unpack)));
+        request.map(axum::body::Body::new)
+    };
+    let services = MapRequest::new(around.layer(gate(&api, pages)?), unpack);
     let served = Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(settings.concurrent_streams_max)
@@ -127,8 +133,7 @@ where
         .http2_max_local_error_reset_streams(Some(LOCAL_RESETS_MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, shutdown);
+        .serve_with_incoming_shutdown(services, incoming, shutdown);
     let cut = async {
         begun.notified().await;
         clock.sleep(LINGER).await;
@@ -142,7 +147,7 @@ where
 }
 
 /// Every service, behind the gate.
-async fn routes(api: &Api, pages: axum::Router) -> Result<axum::Router, ServeError> {
+fn gate(api: &Api, pages: axum::Router) -> Result<Gate, ServeError> {
     let bytes_max = api.settings().message_bytes_max();
     let (_reporter, health) = tonic_health::server::health_reporter();
     let reflection = || {
@@ -168,6 +173,5 @@ async fn routes(api: &Api, pages: axum::Router) -> Result<axum::Router, ServeErr
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
-    let gate = Gate { api: api.clone(), pages };
-    Ok(services.into_axum_router().layer(middleware::from_fn_with_state(gate, gate::gate)))
+    Ok(Gate::new(api.clone(), services.prepare().into_axum_router(), pages))
 }

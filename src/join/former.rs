@@ -59,7 +59,7 @@ pub async fn call(
             seeker: Some(seeker.clone()),
         };
         if let Err(error) = enrolment.attempt().await {
-            tracing::trace!(%error, "called a lost member");
+            tracing::debug!(%error, "called a lost member");
         }
     }
 }

@@ -16,17 +16,24 @@ use crate::env::Env;
 use super::backend::{self, Backend, Drain, Epoch, Reports};
 use super::format::{self, FORMAT_KEY, Head};
 use super::read::{self, META};
-use super::write::Standing;
 use super::{DrainOn, Options, StoreError, WriteTxn};
 
 /// Most writes that share a commit, and what they may add. More only makes redb hold more in memory.
 const WRITES_MAX: u32 = 64;
 const BYTES_MAX: u64 = 64 << 10;
 
+self_cell::self_cell!(
+    /// A transaction with its tables open: to open and close them costs as much as a small write.
+    struct Tables {
+        owner: redb::WriteTransaction,
+        #[not_covariant]
+        dependent: WriteTxn,
+    }
+);
+
 /// Writes that become visible together, when they are committed. Dropping it undoes them.
 pub(super) struct Batch {
-    txn: redb::WriteTransaction,
-    standing: Standing,
+    tables: Tables,
     writes: u32,
     /// [`Batch::bytes`] when it began.
     bytes_before: u64,
@@ -39,47 +46,47 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Batch {
-    const fn new(txn: redb::WriteTransaction, standing: Standing) -> Self {
-        let bytes_before = standing.head.bytes;
-        Self { txn, standing, writes: 0, bytes_before }
+    fn new(txn: redb::WriteTransaction) -> Result<Self, StoreError> {
+        let tables = Tables::try_new(txn, |txn| WriteTxn::open(txn))?;
+        let bytes_before = tables.with_dependent(|_, writer| writer.head.bytes);
+        Ok(Self { tables, writes: 0, bytes_before })
     }
 
     /// Adds what `body` does. If that fails the whole batch is undone.
     pub(super) fn write<T>(
-        self,
+        mut self,
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<(Self, T), StoreError> {
-        let Self { txn, standing, writes, bytes_before } = self;
-        let done = WriteTxn::resume(&txn, standing).and_then(|mut writer| {
-            let value = body(&mut writer)?;
-            Ok((writer.pause(), value))
+        let done = self.tables.with_dependent_mut(|_, writer| {
+            let value = body(writer)?;
+            assert!(writer.is_between_commands(), "a command's revision was never ended");
+            Ok(value)
         });
+        self.writes += 1;
         match done {
-            Ok((standing, value)) => {
-                Ok((Self { txn, standing, writes: writes + 1, bytes_before }, value))
-            }
+            Ok(value) => Ok((self, value)),
             Err(error) => {
                 // The first error says what happened; a failing undo only leaves the handle useless, and
                 // the next call reports that.
-                drop(txn.abort());
+                drop(self.tables.into_owner().abort());
                 Err(error)
             }
         }
     }
 
     /// Whether a commit now costs little for each write, and one later would keep a reader waiting.
-    pub(super) const fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         WRITES_MAX <= self.writes || BYTES_MAX <= self.bytes().saturating_sub(self.bytes_before)
     }
 
     /// [`Head::bytes`] with them.
-    pub(super) const fn bytes(&self) -> u64 {
-        self.standing.head.bytes
+    pub(super) fn bytes(&self) -> u64 {
+        self.tables.with_dependent(|_, writer| writer.head.bytes)
     }
 
-    pub(super) fn commit(self) -> Result<(), StoreError> {
-        self.standing.store(&self.txn)?;
-        Ok(self.txn.commit()?)
+    pub(super) fn commit(mut self) -> Result<(), StoreError> {
+        self.tables.with_dependent_mut(|_, writer| writer.finish())?;
+        Ok(self.tables.into_owner().commit()?)
     }
 }
 
@@ -181,16 +188,15 @@ impl Engine {
     pub(super) fn found(&self) -> Result<(), StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_quick_repair(true);
-        let standing = Standing::found(&txn)?;
-        Batch::new(txn, standing).write(|_| Ok(()))?.0.commit()
+        WriteTxn::found(&txn)?;
+        Ok(txn.commit()?)
     }
 
     /// Begins to gather writes. Waits for whoever else does.
     pub(super) fn begin_write(&self) -> Result<Batch, StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::None)?;
-        let standing = Standing::read(&txn)?;
-        Ok(Batch::new(txn, standing))
+        Batch::new(txn)
     }
 
     /// Begins to make everything committed so far durable, and the next open quick.

@@ -109,8 +109,11 @@ impl Marks {
     }
 
     /// Writes the rows down.
-    pub(super) fn store(self, meta: &mut RedbTable<'_, Slice, Slice>) -> Result<(), StoreError> {
-        for row in self.rows {
+    pub(super) fn store(
+        &mut self,
+        meta: &mut RedbTable<'_, Slice, Slice>,
+    ) -> Result<(), StoreError> {
+        for row in self.rows.drain(..) {
             let key = Row::key(row.number);
             let stored = read(meta, &key)?.filter(|stored| stored.number == row.number);
             let row = stored.map_or(row, |stored| stored.extend(&row));

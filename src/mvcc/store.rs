@@ -98,7 +98,7 @@ struct Writer {
 enum Open {
     #[default]
     None,
-    Batch(Box<Batch>),
+    Batch(Batch),
     /// They are gone, and somebody may have been told of them: only the log has them now.
     Lost,
 }
@@ -247,13 +247,13 @@ impl Store {
                 writer.open = Open::None;
                 engine.noted(engine.begin_write())?
             }
-            Open::Batch(batch) => *batch,
+            Open::Batch(batch) => batch,
             Open::Lost => return engine.noted(Err(StoreError::Closed)),
         };
         let (batch, value) = engine.noted(batch.write(body))?;
         writer.writes += 1;
         self.inner.bytes.store(batch.bytes(), Ordering::Relaxed);
-        writer.open = Open::Batch(Box::new(batch));
+        writer.open = Open::Batch(batch);
         self.inner.uncommitted.store(true, Ordering::Release);
         Ok(value)
     }

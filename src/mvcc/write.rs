@@ -45,64 +45,43 @@ impl std::fmt::Debug for WriteTxn<'_> {
     }
 }
 
-/// What the writer knows from one write to the next, and writes down before a commit.
-pub(super) struct Standing {
-    pub(super) head: Head,
-    alarms: Vec<(NodeId, i32)>,
-    marks: Marks,
-}
-
-impl Standing {
-    fn new(head: Head, alarms: Vec<(NodeId, i32)>) -> Self {
-        Self { head, alarms, marks: Marks::new(head.revision) }
-    }
-
-    /// Of a founded file.
-    pub(super) fn read(txn: &WriteTransaction) -> Result<Self, StoreError> {
-        let meta = txn.open_table(META)?;
-        Ok(Self::new(read::read_head(&meta)?, read::alarms(&meta)?))
-    }
-
-    /// Of a new file.
-    pub(super) fn found(txn: &WriteTransaction) -> Result<Self, StoreError> {
-        let version = format::encode_file_version(format::FILE_VERSION);
-        txn.open_table(META)?.insert(FORMAT_KEY, version.as_slice())?;
-        Ok(Self::new(Head::default(), Vec::new()))
-    }
-
-    /// The last thing before a commit: how far it has come.
-    pub(super) fn store(self, txn: &WriteTransaction) -> Result<(), StoreError> {
-        let mut meta = txn.open_table(META)?;
-        self.marks.store(&mut meta)?;
-        meta.insert(HEAD_KEY, self.head.encode().as_slice())?;
-        Ok(())
-    }
-}
-
 impl<'txn> WriteTxn<'txn> {
-    /// Opens the tables, and makes them if they are not there.
-    pub(super) fn resume(
-        txn: &'txn WriteTransaction,
-        standing: Standing,
-    ) -> Result<Self, StoreError> {
-        let Standing { head, alarms, marks } = standing;
+    /// Opens the tables of a founded file.
+    pub(super) fn open(txn: &'txn WriteTransaction) -> Result<Self, StoreError> {
+        let meta = txn.open_table(META)?;
+        let head = read::read_head(&meta)?;
         Ok(Self {
             head,
             cur: txn.open_table(CUR)?,
             rev: txn.open_table(REV)?,
             lease: txn.open_table(LEASE)?,
             lease_key: txn.open_table(LEASE_KEY)?,
-            meta: txn.open_table(META)?,
-            alarms,
-            marks,
+            alarms: read::alarms(&meta)?,
+            meta,
+            marks: Marks::new(head.revision),
             changes: Vec::new(),
         })
     }
 
-    /// Lets go of the tables, between two commands.
-    pub(super) fn pause(self) -> Standing {
-        assert!(self.changes.is_empty(), "a command's revision was never ended");
-        Standing { head: self.head, alarms: self.alarms, marks: self.marks }
+    /// Makes the tables of a new file.
+    pub(super) fn found(txn: &'txn WriteTransaction) -> Result<(), StoreError> {
+        let mut meta = txn.open_table(META)?;
+        meta.insert(FORMAT_KEY, format::encode_file_version(format::FILE_VERSION).as_slice())?;
+        meta.insert(HEAD_KEY, Head::default().encode().as_slice())?;
+        drop(meta);
+        Self::open(txn).map(drop)
+    }
+
+    /// Whether the last command has ended its revision.
+    pub(super) const fn is_between_commands(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// The last thing before a commit: writes down how far it has come.
+    pub(super) fn finish(&mut self) -> Result<(), StoreError> {
+        self.marks.store(&mut self.meta)?;
+        self.meta.insert(HEAD_KEY, self.head.encode().as_slice())?;
+        Ok(())
     }
 
     pub(super) fn keys(

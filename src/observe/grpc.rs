@@ -14,7 +14,7 @@ use http::{HeaderMap, Request, Response};
 use hyper::body::{Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tonic::codegen::Service;
-use tower_layer::Layer;
+use tower::Layer;
 
 use crate::metrics::Metrics;
 use crate::metrics::grpc::{Call, Grpc};

@@ -45,7 +45,7 @@ const FILTER_DEBUG: &str = "warn,openraft=error,openraft::raft=off,k3s_server=de
 pub struct Logging {
     /// `--debug`.
     pub debug: bool,
-    /// A filter such as `k3s_server::raft=trace,info`; stronger than `debug`.
+    /// A filter such as `k3s_server::raft=debug,info`; stronger than `debug`.
     pub filter: Option<String>,
 }
 

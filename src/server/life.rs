@@ -340,13 +340,12 @@ fn serve(
 ) -> impl Future<Output = Result<Next, RunError>> + use<> {
     let (counted, pages) = (grpc::CountCalls::new(&lookout.metrics), lookout.pages());
     async move {
-        let around = move |routes: axum::Router| routes.layer(counted);
         let door = incoming.door();
         let closed = async {
             stopped(stopping).await;
             door.close().await
         };
-        etcd::serve(api, pages, around, incoming, closed).await?;
+        etcd::serve(api, pages, counted, incoming, closed).await?;
         Ok(Next::Stop)
     }
 }
