@@ -70,9 +70,12 @@ bench:
 #   make bench-sd DIR=/mnt/card        one server on a real card instead
 #   make bench-sd ETCD=/path/to/etcd   this etcd instead of the newest that .ci/setup found
 #   make bench-sd KINE=/path/to/kine   with a column for kine on SQLite, where one server is measured
-bench-sd: setup build
+#   make bench-sd PROFILE=release      quicker to build than what is shipped, and a little slower
+bench-sd: setup
+	cargo build --profile $(PROFILE)
 	cargo build --release --manifest-path bench/Cargo.toml --example bench-sd
-	bench/target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE)
+	bench/target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
+		ours=target/$(PROFILE)/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
 test-harness: setup

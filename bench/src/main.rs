@@ -28,7 +28,7 @@ use bench::{Case, Settings};
 use subject::Subject;
 
 const USAGE: &str = "\
-bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [other=PROGRAM,PROGRAM]
+bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [ours=PROGRAM] [other=PROGRAM,PROGRAM]
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
 
@@ -66,7 +66,8 @@ fn options(arguments: &[String]) -> Result<BTreeMap<String, String>, String> {
     for argument in arguments {
         let (key, value) = argument.split_once('=').ok_or(USAGE)?;
         let known = [
-            "only", "quick", "rounds", "seconds", "idle", "dir", "results", "etcd", "kine", "other",
+            "only", "quick", "rounds", "seconds", "idle", "dir", "results", "etcd", "kine", "ours",
+            "other",
         ];
         if !known.contains(&key) {
             return Err(format!("{key}: no such option\n{USAGE}"));
@@ -107,7 +108,7 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         Some(program) => Subject::etcd(PathBuf::from(program)),
         None => Subject::newest_etcd(&root)?,
     };
-    let ours = Subject::ours(&root)?;
+    let ours = Subject::ours(&root, options.get("ours").map(PathBuf::from))?;
     let sd = ours.with("ours-sd", "storage-medium: sd");
     let mut subjects = vec![etcd.clone(), ours.clone(), sd];
     let kine = options.get("kine").map(|program| Subject::kine(PathBuf::from(program)));

@@ -85,11 +85,13 @@ impl Subject {
         Self { name: "kine".into(), kind: Kind::Kine, ..Self::etcd(program) }
     }
 
-    /// The release build of this repository.
-    pub fn ours(root: &Path) -> Result<Self, Box<dyn Error>> {
-        let program = root.join("target/release/k3s-server");
+    /// This k3s-server, or the build of this repository that packages and images ship.
+    pub fn ours(root: &Path, program: Option<PathBuf>) -> Result<Self, Box<dyn Error>> {
+        let program = program.unwrap_or_else(|| root.join("target/dist/k3s-server"));
         if !program.is_file() {
-            return Err("target/release/k3s-server is not there; run cargo build --release".into());
+            return Err(
+                format!("{} is not there; `make bench-sd` builds it", program.display()).into()
+            );
         }
         let unit = fs::read_to_string(root.join("systemd/k3s-server.service"))?;
         Ok(Self {
