@@ -1,8 +1,8 @@
 //! Writes a backup to a file without getting in the way of the log.
 //!
 //! Both may be on one card, and a card that has megabytes to write lets a write barrier wait. So a
-//! backup goes there in small pieces, each followed by a barrier and by a pause as long as that
-//! took; while a barrier of the log waits, no piece begins.
+//! backup goes there and is read back in small pieces, each followed by a pause ([`pause`]); while
+//! a barrier of the log waits, no piece begins.
 //!
 //! # Invariants
 //!
@@ -11,7 +11,7 @@
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
 
@@ -34,6 +34,14 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Between two looks at a log that waits for its card.
 pub(super) const STALL_POLL: Duration = Duration::from_millis(20);
+
+/// How long the log has the card for itself after a piece that took so long.
+///
+/// In a cluster a client notices this card only while another one pauses, which is some percent of
+/// the time. With a fifth of the card for the backup, less than one write in a hundred meets both.
+fn pause(took: Duration, is_log_written: bool) -> Duration {
+    (took * if is_log_written { 4 } else { 1 }).min(PAUSE_MAX)
+}
 
 /// What the bytes become on their way.
 enum Packing {
@@ -115,7 +123,8 @@ pub(super) async fn into_file(
         env.disk.remove(&unfinished)?;
     }
     let file = env.disk.open(&unfinished, Open::Create)?;
-    let mut out = Out { env, node, file: &*file, at: 0, pending: Vec::new(), sum: Sha256::new() };
+    let (pending, sum, logged) = (Vec::new(), Sha256::new(), node.wal().bytes_written());
+    let mut out = Out { env, node, file: &*file, at: 0, pending, sum, logged };
     let filled = async {
         fill(&mut out).await?;
         out.flush().await?;
@@ -162,6 +171,8 @@ pub(super) struct Out<'a> {
     pending: Vec<u8>,
     /// Of everything that was written.
     sum: Sha256,
+    /// What the log had written when the last piece was done.
+    logged: u64,
 }
 
 impl Out<'_> {
@@ -175,13 +186,21 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// The log comes first.
-    async fn give_way(&self) {
+    /// The log comes first. Says when a piece begins.
+    async fn give_way(&self) -> Instant {
         let clock = &*self.env.clock;
         let begin = clock.now();
         while self.node.wal().stalled_for().is_some() && clock.now() < begin + PAUSE_MAX {
             clock.sleep(STALL_POLL).await;
         }
+        clock.now()
+    }
+
+    /// After the piece that began then.
+    async fn rest(&mut self, begin: Instant) {
+        let before = std::mem::replace(&mut self.logged, self.node.wal().bytes_written());
+        let clock = &*self.env.clock;
+        clock.sleep(pause(clock.now() - begin, before < self.logged)).await;
     }
 
     /// A card that keeps something else than it was given shows it now, and not when the backup is
@@ -190,10 +209,11 @@ impl Out<'_> {
         let (mut found, mut piece, mut from) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
         while from < self.at {
             let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
-            self.give_way().await;
+            let begin = self.give_way().await;
             self.file.read_uncached_at(&mut piece[..length], from)?;
             found.update(&piece[..length]);
             from += length as u64;
+            self.rest(begin).await;
         }
         if found.finalize() != std::mem::take(&mut self.sum).finalize() {
             let text = "the card gives back something else than was written to it";
@@ -203,15 +223,13 @@ impl Out<'_> {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        self.give_way().await;
-        let clock = &*self.env.clock;
-        let begin = clock.now();
+        let begin = self.give_way().await;
         self.sum.update(&self.pending);
         self.file.write_at(&self.pending, self.at)?;
         self.file.sync().await?;
         self.at += self.pending.len() as u64;
         self.pending.clear();
-        clock.sleep((clock.now() - begin).min(PAUSE_MAX)).await;
+        self.rest(begin).await;
         Ok(())
     }
 }
