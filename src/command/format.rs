@@ -81,10 +81,6 @@ pub(super) fn class(bytes: &[u8]) -> Class {
     }
 }
 
-pub(super) fn is_sweeping(bytes: &[u8]) -> bool {
-    matches!(bytes.get(KIND_AT), Some(&(kind::COMPACT | kind::DELETE_RANGE | kind::LEASE_REVOKE)))
-}
-
 pub(super) fn format(bytes: &[u8]) -> u32 {
     bytes.first().copied().map_or(0, u32::from)
 }
@@ -165,14 +161,6 @@ mod tests {
         assert_eq!(bytes[6], [1, 7, 1]);
         assert_eq!(bytes[7], [1, 8, 0, 8, 1, 16, 2, 24, 1]);
         assert_eq!(bytes[8], [1, 9, 0, 0x22, 9, 9, 2, 0, 0, 0, 0, 0, 0, 0]);
-    }
-
-    #[test]
-    fn what_may_concern_any_number_of_keys_is_known_without_decoding() {
-        let sweeping: Vec<bool> =
-            samples().iter().map(|c| is_sweeping(&encode(c, c.class(), 1))).collect();
-        assert_eq!(sweeping, [false, true, false, true, false, true, false, false, false]);
-        assert!(!is_sweeping(&[1]));
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod format;
 use bytes::Bytes;
 
 use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::node::ClusterChange;
 use crate::types::LeaseId;
 use crate::versions;
@@ -85,11 +86,6 @@ impl Encoded {
         format::class(&self.0)
     }
 
-    /// Whether it may concern any number of keys, and so take long; readable without decoding.
-    pub fn is_sweeping(&self) -> bool {
-        format::is_sweeping(&self.0)
-    }
-
     /// The command.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         format::decode(&self.0)
@@ -129,6 +125,20 @@ impl Command {
         }
     }
 
+    /// Whether it may concern any number of keys, and so take long.
+    pub fn is_sweeping(&self) -> bool {
+        match self {
+            Self::Compact(_) | Self::LeaseRevoke(_) => true,
+            Self::DeleteRange(delete) => !delete.range_end.is_empty(),
+            Self::Txn(txn) => has_range(txn),
+            Self::Put(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseCheckpoint(_)
+            | Self::Alarm(_)
+            | Self::Cluster(_) => false,
+        }
+    }
+
     /// How long this command may wait for company.
     ///
     /// Lease renewals of Kubernetes (`/registry/leases/`, `/registry/masterleases/`) are most of an
@@ -164,7 +174,6 @@ fn is_lease_key(key: &[u8]) -> bool {
 
 /// Every write in either branch is a put of a lease object.
 fn only_renews(txn: &pb::TxnRequest) -> bool {
-    use pb::request_op::Request;
     let mut puts = 0;
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
@@ -183,6 +192,18 @@ fn only_renews(txn: &pb::TxnRequest) -> bool {
 pub fn lease_id_from(random: u64) -> LeaseId {
     let positive = i64::try_from(random >> 1).unwrap_or(i64::MAX);
     LeaseId::new(positive.max(1))
+}
+
+/// Whether any part of a transaction names more than one key.
+fn has_range(txn: &pb::TxnRequest) -> bool {
+    let mut requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
+    txn.compare.iter().any(|compare| !compare.range_end.is_empty())
+        || requests.any(|request| match request {
+            Request::RequestPut(_) => false,
+            Request::RequestRange(range) => !range.range_end.is_empty(),
+            Request::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
+            Request::RequestTxn(inner) => has_range(inner),
+        })
 }
 
 #[cfg(test)]
@@ -220,6 +241,32 @@ mod tests {
         for ttl in [10, 60, 3_660] {
             assert_eq!(grant(ttl), Class::Urgent, "{ttl} s: a lock, a session, events");
         }
+    }
+
+    #[test]
+    fn a_range_is_sweeping_wherever_it_stands() {
+        let around = |request| pb::TxnRequest {
+            failure: vec![pb::RequestOp { request: Some(request) }],
+            ..Default::default()
+        };
+        for (end, sweeps) in [("", false), ("z", true)] {
+            let delete = pb::DeleteRangeRequest { range_end: end.into(), ..Default::default() };
+            let range = pb::RangeRequest { range_end: end.into(), ..Default::default() };
+            let compare = vec![pb::Compare { range_end: end.into(), ..Default::default() }];
+            for command in [
+                Command::DeleteRange(delete.clone()),
+                Command::Txn(around(Request::RequestTxn(around(Request::RequestDeleteRange(
+                    delete,
+                ))))),
+                Command::Txn(around(Request::RequestRange(range))),
+                Command::Txn(pb::TxnRequest { compare, ..Default::default() }),
+            ] {
+                assert_eq!(command.is_sweeping(), sweeps, "{command:?}");
+            }
+        }
+        assert!(!txn(&["/registry/pods/a"]).is_sweeping());
+        assert!(Command::Compact(pb::CompactionRequest::default()).is_sweeping());
+        assert!(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }).is_sweeping());
     }
 
     #[test]

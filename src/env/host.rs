@@ -1,11 +1,13 @@
 //! The real world: the kernel's files, clocks and random numbers.
+//!
+//! No call that may wait for a card holds up other tasks: see [`super::threads`].
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the one file that may sync and read clocks; everyone else goes through env"
 )]
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -16,7 +18,9 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::fcntl::{Flock, FlockArg, OFlag, PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
+use rustix::io::{ReadWriteFlags, preadv2};
 
+use super::threads::blocking;
 use super::{BoxFuture, Clock, Disk, DiskFile, Entropy, Env, Open};
 
 /// The environment a production node runs in.
@@ -61,35 +65,35 @@ impl Disk for HostDisk {
                 options.write(true).create_new(true);
             }
         }
-        Ok(Arc::new(HostFile { file: options.open(path)?, direct: OnceLock::new() }))
+        Ok(Arc::new(HostFile { file: blocking(|| options.open(path))?, direct: OnceLock::new() }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut names = fs::read_dir(dir)?
-            .map(|entry| entry.map(|entry| entry.path()))
-            .collect::<io::Result<Vec<_>>>()?;
+        let list =
+            || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
+        let mut names = blocking(list)?;
         names.sort();
         Ok(names)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+        blocking(|| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        blocking(|| fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        blocking(|| fs::remove_file(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        blocking(|| File::open(dir)?.sync_all())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        fs::exists(path)
+        blocking(|| fs::exists(path))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -98,16 +102,16 @@ impl Disk for HostDisk {
     }
 
     fn changed(&self, path: &Path) -> io::Result<Option<SystemTime>> {
-        let found = fs::metadata(path)?;
+        let found = blocking(|| fs::metadata(path))?;
         if found.is_file() { found.modified().map(Some) } else { Ok(None) }
     }
 
     fn mode(&self, path: &Path) -> io::Result<Option<u32>> {
-        Ok(Some(fs::metadata(path)?.permissions().mode() & 0o7777))
+        Ok(Some(blocking(|| fs::metadata(path))?.permissions().mode() & 0o7777))
     }
 
     fn other_owner(&self, path: &Path) -> io::Result<Option<String>> {
-        let owner = Uid::from_raw(fs::metadata(path)?.uid());
+        let owner = Uid::from_raw(blocking(|| fs::metadata(path))?.uid());
         let name =
             || User::from_uid(owner).ok().flatten().map_or(owner.to_string(), |user| user.name);
         Ok((Uid::effective().is_root() && !owner.is_root()).then(name))
@@ -155,23 +159,32 @@ impl HostFile {
 
 impl DiskFile for HostFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
+        // Nearly always the page cache has it, and to leave the thread would cost more than the
+        // read. Whatever is wrong, the second read says it.
+        let slices = &mut [IoSliceMut::new(buffer)];
+        let cached = preadv2(&self.file, slices, offset, ReadWriteFlags::NOWAIT).unwrap_or(0);
+        match &mut buffer[cached..] {
+            [] => Ok(()),
+            rest => blocking(|| self.file.read_exact_at(rest, offset + cached as u64)),
+        }
     }
 
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        // So that the next read does not find what was wrong; clean pages only, hence harmless.
-        if let (Ok(start), Ok(len)) = (offset.try_into(), buffer.len().try_into()) {
-            // Only advice. Where it is not taken, the direct read below makes up for it.
-            posix_fadvise(&self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
-        }
-        match self.read_direct_at(buffer, offset) {
-            Some(read) => read,
-            None => self.file.read_exact_at(buffer, offset),
-        }
+        blocking(|| {
+            // So that the next read does not find what was wrong; clean pages only, hence harmless.
+            if let (Ok(start), Ok(len)) = (offset.try_into(), buffer.len().try_into()) {
+                // Only advice. Where it is not taken, the direct read below makes up for it.
+                posix_fadvise(&self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
+            }
+            match self.read_direct_at(buffer, offset) {
+                Some(read) => read,
+                None => self.file.read_exact_at(buffer, offset),
+            }
+        })
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset)?;
+        blocking(|| self.file.write_all_at(bytes, offset))?;
         WRITTEN.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Ok(())
     }
@@ -181,11 +194,11 @@ impl DiskFile for HostFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        blocking(|| self.file.set_len(len))
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(self.file.sync_data()))
+        Box::pin(std::future::ready(blocking(|| self.file.sync_data())))
     }
 }
 
@@ -224,6 +237,42 @@ impl Entropy for HostEntropy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A pipe is opened as a file on a card that pauses: when somebody else allows it.
+    #[test]
+    fn tasks_that_wait_for_files_hold_up_no_other_task() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let runtime = crate::env::threads::runtime().unwrap();
+        let (begins, begun) = std::sync::mpsc::channel();
+        for _ in 0..32 {
+            let (pipe, begins) = (pipe.clone(), begins.clone());
+            runtime.spawn(async move {
+                begins.send(()).unwrap();
+                HostDisk.open(&pipe, Open::Read)
+            });
+        }
+        let all = (0..32).all(|_| begun.recv_timeout(Duration::from_secs(60)).is_ok());
+        let _writer = HostDisk.open(&pipe, Open::Write).unwrap();
+        drop(runtime);
+        assert!(all, "a task that waits keeps the thread of the others");
+    }
+
+    #[tokio::test]
+    async fn what_is_partly_in_the_page_cache_is_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = HostDisk.open(&dir.path().join("file"), Open::Create).unwrap();
+        let content: Vec<u8> = (0..2 << 20_u32).flat_map(u32::to_le_bytes).collect();
+        file.write_at(&content, 0).unwrap();
+        file.sync().await.unwrap();
+        // The second half leaves the cache.
+        file.read_uncached_at(&mut vec![0; 4 << 20], 4 << 20).unwrap();
+        let mut read = vec![0; content.len() - 7];
+        file.read_at(&mut read, 7).unwrap();
+        assert!(read == content[7..]);
+        assert_eq!(file.read_at(&mut read, 8).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    }
 
     #[test]
     fn what_is_read_past_the_cache_is_what_was_written_aligned_or_not() {

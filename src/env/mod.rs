@@ -13,6 +13,7 @@
 
 pub mod account;
 pub mod host;
+pub mod threads;
 
 use std::fmt;
 use std::future::Future;
@@ -110,7 +111,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// The barrier: returns when everything written before the call survives a power cut.
     ///
     /// A future, because a simulated card takes simulated time. On the host it blocks the calling
-    /// thread, so it is only awaited on threads made for that.
+    /// task.
     fn sync(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 

@@ -41,7 +41,7 @@ use rustls::ServerConfig;
 use rustls::server::ClientHello;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
@@ -49,6 +49,7 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use crate::announce;
+use crate::env::threads::blocking_steps;
 use crate::events::{EventId, fields};
 use crate::metrics::Connections;
 use crate::pki::{ALPN_JOIN, Caller, ChannelBinding, Identity};
@@ -88,6 +89,10 @@ const BACKLOG: u16 = 1024;
 
 /// Established connections waiting for the server to take them. The server takes them at once.
 const QUEUE: usize = 16;
+
+/// Handshakes of one port that compute at the same time. Each takes a Pi milliseconds, and an API
+/// server that starts makes a hundred.
+const SIGNING_MAX: usize = 2;
 
 /// How connections are protected.
 #[derive(Clone, Debug)]
@@ -279,7 +284,9 @@ impl Listeners {
     ) -> Incoming {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let places = Places::new(caps);
-        let acceptor = Acceptor { places, metrics, tls, side, purpose: self.purpose, sender };
+        let signing = Arc::new(Semaphore::new(SIGNING_MAX));
+        let acceptor =
+            Acceptor { places, signing, metrics, tls, side, purpose: self.purpose, sender };
         let (door, mut loops) = (Door::default(), JoinSet::new());
         for listener in self.listeners {
             loops.spawn(acceptor.clone().run(listener, door.closing.subscribe()));
@@ -387,6 +394,7 @@ impl Door {
 #[derive(Clone)]
 struct Acceptor {
     places: Places,
+    signing: Arc<Semaphore>,
     metrics: Connections,
     tls: Option<Arc<ServerConfig>>,
     side: Option<SideDoor>,
@@ -510,9 +518,18 @@ impl Acceptor {
             drop(place);
             return self.establish_newcomer(side, hello, caller).await;
         }
-        let stream = hello.into_stream(tls).await?;
+        let stream = self.shake_hands(hello, tls).await?;
         let caller = Caller { identity: Some(owner(&stream)?), ..caller };
         self.hand_over(&self.sender, Io::Tls(Box::new(stream)), caller, place).await
+    }
+
+    async fn shake_hands(
+        &self,
+        hello: StartHandshake<TcpStream>,
+        tls: Arc<ServerConfig>,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        // `into_stream` signs before it returns its future.
+        blocking_steps(&self.signing, async { hello.into_stream(tls).await }).await
     }
 
     async fn establish_newcomer(
@@ -527,7 +544,7 @@ impl Acceptor {
             return Ok(());
         };
         let stream = tokio::select! {
-            stream = hello.into_stream(Arc::clone(&side.tls)) => stream?,
+            stream = self.shake_hands(hello, Arc::clone(&side.tls)) => stream?,
             () = place.pushed_out() => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
         let binding = ChannelBinding::of(stream.get_ref().1).map_err(io::Error::other)?;

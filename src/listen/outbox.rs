@@ -22,6 +22,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::env::threads::blocking;
 use crate::limits::GATHERING_CONNECTIONS_MAX;
 
 /// At most so much is gathered.
@@ -159,7 +160,10 @@ impl Outbox {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while let rest @ [_, ..] = &self.bytes[self.written..] {
-            match ready!(Pin::new(&mut *to).poll_write(cx, rest))? {
+            // A Pi has no instructions for ciphers: a long list would keep all other tasks waiting.
+            let mut write = || Pin::new(&mut *to).poll_write(cx, rest);
+            let is_long = BYTES_MAX <= rest.len();
+            match ready!(if is_long { blocking(write) } else { write() })? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.written += written,
             }

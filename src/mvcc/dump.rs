@@ -24,12 +24,12 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use redb::{Database, Durability, ReadableTable, Table as RedbTable, WriteTransaction};
 
-use super::backend::blocking;
 use super::format::{self, POSITION_BYTES, Table};
 use super::hash::{StateHash, StateHasher};
 use super::read::{CUR, LEASE, LEASE_KEY, META, REV};
 use super::view::{RevKey, Slice};
 use super::{ReadTxn, StoreError};
+use crate::env::threads::blocking;
 
 const MAGIC: &[u8; 8] = b"k3sstate";
 const STREAM_VERSION: u32 = 1;

@@ -22,9 +22,10 @@ use std::time::Instant;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::env::Env;
+use crate::env::threads::blocking;
 use crate::types::{ClusterId, LogId};
 
-use super::backend::{self, Epoch, Failure, Operation, Reports, Scrubbed, blocking};
+use super::backend::{self, Epoch, Failure, Operation, Reports, Scrubbed};
 use super::dump::{self, Loader, Pending, StreamReader};
 use super::engine::{Batch, Engine};
 use super::format::Head;
@@ -229,10 +230,7 @@ impl Store {
 
     /// Commits lazy writes now: whoever reads from here on waits neither for that nor for the next write.
     pub fn publish(&self) -> Result<(), StoreError> {
-        match self.inner.writer.try_lock() {
-            Ok(mut writer) => self.commit(&mut writer),
-            Err(_) => blocking(|| self.commit(&mut self.writer())),
-        }
+        self.commit(&mut self.writer())
     }
 
     fn gather<T>(
@@ -288,7 +286,7 @@ impl Store {
         self.commit(&mut writer)?;
         let engine = self.engine()?;
         let begin = || Ok((engine.head()?.applied, engine.checkpoint()?));
-        let (applied, epoch) = engine.noted(begin())?;
+        let (applied, epoch) = engine.noted(blocking(begin))?;
         Ok(Checkpoint { applied, epoch, engine })
     }
 
@@ -515,7 +513,10 @@ impl Store {
 
     /// A writer that panicked has committed nothing, so its lock may be taken over.
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        let lock = &self.inner.writer;
+        // Whoever has it may be waiting for the card.
+        let free = lock.try_lock().ok();
+        free.unwrap_or_else(|| blocking(|| lock.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 

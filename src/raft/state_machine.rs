@@ -28,6 +28,7 @@ use super::{AppliedBatch, Follow};
 use crate::announce;
 use crate::apply::{self, Applied, Operations};
 use crate::command::Command;
+use crate::env::threads::blocking;
 use crate::events::{EventId, fields};
 use crate::mutants::{Mutant, is_planted};
 use crate::mvcc::{ReadTxn, Store, StoreError, WriteTxn};
@@ -41,6 +42,10 @@ const BATCH_ENTRIES_MAX: usize = 512;
 /// And bytes: what a transaction holds in memory, and a watcher gets as one message (most clients
 /// take 4 MiB).
 const BATCH_BYTES_MAX: usize = 2 << 20;
+
+/// A batch that is no larger is applied on the thread of all tasks.
+const SMALL_ENTRIES_MAX: usize = 64;
+const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// A log that has more than `BUSY_BYTES` to apply in `MOMENT` is busy, and the state must reach the
 /// card in time for its next checkpoint. Else it takes its time, so that clients do not notice.
@@ -65,6 +70,29 @@ pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// One committed entry, and the caller that waits for it.
 type Committed = EntryResponder<TypeConfig>;
+
+/// What an entry says.
+enum Decoded {
+    Blank,
+    Membership(types::Membership),
+    Command(Command),
+}
+
+impl Decoded {
+    fn of(entry: Entry) -> Result<(LogId, Self), StoreError> {
+        let id = types::log_id(&entry.log_id);
+        let decoded = match entry.payload {
+            Payload::Blank => Ok(Self::Blank),
+            Payload::Membership(membership) => Ok(Self::Membership(membership)),
+            Payload::Normal(encoded) => encoded.decode().map(Self::Command),
+        };
+        Ok((id, decoded.map_err(|error| StoreError::Entry { id, what: error.to_string() })?))
+    }
+
+    fn is_sweeping(&self) -> bool {
+        matches!(self, Self::Command(command) if command.is_sweeping())
+    }
+}
 
 /// What applying a batch came to.
 #[derive(Default)]
@@ -124,24 +152,37 @@ impl StateMachine {
         Ok(())
     }
 
+    fn write(&self, batch: Vec<Committed>) -> Result<Done, StoreError> {
+        let bytes: usize = batch.iter().map(|(entry, _)| bytes_of(entry)).sum();
+        let is_large = SMALL_ENTRIES_MAX < batch.len() || SMALL_BYTES_MAX < bytes;
+        let decoded = batch.into_iter().map(|(entry, waiter)| Ok((Decoded::of(entry)?, waiter)));
+        let batch = decoded.collect::<Result<Vec<_>, StoreError>>()?;
+        let sweeps = batch.iter().any(|((_, decoded), _)| decoded.is_sweeping());
+        if sweeps {
+            // Readers shall not have to wait for it.
+            self.store.publish()?;
+        }
+        let write = || {
+            self.store.write_lazily(|txn| {
+                let mut done = Done::default();
+                for ((id, decoded), waiter) in batch {
+                    let reply = done.apply(txn, id, &decoded)?;
+                    done.replies.extend(waiter.map(|waiter| (waiter, reply)));
+                }
+                Ok(done)
+            })
+        };
+        if sweeps || is_large { blocking(write) } else { write() }
+    }
+
     /// Writes, then shows the batch to followers, then answers.
     async fn apply_batch(&self, batch: Vec<Committed>) -> Result<(), StoreError> {
         if batch.is_empty() {
             return Ok(());
         }
         self.store.eased().await?;
-        if batch.iter().any(|(entry, _)| is_sweeping(entry)) {
-            self.store.publish()?;
-        }
         let (start, entries) = (self.counters.now(), batch.len() as u64);
-        let done = self.store.write_lazily(|txn| {
-            let mut done = Done::default();
-            for (entry, responder) in batch {
-                let reply = done.apply(txn, entry)?;
-                done.replies.extend(responder.map(|responder| (responder, reply)));
-            }
-            Ok(done)
-        })?;
+        let done = self.write(batch)?;
         if done.cluster {
             self.note_format()?;
         }
@@ -161,30 +202,31 @@ impl StateMachine {
 }
 
 impl Done {
-    fn apply(&mut self, txn: &mut WriteTxn<'_>, entry: Entry) -> Result<Reply, StoreError> {
-        let id = types::log_id(&entry.log_id);
+    fn apply(
+        &mut self,
+        txn: &mut WriteTxn<'_>,
+        id: LogId,
+        decoded: &Decoded,
+    ) -> Result<Reply, StoreError> {
         self.summary.applied = id;
-        match entry.payload {
-            Payload::Blank => {
+        match decoded {
+            Decoded::Blank => {
                 txn.set_applied(id);
                 Ok(Reply(None))
             }
-            Payload::Membership(membership) => {
+            Decoded::Membership(membership) => {
                 let stored = wire::StoredMembership {
                     log_id: Some(types::wire_log_id(id)),
-                    membership: Some(types::wire_membership(&membership)),
+                    membership: Some(types::wire_membership(membership)),
                 };
                 txn.set_membership(&stored.encode_to_vec())?;
                 txn.set_applied(id);
                 Ok(Reply(None))
             }
-            Payload::Normal(encoded) => {
-                let command = encoded
-                    .decode()
-                    .map_err(|error| StoreError::Entry { id, what: error.to_string() })?;
+            Decoded::Command(command) => {
                 self.summary.compacted |= matches!(command, Command::Compact(_));
                 self.cluster |= matches!(command, Command::Cluster(_));
-                let applied = apply::apply(txn, id, &command)?;
+                let applied = apply::apply(txn, id, command)?;
                 Ok(self.note(applied))
             }
         }
@@ -199,11 +241,6 @@ impl Done {
         self.summary.events.extend(applied.events.map(Arc::new));
         Reply(Some(applied.outcome))
     }
-}
-
-/// Readers shall not have to wait for such a one.
-fn is_sweeping(entry: &Entry) -> bool {
-    matches!(&entry.payload, Payload::Normal(command) if command.is_sweeping())
 }
 
 fn bytes_of(entry: &Entry) -> usize {

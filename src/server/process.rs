@@ -9,7 +9,7 @@ use super::stage::Stage;
 use super::upkeep::pulse;
 use crate::announce;
 use crate::config::{Loaded, Severity};
-use crate::env::{Env, host};
+use crate::env::{Env, host, threads};
 use crate::events::{EventId, fields};
 use crate::listen::Inherited;
 use crate::observe::logging::{self, Logging, Logs, Output};
@@ -29,15 +29,7 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
 }
 
 fn run_to_the_end(loaded: &Loaded, inherited: Inherited, logs: &Logs) -> Result<(), RunError> {
-    // Two to four slow cores: more threads would only take turns. Blocking work has its own.
-    let workers = std::thread::available_parallelism().map_or(2, |cores| cores.get().clamp(2, 4));
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
-        .max_blocking_threads(16)
-        .thread_name("k3s-server")
-        .enable_all()
-        .build()?;
-    runtime.block_on(serve(loaded, inherited, host::env(), logs.repeats.clone()))
+    threads::runtime()?.block_on(serve(loaded, inherited, host::env(), logs.repeats.clone()))
 }
 
 async fn serve(

@@ -8,12 +8,15 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use thiserror::Error;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::core::{Core, Replay, Replayed, Step, StreamKey};
 use super::{Create, Limits, Message};
 use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError};
 use crate::types::Revision;
+
+/// Pieces of history that are read at a time: each holds a thread and some megabytes.
+const REPLAYS_MAX: usize = 8;
 
 /// Where watchers read what they missed.
 pub trait History: Clone + Send + 'static {
@@ -78,6 +81,7 @@ pub struct Hub {
     shared: Arc<Mutex<Shared>>,
     closing: watch::Sender<bool>,
     replay_bytes_max: usize,
+    replays: Arc<Semaphore>,
 }
 
 struct Shared {
@@ -102,6 +106,7 @@ impl Hub {
             shared: Arc::new(Mutex::new(shared)),
             closing: watch::Sender::new(false),
             replay_bytes_max: limits.replay_bytes_max,
+            replays: Arc::new(Semaphore::new(REPLAYS_MAX)),
         }
     }
 
@@ -263,7 +268,11 @@ impl<H: History> WatchStream<H> {
         let history = self.history.clone();
         let (range, from, bytes_max) =
             (replay.range.clone(), replay.from, self.hub.replay_bytes_max);
-        let read = tokio::task::spawn_blocking(move || history.replay(from, &range, bytes_max));
+        let turn = Arc::clone(&self.hub.replays).acquire_owned().await;
+        let read = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            history.replay(from, &range, bytes_max)
+        });
         let read = read.await.map_err(|_| WatchError::Stopped)??;
         self.hub
             .change(|core| core.replayed(&replay, read))

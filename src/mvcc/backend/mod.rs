@@ -85,9 +85,9 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 
+use crate::env::threads::blocking;
 use crate::env::{DiskFile, Env};
 use crate::limits;
 
@@ -317,16 +317,6 @@ impl Shared {
             news
         });
         self.reports.starve(failure.is_some());
-    }
-}
-
-/// Does what may take as long as the card likes, without holding up the other tasks of this thread.
-pub(super) fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
-    if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
     }
 }
 

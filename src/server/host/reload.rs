@@ -6,6 +6,7 @@
 
 use crate::config::keys::KEYS;
 use crate::config::{self, Config, Request};
+use crate::env::threads::blocking;
 use crate::pki::Names;
 use crate::server::names::names;
 
@@ -24,7 +25,7 @@ pub(crate) struct Reload {
 
 /// Reads and compares. The error lists everything that is wrong; then nothing changes.
 pub(crate) fn reload(request: &Request, before: &Config) -> Result<Reload, String> {
-    let loaded = config::load(request).map_err(|problems| problems.to_string())?;
+    let loaded = blocking(|| config::load(request)).map_err(|problems| problems.to_string())?;
     let config = loaded.config;
     let names = names(&config).map_err(|error| error.to_string())?;
     let changed = KEYS.iter().filter(|key| config.texts(key.name) != before.texts(key.name));
