@@ -15,7 +15,7 @@ use crate::measures::{Measures, between};
 use crate::plan::{Group, Who, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{power_cut, sys, upkeep};
+use crate::{cold_stall, power_cut, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -425,6 +425,7 @@ async fn alone(
             Work::Memory => memory(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,
             Work::PowerCut => power_cut::measure(&mut cluster).await,
+            Work::ColdStall => cold_stall::measure(&mut cluster).await,
             _ => restart(&mut cluster).await,
         };
         let measures = measures.map_err(|e| format!("{} {}: {e}", case.name, subject.name))?;

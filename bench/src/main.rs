@@ -4,6 +4,7 @@
 mod bench;
 mod card;
 mod cluster;
+mod cold_stall;
 mod limit;
 mod load;
 mod measures;

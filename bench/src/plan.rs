@@ -41,12 +41,22 @@ pub enum Work {
     Restart,
     /// 16 clients update objects until all servers lose their power. On clusters of its own.
     PowerCut,
+    /// 32 reads that no cache answers while the leader's card pauses. On clusters of its own.
+    ColdStall,
 }
 
 impl Work {
     /// Whether it wants a cluster that has done nothing before.
     pub fn wants_fresh_cluster(self) -> bool {
-        matches!(self, Self::Idle | Self::Memory | Self::Restart | Self::Upkeep | Self::PowerCut)
+        matches!(
+            self,
+            Self::Idle
+                | Self::Memory
+                | Self::Restart
+                | Self::Upkeep
+                | Self::PowerCut
+                | Self::ColdStall
+        )
     }
 }
 
@@ -69,6 +79,7 @@ impl fmt::Display for Work {
             Self::Memory => write!(f, "memory"),
             Self::Restart => write!(f, "restart"),
             Self::PowerCut => write!(f, "power-cut"),
+            Self::ColdStall => write!(f, "cold-stall"),
             Self::Upkeep => write!(f, "upkeep"),
         }
     }
@@ -115,6 +126,7 @@ pub fn everything() -> Vec<Group> {
         Work::Memory,
         Work::Restart,
         Work::PowerCut,
+        Work::ColdStall,
     ]);
     let busy = CLIENTS[2..].iter().map(|clients| Work::Put { clients: *clients, size: 256 });
     let busy: Vec<Work> = busy.collect();

@@ -11,7 +11,8 @@ use crate::sys;
 const KEYS: u64 = 10_000;
 const PREFIX: &str = "/bench/";
 
-fn key(number: u64) -> String {
+/// The key with this number.
+pub fn key(number: u64) -> String {
     format!("{PREFIX}{number:012}")
 }
 
