@@ -10,7 +10,7 @@ use crate::load::puts;
 use crate::measures::Measures;
 
 const OBJECTS: u64 = 20_000;
-const READERS: u64 = 32;
+const READERS: u64 = 500;
 const PAUSE: Duration = Duration::from_secs(12);
 /// Client calls wait longer than the pause.
 const PATIENCE: Duration = Duration::from_secs(30);

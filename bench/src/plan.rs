@@ -41,7 +41,7 @@ pub enum Work {
     Restart,
     /// 16 clients update objects until all servers lose their power. On clusters of its own.
     PowerCut,
-    /// 32 reads that no cache answers while the leader's card pauses. On clusters of its own.
+    /// 500 reads that no cache answers while the leader's card pauses. On clusters of its own.
     ColdStall,
 }
 

@@ -157,8 +157,8 @@ impl Latency {
             self.n_switch += 1;
             us += self.p.switch_us;
         }
-        let head = off % page_b != 0 && seq.is_none();
-        let tail = (off + len) % page_b != 0;
+        let head = !off.is_multiple_of(page_b) && seq.is_none();
+        let tail = !(off + len).is_multiple_of(page_b);
         let single = off / page_b == (off + len - 1) / page_b;
         let parts = if single {
             (head || (tail && seq.is_none())) as u32
@@ -231,11 +231,11 @@ impl Latency {
                     fire += 1;
                 }
             }
-            if let Some(m) = s.per_s {
-                if up_s >= self.next_s[i] {
-                    self.next_s[i] = up_s + self.rng.exp(m);
-                    fire += 1;
-                }
+            if let Some(m) = s.per_s
+                && up_s >= self.next_s[i]
+            {
+                self.next_s[i] = up_s + self.rng.exp(m);
+                fire += 1;
             }
             for _ in 0..fire {
                 // log-uniform duration
