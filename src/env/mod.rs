@@ -136,4 +136,9 @@ pub trait Entropy: Send + Sync + 'static {
         self.fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
+
+    /// Between half and one and a half of a pause, so that servers do not keep step.
+    fn about(&self, pause: Duration) -> Duration {
+        pause.mul_f64(0.5 + self.next_u64() as f64 / u64::MAX as f64)
+    }
 }

@@ -279,7 +279,8 @@ impl SpaceGuard {
             tokio::select! {
                 // Closed with the store, which the next round finds out.
                 _ = starved.changed() => {}
-                () = self.env.clock.sleep(LOOK_EVERY) => {}
+                // Servers that began together would take their chunks together, and clients notice a majority.
+                () = self.env.clock.sleep(self.env.entropy.about(LOOK_EVERY).min(LOOK_EVERY)) => {}
             }
         }
     }

@@ -627,13 +627,15 @@ impl Shared {
         matches!(self.lock().filler, FillerState::Awaited)
     }
 
-    /// The writer uses up what is left of its segment before `missing` more bytes are filled.
-    /// Filling begins when half of the segment is left, so it has to go twice as fast.
-    pub(super) fn is_filling_late(&self, missing: u64) -> bool {
+    /// What the writer can write before it needs the slot that is being filled; `None` while
+    /// another one is spare.
+    pub(super) fn bytes_until_needed(&self) -> Option<u64> {
         let state = self.lock();
+        if matches!(state.filler, FillerState::Awaited) {
+            return Some(0);
+        }
         let (left, _) = state.room;
-        matches!(state.filler, FillerState::Awaited)
-            || (state.spares.is_empty() && 2 * segment::offset_of(left) < missing)
+        state.spares.is_empty().then(|| segment::offset_of(left))
     }
 
     /// A chunk written now would share the card with somebody's barrier.

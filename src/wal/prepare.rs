@@ -11,6 +11,9 @@
 //! delay those of the log. It fills small chunks with a pause between them, lets a barrier that is
 //! in flight return first, and hurries only when the writer would otherwise have to wait for it.
 //!
+//! Clients notice a chunk only if a majority of the cards is busy with one. All logs of a cluster
+//! grow alike, so the moment of each chunk is left to chance.
+//!
 //! # Invariants
 //!
 //! - A slot is handed to the writer only when its zeros, its spare header and its directory entry
@@ -51,6 +54,28 @@ const IDLE: u32 = 20;
 
 /// Pause after a failure nobody waits for: a full card, mostly.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// How filling has to go on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pace {
+    /// With pauses.
+    Ahead,
+    /// The next chunk now, to be as fast as the writer.
+    Due,
+    /// Twice as fast is not enough, as when filling begins with half of the segment left.
+    Late,
+}
+
+impl Pace {
+    /// The writer needs the slot after `left` more bytes; the filler wants to be `lead` earlier.
+    const fn of(left: Option<u64>, missing: u64, lead: u64) -> Self {
+        match left {
+            Some(left) if 2 * left < missing => Self::Late,
+            Some(left) if left < missing + lead => Self::Due,
+            Some(_) | None => Self::Ahead,
+        }
+    }
+}
 
 /// The lowest slot number that is not used.
 pub(super) fn free_number(used: impl Fn(usize) -> bool) -> usize {
@@ -181,11 +206,18 @@ impl Filler {
         let zeros = vec![0; HURRIED_CHUNK_BYTES];
         let (mut offset, mut barriers) = (0, 0);
         while offset < slot_bytes {
-            let is_late = |shared: &Shared| shared.is_filling_late(slot_bytes - offset);
+            let lead =
+                shared.env.entropy.next_u64() % (2 * CHUNK_BYTES as u64).min(slot_bytes / 32);
+            let pace =
+                |shared: &Shared| Pace::of(shared.bytes_until_needed(), slot_bytes - offset, lead);
             let before = std::mem::replace(&mut barriers, shared.counters.barriers.load(Relaxed));
             let pause = shared.options.fill_pause / if before == barriers { IDLE } else { 1 };
-            self.pause_unless(is_late, pause).await;
-            let chunk = if is_late(shared) { HURRIED_CHUNK_BYTES } else { CHUNK_BYTES };
+            self.pause_unless(
+                |shared| pace(shared) != Pace::Ahead,
+                shared.env.entropy.about(pause),
+            )
+            .await;
+            let chunk = if pace(shared) == Pace::Late { HURRIED_CHUNK_BYTES } else { CHUNK_BYTES };
             // One barrier is waited for, not more: under load there is always another, and a slot
             // that is not ready in time stalls everybody.
             if shared.must_filling_wait() {
@@ -212,6 +244,25 @@ impl Filler {
                 Either::Left(_) => return,
                 Either::Right(((), unfinished)) => sleep = unfinished,
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filling_keeps_up_with_the_writer_long_before_it_has_to_hurry() {
+        for (left, pace) in [
+            (None, Pace::Ahead),
+            (Some(110), Pace::Ahead),
+            (Some(109), Pace::Due),
+            (Some(50), Pace::Due),
+            (Some(49), Pace::Late),
+            (Some(0), Pace::Late),
+        ] {
+            assert_eq!(Pace::of(left, 100, 10), pace, "{left:?}");
         }
     }
 }

@@ -387,10 +387,9 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
 
 /// The log's barriers do not cut the pauses short, and yet nobody ever waits for the slot.
 #[tokio::test]
-async fn filling_pauses_until_the_writer_catches_up_with_it() {
+async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
     let fill_pause = Duration::from_secs(3600);
     let bench = bench_with(Options { segment_bytes: 1 << 20, fill_pause, ..options() }).await;
-    let first = bench.wal.stats().fill_bytes;
     let write = async |indexes: std::ops::Range<u64>| {
         for index in indexes {
             bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
@@ -399,7 +398,8 @@ async fn filling_pauses_until_the_writer_catches_up_with_it() {
         }
     };
     write(1..100).await;
-    assert_eq!((bench.wal.stats().fill_bytes, bench.wal.stats().spare_slots), (first, 0));
+    // 400 KiB are written, and the chunk that reaches beyond them is filled.
+    assert_eq!((bench.wal.stats().fill_bytes, bench.wal.stats().spare_slots), (512 << 10, 0));
     write(100..250).await;
     assert_eq!((bench.wal.stats().live_segments, bench.wal.stats().spare_slots), (1, 1));
 }
