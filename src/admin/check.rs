@@ -27,7 +27,7 @@ use crate::join::{
     Enrolment, Identity, JoinError, Phase, Plan, PlanError, has_others, remedy_of_removal,
     reset_flag, start_plan, token,
 };
-use crate::layout::TOKEN;
+use crate::layout::{BACKUPS, TOKEN};
 use crate::proto::node::FlagsRequest;
 use crate::proto::node::admin_client::AdminClient;
 
@@ -187,6 +187,7 @@ pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
     };
     let (mut doubts, mut refusals) = (Problems::default(), rights::refused(config));
     doubts.extend(apart(config, sources));
+    doubts.extend(no_place_for_backups(config));
     if let Ok(Plan::Found) = plan {
         doubts.extend(awaited_token(config));
         match beside::outlook(config, &host::env(), &config.db_dir) {
@@ -262,6 +263,22 @@ fn awaited_token(config: &Config) -> Option<Problem> {
             "write the token into it: a start waits {wait} minutes for that, and then fails"
         ))
     })
+}
+
+/// The server makes no directory but its own: the disk that should be there may be missing.
+fn no_place_for_backups(config: &Config) -> Option<Problem> {
+    let dir = config.backups.dir.as_ref().filter(|dir| **dir != config.db_dir.join(BACKUPS))?;
+    let found = match dir.try_exists().ok()? {
+        true if dir.is_dir() => return None,
+        true => "no directory",
+        false => "not there",
+    };
+    let text = format!(
+        "etcd-snapshot-dir names {}, which is {found}: no backup can be made",
+        dir.display()
+    );
+    let problem = Problem::warning(config.origin("etcd-snapshot-dir"), text);
+    Some(problem.fix("mount its disk, or make this directory and give it to the user k3s-server"))
 }
 
 /// What a file that is not there yet will say is not known here.

@@ -116,7 +116,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ("disable: dns\n", &["disable: coredns\n"]),
     ("etcd-snapshot-name: .hidden\n", &["etcd-snapshot-name: daily\n", ""]),
     ("etcd-snapshot-schedule-cron: soon\n", &["etcd-snapshot-schedule-cron: \"0 */12 * * *\"\n"]),
-    ("etcd-snapshot-dir: backups\n", &["etcd-snapshot-dir: /mnt/backups\n"]),
+    ("etcd-snapshot-dir: backups\n", &["etcd-snapshot-dir: /tmp\n"]),
     ("node-name: 1.2.3.4.5\n", &["node-name: pi-1\n"]),
     ("wal-linger: 2s\n", &["wal-linger: 1s\n", "wal-linger: 250ms\n"]),
     ("etcd-s3: true\n", &[S3, ""]),

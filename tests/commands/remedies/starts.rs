@@ -21,6 +21,7 @@ pub const CASES: &[Case] = &[
     address_that_is_not_here,
     token_in_a_file,
     first_start,
+    no_place_for_backups,
     backup_that_is_not_there,
     name_that_is_not_found,
     nobody_who_answers,
@@ -57,6 +58,22 @@ fn first_start(book: &Book) {
             server.run(&["member", "list"]).done();
         },
     );
+}
+
+fn no_place_for_backups(book: &Book) {
+    let disk = tempfile::tempdir().unwrap();
+    let dir = disk.path().join("backups");
+    let lines = format!("etcd-snapshot-dir: {}\n", dir.display());
+    let server = Server::configure("pi-1", "127.0.0.1", &lines).start();
+    fs::write(&dir, "").unwrap();
+    assert!(server.run(&["check"]).done().contains("which is no directory"));
+    fs::remove_file(&dir).unwrap();
+    book.follow(&server.run(&["check"]).done(), "make this directory", |_| {
+        fs::create_dir(&dir).unwrap();
+        let said = server.run(&["check"]).done();
+        assert!(!said.contains("warning"), "{said}");
+        server.run(&["etcd-snapshot", "save"]).done();
+    });
 }
 
 fn token_in_a_file(book: &Book) {
