@@ -20,7 +20,7 @@ use super::former_tokens;
 use super::token::{self, AuthorityHash, ObtainError, Password, Token};
 use crate::env::{Entropy, Env};
 use crate::layout::FORMER_TOKENS;
-use crate::mvcc::StoreError;
+use crate::mvcc::{ReadTxn, StoreError};
 use crate::pki::Pki;
 use crate::raft::Node;
 
@@ -95,6 +95,14 @@ pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Opt
     let (mut sealed, about) = (sealed.to_vec(), aead::Aad::from(authority.bytes()));
     let plain = key(authority_key, salt).open_in_place(nonce(), about, &mut sealed).ok()?;
     Some(Token::parse(std::str::from_utf8(plain).ok()?).ok()?.password)
+}
+
+/// The password of the last rotation in this state, which a [`Follower`] may not have taken yet.
+pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreError> {
+    let (Some(found), Ok(Some(key))) = (view.get(KEY, None)?, pki.authority_key_pem()) else {
+        return Ok(None);
+    };
+    Ok(open(&key, AuthorityHash::of(pki.authority_pem().as_bytes()), &found.value))
 }
 
 /// What a server needs to follow a rotation.

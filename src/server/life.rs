@@ -91,7 +91,7 @@ pub(super) async fn begin(
     };
     let Entered { pki, dispatch, .. } = &entered;
     certificates::announce_client_files(pki);
-    let live = match Live::start(config, env, &entered).await {
+    let live = match Live::start(config, env, &entered, stopping.clone()).await {
         Ok(live) => live,
         Err(error) => return entered.refill_after(env, error).await.map(ControlFlow::Break),
     };
@@ -280,13 +280,18 @@ struct Live {
 }
 
 impl Live {
-    async fn start(config: &Config, env: &Env, entered: &Entered) -> Result<Self, RunError> {
+    async fn start(
+        config: &Config,
+        env: &Env,
+        entered: &Entered,
+        stopping: watch::Receiver<bool>,
+    ) -> Result<Self, RunError> {
         let dir = &entered.dir;
         let revision = dir.store.read()?.revision();
         let hub = Hub::new(revision, WatchLimits::default());
         let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
         let node = start_node(config, env, entered, &hub, &leases).await?;
-        let source = backup::Source::new(&node, &entered.pki, &entered.password);
+        let source = backup::Source::new(&node, &entered.pki, &entered.password, stopping);
         let backups = Keeper::new(config, env, source);
         Ok(Self { node, hub, leases, backups })
     }

@@ -3,6 +3,9 @@
 use std::time::{Duration, Instant};
 
 use k3s_server::proto::etcdserverpb as pb;
+use k3s_server::proto::node::admin_client::AdminClient;
+use k3s_server::proto::node::backups_request::Operation;
+use k3s_server::proto::node::{BackupsRequest, SaveBackup};
 use k3s_server::proto::v3electionpb::election_client::ElectionClient;
 use k3s_server::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use k3s_server::proto::v3lockpb::LockRequest;
@@ -92,5 +95,38 @@ async fn open_streams_and_waiting_calls_end_when_the_server_begins_to_stop() {
         // Through a client of its own, as in etcd, which keeps the text.
         let status = answer.unwrap_err();
         assert_eq!(status.message(), "etcdserver: server stopped", "{what}: {status}");
+    }
+}
+
+/// On a card it would keep the server away for minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_under_way_is_given_up_and_leaves_nothing() {
+    let mut host = Host::with_tls().await;
+    // Nothing that is packed quickly.
+    let mut value = vec![0; 1 << 20];
+    getrandom::fill(&mut value).unwrap();
+    for key in 0..64 {
+        host.write(key.to_string(), value.clone()).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let files = || std::fs::read_dir(dir.path()).unwrap().count();
+    let save = SaveBackup { compress: Some(true), ..Default::default() };
+    let request = BackupsRequest {
+        operation: Some(Operation::Save(save)),
+        dir: dir.path().display().to_string(),
+        ..Default::default()
+    };
+    let mut admin = AdminClient::new(host.channel());
+    let saving = tokio::spawn(async move { admin.backups(request).await });
+    while files() == 0 && !saving.is_finished() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+
+    host.stops().await;
+
+    // A server saves its state before it stops, and on a slow disk the backup may be quicker.
+    match saving.await.unwrap() {
+        Ok(_) => assert_eq!(files(), 1),
+        Err(status) => assert_eq!((status.message(), files()), ("the server is stopping", 0)),
     }
 }

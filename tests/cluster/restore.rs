@@ -176,6 +176,19 @@ fn server_that_was_off_while_the_token_was_rotated_starts_with_the_new_one() {
     assert!(said.contains("; a former token opens it"), "{said}");
 }
 
+/// The owner keeps the new token only, and a server looks for it only every few seconds.
+#[test]
+fn backup_right_after_a_rotation_opens_with_the_new_token() {
+    let cluster = Cluster::of(1, "");
+    let machine = &cluster.machines[0];
+    let before = machine.token();
+    machine.run(&["token", "rotate"]);
+    let backup = save(machine);
+    until("it has the new token", || machine.token() != before);
+    let said = machine.run(&["etcd-snapshot", "verify", &backup]);
+    assert!(said.contains("token opens it") && !said.contains("former"), "{said}");
+}
+
 /// A start without the restore would go on with the data that was to be replaced.
 #[test]
 fn backup_with_other_settings_comes_back_once_its_values_are_written() {

@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use sha2::{Digest, Sha256};
 
@@ -88,6 +89,23 @@ fn a_place_that_cannot_be_written_to_is_named_everywhere() {
     assert!(relative.err.contains("a path that begins with /"), "{relative:?}");
     let name = server.run(&["etcd-snapshot", "save", "--name", "../x"]);
     assert!(name.err.contains("is no name for a backup"), "{name:?}");
+}
+
+/// Each would keep its room on the card for ever, and no command lists it.
+#[test]
+fn next_backup_removes_what_a_power_cut_has_left_of_another() {
+    let server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let dir = server.db_dir().join("backups");
+    fs::create_dir_all(&dir).unwrap();
+    let [cut, foreign, growing] =
+        ["s-pi-1-17.zip.unfinished", "novel.unfinished", "s-pi-2-18.unfinished"]
+            .map(|name| dir.join(name));
+    for old in [&cut, &foreign] {
+        fs::File::create(old).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    fs::write(&growing, "").unwrap();
+    server.run(&["etcd-snapshot", "save"]).done();
+    assert_eq!([cut, foreign, growing].map(|file| file.exists()), [false, true, true]);
 }
 
 fn metrics(server: &Server) -> String {

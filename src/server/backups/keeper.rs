@@ -144,7 +144,7 @@ impl Keeper {
         saved.map(|file| directory.join(file.name)).map_err(|error| error.to_string())
     }
 
-    /// Makes a backup, to the end, even if the caller goes away.
+    /// Makes a backup, to the end, even if the caller goes away; but not if the server stops.
     async fn save(
         &self,
         directory: &Path,
@@ -161,7 +161,7 @@ impl Keeper {
         let work = tokio::task::spawn_blocking(move || {
             handle.block_on(async move {
                 let _busy = busy;
-                let saved = keeper.write(&path, compress).await;
+                let saved = keeper.source().unless_stopping(keeper.write(&path, compress)).await;
                 keeper.tell(&path, &saved);
                 saved
             })
@@ -309,7 +309,7 @@ impl Keeper {
         let (keeper, file) = (self.clone(), file.clone());
         let handle = tokio::runtime::Handle::current();
         let work = tokio::task::spawn_blocking(move || {
-            handle.block_on(async move { keeper.fill_from(channel, &file).await })
+            handle.block_on(keeper.source().unless_stopping(keeper.fill_from(channel, &file)))
         });
         work.await.map_err(io::Error::other)?
     }

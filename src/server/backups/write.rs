@@ -7,6 +7,7 @@
 //! # Invariants
 //!
 //! - A file has its name only when it is whole and durable, and the card has given it back.
+//! - What is not whole is removed: at once, or after a power cut by a later backup.
 //! - Memory does not grow with the datastore.
 
 use std::io::{self, Read as _};
@@ -16,12 +17,17 @@ use std::time::{Duration, Instant};
 use sha2::{Digest as _, Sha256};
 
 use crate::backup::archive::Archive;
+use crate::backup::shelf;
 use crate::env::{DiskFile, Env, Open};
 use crate::etcd::Backup;
 use crate::raft::Node;
 
 /// Ends the name of a file that is not whole.
 pub(super) const UNFINISHED: &str = ".unfinished";
+
+/// Nobody works on such a file that has not changed for so long, also where servers share a
+/// directory.
+const ABANDONED: Duration = Duration::from_hours(1);
 
 /// What goes to the card between two barriers.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
@@ -73,10 +79,41 @@ impl Packing {
     }
 }
 
-fn unfinished(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(UNFINISHED);
-    PathBuf::from(name)
+/// The name of a file until it is whole. Dropping it removes what still has this name.
+struct Unfinished<'a> {
+    env: &'a Env,
+    path: PathBuf,
+}
+
+impl<'a> Unfinished<'a> {
+    fn of(env: &'a Env, path: &Path) -> Self {
+        let mut name = path.as_os_str().to_owned();
+        name.push(UNFINISHED);
+        Self { env, path: PathBuf::from(name) }
+    }
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        // It was renamed, or the card has a fault that the caller tells.
+        self.env.disk.remove(&self.path).ok();
+    }
+}
+
+/// Removes the backups that a power cut has left unfinished. No later one has their names.
+fn remove_abandoned(env: &Env, directory: &Path) -> io::Result<()> {
+    for path in env.disk.list(directory)? {
+        let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(UNFINISHED));
+        if name.and_then(shelf::made).is_some()
+            && env
+                .disk
+                .changed(&path)?
+                .is_some_and(|changed| changed + ABANDONED < env.clock.wall())
+        {
+            env.disk.remove(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes a backup of the node's store to a new file, packed if `inner` names the file in the
@@ -108,6 +145,9 @@ pub(super) async fn into_file(
     if env.disk.exists(path)? {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is a backup of this name"));
     }
+    if let Err(error) = remove_abandoned(env, directory) {
+        tracing::debug!(%error, "unfinished backups stay in {}", directory.display());
+    }
     let free = env.disk.free_bytes(directory)?;
     if free < bytes.saturating_add(FREE_BYTES_MIN) {
         let text = format!(
@@ -118,25 +158,17 @@ pub(super) async fn into_file(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    let unfinished = unfinished(path);
-    if env.disk.exists(&unfinished)? {
-        env.disk.remove(&unfinished)?;
+    let unfinished = Unfinished::of(env, path);
+    if env.disk.exists(&unfinished.path)? {
+        env.disk.remove(&unfinished.path)?;
     }
-    let file = env.disk.open(&unfinished, Open::Create)?;
+    let file = env.disk.open(&unfinished.path, Open::Create)?;
     let (pending, sum, logged) = (Vec::new(), Sha256::new(), node.wal().bytes_written());
     let mut out = Out { env, node, file: &*file, at: 0, pending, sum, logged };
-    let filled = async {
-        fill(&mut out).await?;
-        out.flush().await?;
-        out.read_back().await
-    };
-    let filled = filled.await;
-    if let Err(error) = filled {
-        // What is wrong with the card is told; a file that stays is removed by the next attempt.
-        env.disk.remove(&unfinished).ok();
-        return Err(error);
-    }
-    env.disk.rename(&unfinished, path)?;
+    fill(&mut out).await?;
+    out.flush().await?;
+    out.read_back().await?;
+    env.disk.rename(&unfinished.path, path)?;
     env.disk.sync_dir(directory)?;
     Ok(out.at)
 }

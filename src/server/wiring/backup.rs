@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use prost::Message;
+use tokio::sync::watch;
 
 use crate::backup::bolt::WriteError;
 use crate::backup::etcd_file::{EtcdFile, RevisionRow, Revisions};
 use crate::backup::origin::{self, Origin};
 use crate::etcd::{self, Backup, BackupSource};
-use crate::join::rotation::Current;
+use crate::join::rotation::{self, Current};
 use crate::join::{Password, sealed};
 use crate::mvcc::{ReadTxn, StoreError};
 use crate::pki::Pki;
@@ -18,6 +19,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::node::Credentials;
 use crate::raft::{Member, Node};
+use crate::server::ending::stopped;
 use crate::types::{ClusterId, LogId, Revision};
 
 /// History read from the store at a time.
@@ -30,6 +32,8 @@ struct Moment {
     members: Arc<[Member]>,
     /// What the file says of this cluster.
     origin: Vec<origin::Row>,
+    /// The store cannot be closed while a moment of it is read.
+    stopping: watch::Receiver<bool>,
 }
 
 /// Makes backups of a node's store. Cheap to clone.
@@ -40,18 +44,22 @@ struct Inner {
     node: Node,
     pki: Pki,
     password: Current,
+    stopping: watch::Receiver<bool>,
     /// The authority under the seal of a token, which takes a second to make.
     authority: Mutex<Option<(Password, Option<Vec<u8>>)>>,
 }
 
-impl Revisions for ReadTxn {
+impl Revisions for Moment {
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
         let mut from = Revision::new(0);
-        while from <= self.revision() {
-            let (chunk, looked_at) = self.events(from, None, CHUNK_BYTES).map_err(io_error)?;
+        while from <= self.view.revision() {
+            if *self.stopping.borrow() {
+                return Err(WriteError::Io(given_up()));
+            }
+            let (chunk, looked_at) = self.view.events(from, None, CHUNK_BYTES).map_err(io_error)?;
             for revision in chunk {
                 for (event, sub) in revision.events.iter().zip(0_i64..) {
                     let tombstone = event.r#type() == EventType::Delete;
@@ -75,6 +83,10 @@ impl Revisions for ReadTxn {
     }
 }
 
+fn given_up() -> io::Error {
+    io::Error::other("the server is stopping")
+}
+
 fn io_error(error: StoreError) -> WriteError {
     WriteError::Io(io::Error::other(error))
 }
@@ -85,9 +97,15 @@ impl Moment {
         let view = node.store().read()?;
         let applied = view.applied().unwrap_or_default();
         let cluster = node.status().cluster;
-        let origin =
-            Origin { cluster, authority: source.authority(cluster), records: view.records("")? };
-        Ok(Self { view, applied, members: node.status().members, origin: origin.rows() })
+        let rotated = rotation::recorded(&view, &source.pki)?;
+        let password = rotated.unwrap_or_else(|| source.password.password());
+        let origin = Origin {
+            cluster,
+            authority: source.authority(cluster, password),
+            records: view.records("")?,
+        };
+        let (members, stopping) = (node.status().members, source.stopping.clone());
+        Ok(Self { view, applied, members, origin: origin.rows(), stopping })
     }
 
     fn with_file<T>(
@@ -97,7 +115,7 @@ impl Moment {
         let leases = self.view.leases().map_err(io_error)?;
         let alarms = self.view.alarms().map_err(io_error)?;
         act(&EtcdFile {
-            revisions: &self.view,
+            revisions: self,
             compacted: self.view.compacted(),
             applied: self.applied.index,
             term: self.applied.term,
@@ -128,9 +146,8 @@ impl Moment {
 }
 
 impl Inner {
-    /// The authority, sealed with the token of now.
-    fn authority(&self, cluster: ClusterId) -> Option<Vec<u8>> {
-        let password = self.password.password();
+    /// The authority, sealed with this password.
+    fn authority(&self, cluster: ClusterId, password: Password) -> Option<Vec<u8>> {
         let mut sealed = self.authority.lock().unwrap_or_else(PoisonError::into_inner);
         match &*sealed {
             Some((with, authority)) if with.equals(&password) => authority.clone(),
@@ -164,11 +181,17 @@ impl Inner {
 
 impl Source {
     /// Of this node. `password` is the token's.
-    pub(crate) fn new(node: &Node, pki: &Pki, password: &Current) -> Self {
+    pub(crate) fn new(
+        node: &Node,
+        pki: &Pki,
+        password: &Current,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
         Self(Arc::new(Inner {
             node: node.clone(),
             pki: pki.clone(),
             password: password.clone(),
+            stopping,
             authority: Mutex::default(),
         }))
     }
@@ -180,6 +203,20 @@ impl Source {
     /// The store as it is now. May block.
     pub(crate) fn stream(&self) -> io::Result<Backup> {
         Moment::of(&self.0).map_err(io::Error::other)?.stream()
+    }
+
+    /// Gives up on a backup when the server stops: it would keep the process for minutes.
+    pub(crate) async fn unless_stopping<T>(
+        &self,
+        work: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        let stopping = &self.0.stopping;
+        tokio::select! {
+            biased;
+            () = stopped(stopping.clone()) => Err(given_up()),
+            // A stream that has ended for this reason does not say why.
+            done = work => done.map_err(|error| if *stopping.borrow() { given_up() } else { error }),
+        }
     }
 
     /// For `etcdctl snapshot save`.
