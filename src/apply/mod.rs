@@ -26,6 +26,7 @@
 
 mod alarm;
 mod cluster;
+mod known_nodes;
 mod kv;
 mod lease;
 mod list;
@@ -46,6 +47,7 @@ use crate::proto::node::ClusterReply;
 use crate::types::{LeaseId, LogId, Revision};
 
 pub use cluster::{flags, format, node, nodes};
+pub use known_nodes::KnownNodes;
 pub use list::List;
 pub use operations::Operations;
 pub use range::{Counted, Counting, has_filters, has_natural_order};

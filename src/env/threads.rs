@@ -9,6 +9,7 @@
 //! - Whatever may wait for a card, or computes for longer than a millisecond, runs in [`blocking`]
 //!   or on a thread of its own. For files `host` sees to that.
 //! - A lock that is held during such work is also waited for in [`blocking`].
+//! - What clients can have many of takes turns before: with no thread left, no task would run.
 
 use std::future::poll_fn;
 use std::io;
@@ -24,6 +25,7 @@ const BLOCKING_MAX: usize = 128;
 
 /// The runtime of a server.
 pub fn runtime() -> io::Result<Runtime> {
+    use_one_arena();
     // Not tokio's runtime for one thread: that cannot pass its tasks on.
     Builder::new_multi_thread()
         .worker_threads(1)
@@ -31,6 +33,17 @@ pub fn runtime() -> io::Result<Runtime> {
         .thread_name("k3s-server")
         .enable_all()
         .build()
+}
+
+/// glibc gives each thread an arena, and keeps in it what was freed. As the tasks move from thread
+/// to thread, each arena would grow to the size of the whole.
+#[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
+fn use_one_arena() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes two numbers, and sets a limit under the allocator's own lock.
+    unsafe {
+        nix::libc::mallopt(nix::libc::M_ARENA_MAX, 1);
+    }
 }
 
 /// Does what may take long, while another thread runs the other tasks.

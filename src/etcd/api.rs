@@ -27,6 +27,9 @@ use crate::types::Revision;
 /// Scans of many keys that run at once, of all connections.
 const SCANS_MAX: usize = 8;
 
+/// Reads of a few keys that run at once. Several do only if they wait, each on a thread.
+const LOOKUPS_MAX: usize = 48;
+
 /// Backups under way: each holds a thread, and a moment of the store whose later changes cannot
 /// reuse its pages.
 const BACKUPS_MAX: usize = 4;
@@ -41,6 +44,7 @@ pub struct Api {
     parts: Arc<Parts>,
     status: watch::Receiver<raft::Status>,
     scans: Arc<Semaphore>,
+    lookups: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     budget: Budget,
     intake: Intake,
@@ -91,11 +95,11 @@ impl Api {
         let status = parts.node.watch_status();
         let budget = Budget::new(Arc::clone(&parts.env.clock));
         let intake = Intake::new(&parts.env.clock);
-        let [scans, backups] =
-            [SCANS_MAX, BACKUPS_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        let [scans, lookups, backups] =
+            [SCANS_MAX, LOOKUPS_MAX, BACKUPS_MAX].map(|count| Arc::new(Semaphore::new(count)));
         let (counts, compacting) = <(Arc<Counts>, Arc<Mutex<()>>)>::default();
         let parts = Arc::new(parts);
-        Self { parts, status, scans, backups, budget, intake, counts, compacting }
+        Self { parts, status, scans, lookups, backups, budget, intake, counts, compacting }
     }
 
     /// Ends what would never end by itself, now and later: watches, renewals, waits for locks and
@@ -261,8 +265,9 @@ impl Api {
             // alive.
             let (found, revision, meter) = match extent {
                 Extent::FewKeys => {
-                    let view = self.view(freshness)?;
-                    (read(&view, &meter), view.revision(), meter)
+                    let read = read.clone();
+                    let read = move |view: ReadTxn| (read(&view, &meter), view.revision(), meter);
+                    self.look_up(|| self.view(freshness).map(read)).await?
                 }
                 Extent::ManyKeys => {
                     let slot = self.scan_slot(call).await?;
@@ -280,6 +285,12 @@ impl Api {
                 Err(ReadError::NoRoom) => bytes = 2 * meter.used().max(bytes),
             }
         }
+    }
+
+    /// Reads a few keys, in this task.
+    pub(super) async fn look_up<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _turn = self.lookups.acquire().await;
+        self.parts.node.store().beside_writer(read)
     }
 
     /// Reads much for an answer of a few bytes.

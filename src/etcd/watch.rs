@@ -135,7 +135,7 @@ impl Session {
                     }
                 }
                 request = requests.message(), if listen => match request? {
-                    Some(request) => self.take(request)?,
+                    Some(request) => self.api.look_up(|| self.take(request)).await?,
                     // It has said all that it wants, and goes on listening.
                     None => may_ask = false,
                 },
@@ -196,8 +196,11 @@ impl Session {
 
     async fn response(&self, message: Message) -> Result<pb::WatchResponse, Status> {
         let header = self.api.header();
-        let result = if lookups(&message) <= INLINE_LOOKUPS_MAX {
+        let lookups = lookups(&message);
+        let result = if lookups == 0 {
             with_previous(&self.store, message, header)
+        } else if lookups <= INLINE_LOOKUPS_MAX {
+            self.api.look_up(|| with_previous(&self.store, message, header)).await
         } else {
             let store = self.store.clone();
             let slot = self.api.scan_slot(&self.call).await?;

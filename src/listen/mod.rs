@@ -446,6 +446,8 @@ impl Acceptor {
                 Ok((stream, remote)) => {
                     exhausted = false;
                     self.admit(stream, remote, &mut handshakes);
+                    // Or a burst would push out handshakes that have not had their first turn.
+                    tokio::task::yield_now().await;
                 }
                 Err(error) if after(&error) == AfterError::Next => {}
                 Err(error) => {

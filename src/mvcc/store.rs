@@ -82,6 +82,8 @@ struct Inner {
     reports: Reports,
     /// [`Head::bytes`] after the last commit.
     bytes: AtomicU64,
+    /// See [`Store::records_version`].
+    records_version: AtomicU64,
     /// The card is nearly full, as [`Store::set_room_low`] said last.
     room_low: AtomicBool,
 }
@@ -162,6 +164,7 @@ impl Store {
                 receiving: Arc::default(),
                 reports,
                 bytes: AtomicU64::new(head.bytes),
+                records_version: AtomicU64::new(0),
                 room_low: AtomicBool::new(false),
             }),
         })
@@ -195,7 +198,18 @@ impl Store {
             self.publish()?;
         }
         let engine = self.engine()?;
-        engine.noted(ReadTxn::begin(Arc::clone(&engine)))
+        engine.noted(self.beside_writer(|| ReadTxn::begin(Arc::clone(&engine))))
+    }
+
+    /// Runs a short read. A writer that is at work may wait for the card with locks of redb, and so may the read.
+    pub fn beside_writer<T>(&self, read: impl FnOnce() -> T) -> T {
+        let is_at_work = self.inner.writer.try_lock().is_err();
+        if is_at_work { blocking(read) } else { read() }
+    }
+
+    /// Changes when a record of the cluster does. What is read after this call holds while it returns the same.
+    pub fn records_version(&self) -> u64 {
+        self.inner.records_version.load(Ordering::Acquire)
     }
 
     /// Runs `body` with the writer. What it did becomes visible as a whole when it succeeds, and is undone when
@@ -248,11 +262,13 @@ impl Store {
             Open::Batch(batch) => batch,
             Open::Lost => return engine.noted(Err(StoreError::Closed)),
         };
-        let (batch, value) = engine.noted(batch.write(body))?;
+        let written = batch.write(|txn| Ok((body(txn)?, mem::take(&mut txn.has_set_record))));
+        let (batch, (value, has_set_record)) = engine.noted(written)?;
         writer.writes += 1;
         self.inner.bytes.store(batch.bytes(), Ordering::Relaxed);
         writer.open = Open::Batch(batch);
         self.inner.uncommitted.store(true, Ordering::Release);
+        self.inner.records_version.fetch_add(has_set_record.into(), Ordering::Release);
         Ok(value)
     }
 
@@ -483,6 +499,7 @@ impl Store {
                 writer.writes += 1;
                 *self.slot() = Some(Arc::new(engine));
                 inner.bytes.store(head.bytes, Ordering::Relaxed);
+                inner.records_version.fetch_add(1, Ordering::Release);
                 old.backend.retire();
                 Ok(())
             }

@@ -35,6 +35,8 @@ pub struct WriteTxn<'txn> {
     pub(super) meta: RedbTable<'txn, Slice, Slice>,
     alarms: Vec<(NodeId, i32)>,
     marks: Marks,
+    /// A record of the cluster was set since the store has asked.
+    pub(super) has_set_record: bool,
     /// Of the revision that is being made.
     changes: Vec<Event>,
 }
@@ -59,6 +61,7 @@ impl<'txn> WriteTxn<'txn> {
             alarms: read::alarms(&meta)?,
             meta,
             marks: Marks::new(head.revision),
+            has_set_record: false,
             changes: Vec::new(),
         })
     }
@@ -232,6 +235,7 @@ impl<'txn> WriteTxn<'txn> {
 
     /// Keeps a record of the cluster about itself. The bytes mean nothing here.
     pub fn set_record(&mut self, name: &str, blob: &[u8]) -> Result<(), StoreError> {
+        self.has_set_record = true;
         let key = format::record_key(name);
         let record = format::encode_plain(Table::Meta, &key, blob);
         self.meta.insert(key.as_slice(), record.as_slice())?;

@@ -109,7 +109,7 @@ pub(super) struct Shared {
     status: watch::Receiver<Status>,
     /// Set when the node cannot go on; says why.
     failure: watch::Receiver<Option<String>>,
-    fail: Arc<watch::Sender<Option<String>>>,
+    fail: watch::Sender<Option<String>>,
     counters: Arc<Counters>,
     mark: Arc<CheckpointMark>,
     transport: Arc<dyn Transport>,
@@ -226,10 +226,9 @@ impl Node {
         hearing.follow(&raft);
 
         let (fail, failure) = watch::channel(None);
-        let fail = Arc::new(fail);
         let (Followed { status, leader }, follow) =
-            follow_metrics(&raft, cluster, id, &counters, Arc::clone(&fail));
-        let (checkpoint_requests, requests) = mpsc::unbounded_channel();
+            follow_metrics(&raft, cluster, id, &counters, fail.clone());
+        let (checkpoint_requests, asked) = mpsc::unbounded_channel();
         let checkpointer = Checkpointer {
             schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(&wal)),
             env: env.clone(),
@@ -240,10 +239,9 @@ impl Node {
             mark: Arc::clone(&mark),
             counters: Arc::clone(&counters),
         };
-        let checkpoints = tokio::spawn(checkpointer.run(requests));
         let (reads, requests) = mpsc::channel(read::WAITING_MAX);
         let reader = Reader { raft: raft.clone(), transport: Arc::clone(&transport), id, requests };
-        let tasks = vec![follow, checkpoints, tokio::spawn(reader.run())];
+        let tasks = vec![follow, tokio::spawn(checkpointer.run(asked)), tokio::spawn(reader.run())];
         let shared = Shared {
             raft,
             wal,
@@ -558,7 +556,7 @@ fn follow_metrics(
     cluster: ClusterId,
     id: NodeId,
     counters: &Arc<Counters>,
-    fail: Arc<watch::Sender<Option<String>>>,
+    fail: watch::Sender<Option<String>>,
 ) -> (Followed, JoinHandle<()>) {
     let mut metrics = raft.metrics();
     let counters = Arc::clone(counters);

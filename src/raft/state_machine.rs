@@ -157,8 +157,8 @@ impl StateMachine {
         let is_large = SMALL_ENTRIES_MAX < batch.len() || SMALL_BYTES_MAX < bytes;
         let decoded = batch.into_iter().map(|(entry, waiter)| Ok((Decoded::of(entry)?, waiter)));
         let batch = decoded.collect::<Result<Vec<_>, StoreError>>()?;
-        let sweeps = batch.iter().any(|((_, decoded), _)| decoded.is_sweeping());
-        if sweeps {
+        let is_long = is_large || batch.iter().any(|((_, decoded), _)| decoded.is_sweeping());
+        if is_long {
             // Readers shall not have to wait for it.
             self.store.publish()?;
         }
@@ -172,7 +172,7 @@ impl StateMachine {
                 Ok(done)
             })
         };
-        if sweeps || is_large { blocking(write) } else { write() }
+        if is_long { blocking(write) } else { write() }
     }
 
     /// Writes, then shows the batch to followers, then answers.

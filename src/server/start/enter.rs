@@ -498,7 +498,7 @@ impl Ties {
     ) -> JoinSet<Result<Next, RunError>> {
         let mut serving = JoinSet::new();
         let cluster = dir.identity.cluster;
-        let doorman = Doorman { store: dir.store.clone(), book: Arc::clone(&self.book) };
+        let doorman = Doorman::new(dir.store.clone(), Arc::clone(&self.book));
         let (peers, answer) = (self.peers.clone(), Arc::clone(&self.dispatch));
         serving.spawn(async move {
             peers::serve(&peers, answer, Arc::new(doorman), incoming.nodes).await?;

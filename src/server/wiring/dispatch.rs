@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::stream;
 
 use super::leases;
-use crate::apply;
+use crate::apply::KnownNodes;
 use crate::env::BoxFuture;
 use crate::etcd::Api;
 use crate::join::admission;
@@ -104,15 +104,20 @@ impl Answer for Dispatch {
 
 /// What this node knows of a caller.
 pub(crate) struct Doorman {
-    pub(crate) store: Store,
-    pub(crate) book: Arc<HelloBook>,
+    nodes: KnownNodes,
+    book: Arc<HelloBook>,
+}
+
+impl Doorman {
+    pub(crate) fn new(store: Store, book: Arc<HelloBook>) -> Self {
+        Self { nodes: KnownNodes::new(store), book }
+    }
 }
 
 impl Standings for Doorman {
     fn standing(&self, visitor: &Visitor) -> Standing {
         // A store that cannot be read stops the node by its own channel.
-        let record = self.store.read().and_then(|view| apply::node(&view, visitor.node));
-        let record = record.ok().flatten();
+        let record = self.nodes.node(visitor.node).ok().flatten();
         if let Some(record) = record.as_ref().filter(|record| record.retired) {
             return Standing::Removed(record.retired_reason.clone());
         }

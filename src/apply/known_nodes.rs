@@ -1,0 +1,63 @@
+//! The records of all nodes in memory, for answers that must not wait for the card: every
+//! heartbeat and every vote asks whether its sender was removed.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use super::cluster;
+use crate::mvcc::{Store, StoreError};
+use crate::proto::node::NodeRecord;
+use crate::types::NodeId;
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct KnownNodes {
+    store: Store,
+    /// With the version of the store's records from before they were read.
+    read: Mutex<Option<(u64, BTreeMap<NodeId, NodeRecord>)>>,
+}
+
+impl KnownNodes {
+    /// Reads nothing yet.
+    pub const fn new(store: Store) -> Self {
+        Self { store, read: Mutex::new(None) }
+    }
+
+    /// What the store has of a node now. Reads it only if a record has changed.
+    pub fn node(&self, id: NodeId) -> Result<Option<NodeRecord>, StoreError> {
+        let lock = || self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = self.store.records_version();
+        if let Some((_, nodes)) = lock().as_ref().filter(|(read, _)| *read == version) {
+            return Ok(nodes.get(&id).cloned());
+        }
+        let nodes = cluster::nodes(&self.store.read()?)?.into_iter().collect();
+        Ok(lock().insert((version, nodes)).1.get(&id).cloned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::tests::Machine;
+    use crate::command::Command;
+    use crate::proto::node::cluster_change::Change;
+    use crate::proto::node::{ClusterChange, Retire};
+
+    #[tokio::test]
+    async fn follows_commands_and_snapshots_and_reads_nothing_in_between() {
+        let (mut machine, mut snapshot) = (Machine::new(), Vec::new());
+        machine.store.dump(&mut snapshot).unwrap();
+        let known = KnownNodes::new(machine.store.clone());
+        let is_retired = || known.node(NodeId::new(7)).unwrap().is_some_and(|node| node.retired);
+        assert!(!is_retired());
+
+        let change = Some(Change::Retire(Retire { node: 7, ..Retire::default() }));
+        machine.apply(Command::Cluster(ClusterChange { change }));
+        assert!(is_retired());
+        machine.store.restore(&mut &snapshot[..]).await.unwrap();
+        assert!(!is_retired());
+
+        machine.store.close().await.unwrap();
+        assert!(!is_retired(), "a read would fail");
+    }
+}
