@@ -1,20 +1,22 @@
 //! The records of all nodes in memory, for answers that must not wait for the card: every
-//! heartbeat and every vote asks whether its sender was removed.
+//! heartbeat and every vote asks whether its sender was removed, and a leader looks at all nodes
+//! before it hands over.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::cluster;
 use crate::mvcc::{Store, StoreError};
 use crate::proto::node::NodeRecord;
 use crate::types::NodeId;
 
+type Records = Arc<[(NodeId, NodeRecord)]>;
+
 /// See the module documentation.
 #[derive(Debug)]
 pub struct KnownNodes {
     store: Store,
     /// With the version of the store's records from before they were read.
-    read: Mutex<Option<(u64, BTreeMap<NodeId, NodeRecord>)>>,
+    read: Mutex<Option<(u64, Records)>>,
 }
 
 impl KnownNodes {
@@ -23,15 +25,20 @@ impl KnownNodes {
         Self { store, read: Mutex::new(None) }
     }
 
-    /// What the store has of a node now. Reads it only if a record has changed.
+    /// What the store has of a node now.
     pub fn node(&self, id: NodeId) -> Result<Option<NodeRecord>, StoreError> {
+        Ok(self.all()?.iter().find(|(known, _)| *known == id).map(|(_, record)| record.clone()))
+    }
+
+    /// Every node that ever started. Reads the store only if a record has changed.
+    pub fn all(&self) -> Result<Records, StoreError> {
         let lock = || self.read.lock().unwrap_or_else(PoisonError::into_inner);
         let version = self.store.records_version();
         if let Some((_, nodes)) = lock().as_ref().filter(|(read, _)| *read == version) {
-            return Ok(nodes.get(&id).cloned());
+            return Ok(Arc::clone(nodes));
         }
-        let nodes = cluster::nodes(&self.store.read()?)?.into_iter().collect();
-        Ok(lock().insert((version, nodes)).1.get(&id).cloned())
+        let nodes = cluster::nodes(&self.store.read()?)?.into();
+        Ok(Arc::clone(&lock().insert((version, nodes)).1))
     }
 }
 

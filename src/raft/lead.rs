@@ -26,7 +26,7 @@ use crate::env::Clock;
 use crate::events::{EventId, fields};
 use crate::proto::node::{ClusterChange, NodeRecord, RaiseFormat, cluster_change};
 use crate::types::{NodeId, Term};
-use crate::{announce, apply, versions};
+use crate::{announce, versions};
 
 /// How often the leader looks.
 const TICK: Duration = Duration::from_secs(1);
@@ -161,7 +161,8 @@ impl Node {
             stopping: alive.get(&member.id).is_some_and(|health| health.stopping),
         });
         let members: BTreeSet<NodeId> = roster.members.iter().map(|member| member.id).collect();
-        let known = apply::nodes(&self.store().read()?)?;
+        // Not from the state: a leader whose card hangs must get as far as to hand over.
+        let known = self.known().all()?;
         let is_member = |id: &NodeId| members.contains(id);
         let ids = |wanted: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
             let found = known.iter().filter(|(id, record)| wanted(is_member(id), record.retired));

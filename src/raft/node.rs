@@ -33,7 +33,7 @@ use super::types::{self, StoredMembership, TypeConfig};
 use super::vacancy::{Lookout, Vacancy};
 use super::{Follow, Member, Role, Status};
 use super::{lead, stored};
-use crate::apply::{self, Operations};
+use crate::apply::{self, KnownNodes, Operations};
 use crate::env::Env;
 use crate::limits;
 use crate::mutants::{Mutant, is_planted};
@@ -104,6 +104,7 @@ pub(super) struct Shared {
     raft: Raft,
     wal: Wal,
     store: Store,
+    known: KnownNodes,
     env: Env,
     id: NodeId,
     status: watch::Receiver<Status>,
@@ -203,9 +204,8 @@ impl Node {
     pub async fn start(parts: Parts, options: &Options) -> Result<Self, StartError> {
         let Parts { env, cluster, member, wal, store, followers, transport, led_to } = parts;
         let id = member.id;
-        let view = store.read()?;
-        let (applied, caution) = (view.applied(), Caution::new(led_to, stored::end(&view, &wal)));
-        drop(view);
+        let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
+        let caution = Caution::new(led_to, end);
         let config = Arc::new(raft_config(cluster, options, caution.is_over())?);
         let mark = Arc::new(CheckpointMark::new(applied));
         let counters = Arc::new(counters(&env, options, &wal, &store)?);
@@ -245,6 +245,7 @@ impl Node {
         let shared = Shared {
             raft,
             wal,
+            known: KnownNodes::new(store.clone()),
             store,
             env,
             id,
@@ -406,6 +407,10 @@ impl Node {
     /// Itself.
     pub(super) fn id(&self) -> NodeId {
         self.shared.id
+    }
+
+    pub(super) fn known(&self) -> &KnownNodes {
+        &self.shared.known
     }
 
     pub(super) fn room(&self) -> &Room {

@@ -549,6 +549,21 @@ async fn whoever_writes_through_a_node_that_lags_waits_for_it_and_is_refused_onl
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_hands_over_without_reading_its_state() {
+    let cluster = Cluster::of(3, 10).await;
+    let leader = cluster.until_leader(|_| true).await;
+    tokio::time::sleep(secs(3)).await;
+    // Simulated time cannot pass while a read hangs, so here it fails.
+    let node = &cluster.boards[&leader].node;
+    node.store().close().await.unwrap();
+    let begin = now();
+    tokio::join!(node.leave_leadership(), async {
+        cluster.until_leader(|other| other != leader).await;
+        assert!(now() - begin < secs(1), "the others waited for a silence");
+    });
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_stops_leaves_no_gap() {
     let cluster = Cluster::of(3, 10).await;
     let leader = cluster.until_leader(|_| true).await;
