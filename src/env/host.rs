@@ -20,7 +20,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::threads::blocking;
+use super::threads::{BlockingDrop, blocking};
 use super::{BoxFuture, Clock, Disk, DiskFile, Entropy, Env, Open};
 
 /// The environment a production node runs in.
@@ -41,12 +41,13 @@ pub fn written_bytes() -> u64 {
 #[derive(Debug)]
 pub struct HostDisk;
 
+/// Who closes a removed file gives its blocks back, and may wait for the file system's journal.
 #[derive(Debug)]
 struct HostFile {
-    file: File,
+    file: BlockingDrop<File>,
     /// The same file, for reading past the page cache. Opened when first needed; `None` where that
     /// is not to be had.
-    direct: OnceLock<Option<File>>,
+    direct: OnceLock<Option<BlockingDrop<File>>>,
 }
 
 /// What direct reads are aligned to, in the file and in memory: no block device has larger sectors.
@@ -65,7 +66,8 @@ impl Disk for HostDisk {
                 options.write(true).create_new(true);
             }
         }
-        Ok(Arc::new(HostFile { file: blocking(|| options.open(path))?, direct: OnceLock::new() }))
+        let file = BlockingDrop::new(blocking(|| options.open(path))?);
+        Ok(Arc::new(HostFile { file, direct: OnceLock::new() }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -134,7 +136,7 @@ impl HostFile {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path).ok()
         };
-        self.direct.get_or_init(open).as_ref()
+        self.direct.get_or_init(|| open().map(BlockingDrop::new)).as_deref()
     }
 
     /// `None` if that is not possible here: not every file system knows direct reads, and not every
@@ -162,7 +164,7 @@ impl DiskFile for HostFile {
         // Nearly always the page cache has it, and to leave the thread would cost more than the
         // read. Whatever is wrong, the second read says it.
         let slices = &mut [IoSliceMut::new(buffer)];
-        let cached = preadv2(&self.file, slices, offset, ReadWriteFlags::NOWAIT).unwrap_or(0);
+        let cached = preadv2(&*self.file, slices, offset, ReadWriteFlags::NOWAIT).unwrap_or(0);
         match &mut buffer[cached..] {
             [] => Ok(()),
             rest => blocking(|| self.file.read_exact_at(rest, offset + cached as u64)),
@@ -174,7 +176,8 @@ impl DiskFile for HostFile {
             // So that the next read does not find what was wrong; clean pages only, hence harmless.
             if let (Ok(start), Ok(len)) = (offset.try_into(), buffer.len().try_into()) {
                 // Only advice. Where it is not taken, the direct read below makes up for it.
-                posix_fadvise(&self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
+                posix_fadvise(&*self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+                    .ok();
             }
             match self.read_direct_at(buffer, offset) {
                 Some(read) => read,

@@ -13,6 +13,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::ops::Deref;
 use std::pin::pin;
 use std::task::ready;
 
@@ -68,12 +69,60 @@ pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>)
     .await
 }
 
+/// A value whose end may take long, whichever task lets go of it last.
+#[derive(Debug)]
+pub struct BlockingDrop<T>(Option<T>);
+
+impl<T> BlockingDrop<T> {
+    /// From now on `value` is dropped in [`blocking`].
+    pub const fn new(value: T) -> Self {
+        Self(Some(value))
+    }
+}
+
+impl<T> Deref for BlockingDrop<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().unwrap_or_else(|| unreachable!("only `drop` takes it"))
+    }
+}
+
+impl<T> Drop for BlockingDrop<T> {
+    fn drop(&mut self) {
+        blocking(|| drop(self.0.take()));
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
     use futures_util::FutureExt as _;
     use tokio::sync::oneshot;
 
     use super::*;
+
+    #[test]
+    fn other_tasks_run_while_a_value_ends_and_the_end_of_the_runtime_ends_it_too() {
+        /// Tells whether a task ran during its end.
+        struct Slow(mpsc::Sender<bool>);
+        impl Drop for Slow {
+            fn drop(&mut self) {
+                let (runs, ran) = mpsc::channel();
+                tokio::spawn(async move { runs.send(()) });
+                self.0.send(ran.recv_timeout(Duration::from_secs(60)).is_ok()).unwrap();
+            }
+        }
+        let (runtime, (tells, told)) = (runtime().unwrap(), mpsc::channel());
+        let [kept, dropped] = [tells.clone(), tells].map(|tells| BlockingDrop::new(Slow(tells)));
+        runtime.spawn(std::future::pending().map(|()| drop(kept)));
+        runtime.spawn(async { drop(dropped) });
+        assert_eq!(told.recv(), Ok(true));
+        drop(runtime);
+        assert_eq!(told.recv(), Ok(false));
+    }
 
     #[tokio::test]
     async fn each_step_needs_a_turn_and_a_future_that_waits_holds_none() {

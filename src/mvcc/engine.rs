@@ -12,6 +12,7 @@ use std::sync::Arc;
 use redb::{Builder, Database, Durability, ReadTransaction, ReadableDatabase};
 
 use crate::env::Env;
+use crate::env::threads::BlockingDrop;
 
 use super::backend::{self, Backend, Drain, Epoch, Reports};
 use super::format::{self, FORMAT_KEY, Head};
@@ -93,7 +94,7 @@ impl Batch {
 /// One open file. Dropping it closes the file, and waits until everything is on the card if the drain has a
 /// thread of its own.
 pub(super) struct Engine {
-    pub(super) database: Database,
+    pub(super) database: BlockingDrop<Database>,
     pub(super) backend: Backend,
 }
 
@@ -129,7 +130,7 @@ impl Engine {
         // there; it must not become a loop of restarts.
         let database = catch_unwind(AssertUnwindSafe(open))
             .map_err(|_| StoreError::damaged("file", "the B-tree cannot be opened"))??;
-        Ok(Self { database, backend })
+        Ok(Self { database: BlockingDrop::new(database), backend })
     }
 
     /// Closes the file and completes when everything is on the card.
