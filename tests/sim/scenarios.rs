@@ -426,11 +426,12 @@ impl Scene {
             };
             let ((), written) = tokio::join!(checkpoint, writes);
             written?;
-            let struck = follower.card.disk().has_failed();
-            if !struck {
+            if !follower.card.disk().has_failed() {
                 self.write_bulk(&leader, 1).await?;
                 sleep(Duration::from_secs(1)).await;
             }
+            // The power may also go with the write that records the purge.
+            let struck = follower.card.disk().has_failed();
             follower.power_cut();
             follower.trust();
             follower.start();
