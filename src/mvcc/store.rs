@@ -295,6 +295,11 @@ impl Store {
         Ok(())
     }
 
+    /// Whether [`Store::eased`] would wait now.
+    pub fn waits_for_card(&self) -> bool {
+        futures_util::FutureExt::now_or_never(self.eased()).is_none()
+    }
+
     /// Begins to make everything written so far survive a power cut. Does not wait for the card. The log must be
     /// durable up to the last applied entry before.
     pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {

@@ -384,7 +384,8 @@ impl Node {
 
     /// Returns when the local store has this entry, so that a client reads here what it wrote here;
     /// but does not wait for this node's own card. A follower whose card takes nothing for a while
-    /// is sent nothing more, and what was written is on other cards.
+    /// is sent nothing more, and one whose state waits for the card applies nothing. What was
+    /// written is on a majority of the cards.
     async fn wait_applied_or_stalled(&self, index: LogIndex) -> Result<(), ProposeError> {
         if index <= *self.counters().applied.borrow() {
             return Ok(());
@@ -393,6 +394,9 @@ impl Node {
         while self.wal().stalled_for().is_none_or(|stalled| stalled < OWN_CARD) {
             if let Ok(result) = tokio::time::timeout(OWN_CARD_LOOK, &mut applied).await {
                 return result;
+            }
+            if self.store().waits_for_card() {
+                break;
             }
         }
         Ok(())

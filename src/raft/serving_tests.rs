@@ -2,7 +2,7 @@
 //! in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -86,9 +86,9 @@ fn put(key: &str, value: &str) -> Command {
     })
 }
 
-/// A board: its card, whether that hangs, and the process on it.
+/// A board: its card, below which path that hangs, and the process on it.
 struct Board {
-    hangs: watch::Sender<bool>,
+    hangs: watch::Sender<Option<PathBuf>>,
     node: Node,
 }
 
@@ -98,14 +98,15 @@ struct Cluster {
 }
 
 /// A card whose barriers take 5 ms, and for ever while it hangs.
-fn card(hangs: &watch::Sender<bool>) -> FaultDisk {
+fn card(hangs: &watch::Sender<Option<PathBuf>>) -> FaultDisk {
     let disk = FaultDisk::with_dir(Path::new(DIR));
     let hangs = hangs.subscribe();
-    disk.set_sync_delay(Some(Arc::new(move |_path| {
-        let mut hangs = hangs.clone();
+    disk.set_sync_delay(Some(Arc::new(move |path| {
+        let (mut hangs, path) = (hangs.clone(), path.to_owned());
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(5)).await;
-            let _gone = hangs.wait_for(|hangs| !hangs).await;
+            let _gone =
+                hangs.wait_for(|at| at.as_ref().is_none_or(|at| !path.starts_with(at))).await;
         })
     })));
     disk
@@ -146,7 +147,7 @@ impl Cluster {
     }
 
     async fn start(&mut self, id: NodeId) {
-        let hangs = watch::Sender::new(false);
+        let hangs = watch::Sender::new(None);
         let disk = card(&hangs);
         let entropy = Arc::new(SeededEntropy::new(id.get()));
         let env = Env { disk: Arc::new(disk), clock: Arc::new(RuntimeClock), entropy };
@@ -176,7 +177,7 @@ impl Cluster {
     }
 
     fn hang(&self, id: NodeId, hangs: bool) {
-        self.boards[&id].hangs.send_replace(hangs);
+        self.boards[&id].hangs.send_replace(hangs.then(|| DIR.into()));
     }
 
     /// Cuts a node off from everybody, both ways.
@@ -421,6 +422,23 @@ async fn a_followers_card_pauses_and_its_clients_do_not_wait_for_it() {
     assert!(gap < Duration::from_millis(100), "{gap:?}");
     let node = &cluster.boards[&follower].node;
     write(node, "a", "1").await;
+    assert_eq!(read(node, "a").await.unwrap().unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_followers_state_waits_for_the_card_and_its_clients_do_not() {
+    let cluster = Cluster::of(3, 5).await;
+    let follower = cluster.others(cluster.until_leader(|_| true).await)[0];
+    let Board { hangs, node } = &cluster.boards[&follower];
+    hangs.send_replace(Some(node.store().path().into()));
+    for _ in 0..limits::STATE_HELD_BYTES_MAX / 100_000 {
+        write(node, "large", &"x".repeat(100_000)).await;
+    }
+    let begin = now();
+    write(node, "a", "1").await;
+    assert!(now() - begin < Duration::from_millis(100));
+    assert_eq!(stored(node, "a"), None, "the state does not wait");
+    cluster.hang(follower, false);
     assert_eq!(read(node, "a").await.unwrap().unwrap(), "1");
 }
 

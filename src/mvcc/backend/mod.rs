@@ -141,7 +141,8 @@ pub struct Options {
     pub chunk_bytes: usize,
     /// A barrier is taken this often, because a barrier of the log waits for all that was written before it. Once more of it for
     /// each MiB that waits: log and state take turns at a busy card, and this is the state's share. The longer its turns, the fewer
-    /// barriers there are, and the sooner it has caught up. Sixteen times as much is the most, so that the log gets its own turn.
+    /// barriers there are, and the sooner it has caught up. It grows for as long as memory lasts: a log that catches up after
+    /// a pause takes turns of 2 MiB.
     pub burst_bytes: usize,
     /// Longest pause after each such barrier: the log's turn. The more waits for the card the shorter it is, and none while an
     /// epoch's worth does: otherwise the log would soon wait for the state.
@@ -171,7 +172,7 @@ impl Options {
 
     /// How much is written at once while so many bytes wait.
     fn burst_with(&self, waiting_bytes: usize) -> usize {
-        self.burst_bytes.saturating_mul(1 + (waiting_bytes >> 20).min(15))
+        self.burst_bytes.saturating_mul(1 + (waiting_bytes >> 20).min(31))
     }
 }
 
@@ -183,7 +184,7 @@ impl Default for Options {
             eased_bytes: limits::STATE_HELD_BYTES_MAX - limits::STATE_CACHE_BYTES_MAX / 2,
             epoch_bytes_max: 4 << 20,
             chunk_bytes: 32 << 10,
-            burst_bytes: 64 << 10,
+            burst_bytes: 80 << 10,
             pause: Duration::from_millis(20),
             spare_zones: 16,
             starved_retry: Duration::from_secs(1),
@@ -251,6 +252,8 @@ struct State {
     unhurried_until: Option<Instant>,
     /// Somebody waits for all of it.
     is_awaited: bool,
+    /// redb has written nothing since its last barrier: its own buffer takes the next batches.
+    is_flushed: bool,
     /// What is on the card of the oldest sealed epoch.
     written_bytes: usize,
     /// Another file has taken this one's place: nothing is written any more.
@@ -262,6 +265,13 @@ impl State {
     /// What is held and not on the card yet.
     fn waiting_bytes(&self) -> usize {
         self.overlay.held_bytes().saturating_sub(self.written_bytes)
+    }
+
+    /// A checkpoint only moves what redb held to here. To wait until that is on the card would stop all writes for nothing.
+    fn is_eased(&self, options: &Options) -> bool {
+        let has_room =
+            self.overlay.held_bytes() + options.epoch_bytes_max <= options.held_bytes_max;
+        self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_room)
     }
 
     fn has_time(&self, now: Instant) -> bool {
@@ -445,11 +455,8 @@ impl Backend {
                     let now = progress.borrow_and_update();
                     now.finished || now.starved.is_some() || now.stopped.is_some()
                 };
-                let waiting = shared.lock().waiting_bytes();
-                if useless
-                    || waiting <= shared.options.eased_bytes
-                    || progress.changed().await.is_err()
-                {
+                let is_eased = shared.lock().is_eased(&shared.options);
+                if useless || is_eased || progress.changed().await.is_err() {
                     return;
                 }
             }
@@ -571,6 +578,7 @@ impl Backend {
 
     fn hold(&self, first: u32, data: &[u8]) -> io::Result<()> {
         let mut state = self.wait_for_room(data.len())?;
+        state.is_flushed = false;
         for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK_BYTES)) {
             state.overlay.write(block, bytes.into());
         }
@@ -653,6 +661,7 @@ impl redb::StorageBackend for Backend {
             return Err(failure.to_io());
         }
         self.seal(&mut state);
+        state.is_flushed = true;
         Ok(())
     }
 
@@ -712,7 +721,32 @@ mod tests {
         assert_eq!(options.pause_with(usize::MAX), Duration::ZERO);
         assert_eq!(options.burst_with(0), options.burst_bytes);
         assert_eq!(options.burst_with(4 << 20), 5 * options.burst_bytes);
-        assert_eq!(options.burst_with(usize::MAX), 16 * options.burst_bytes);
+        assert_eq!(options.burst_with(usize::MAX), 32 * options.burst_bytes);
+    }
+
+    #[test]
+    fn nobody_waits_for_what_a_checkpoint_brought_while_redb_and_memory_have_room() {
+        use futures_util::FutureExt as _;
+        use redb::StorageBackend as _;
+
+        let options = Options {
+            eased_bytes: 2 * BLOCK_BYTES,
+            epoch_bytes_max: 2 * BLOCK_BYTES,
+            held_bytes_max: 6 * BLOCK_BYTES,
+            ..Options::default()
+        };
+        let (env, dir) = (crate::env::host::env(), tempfile::tempdir().unwrap());
+        let (backend, _drain) = Backend::open(&env, &dir.path().join("state"), options).unwrap();
+        backend.set_len(space::offset_of(5)).unwrap();
+        let is_eased = || backend.eased().now_or_never().is_some();
+        let before_and_after_a_barrier = [0, 1, 2, 3, 4].map(|block| {
+            backend.write(space::offset_of(block), &[7; BLOCK_BYTES]).unwrap();
+            let before = is_eased();
+            backend.sync_data().unwrap();
+            (before, is_eased())
+        });
+        let expected = [(true, true), (true, true), (false, true), (false, true), (false, false)];
+        assert_eq!(before_and_after_a_barrier, expected);
     }
 
     #[test]

@@ -146,6 +146,7 @@ fn shared(
             waiting: false,
             unhurried_until: None,
             is_awaited: false,
+            is_flushed: false,
             written_bytes: 0,
             retired: false,
             stopped: None,
