@@ -249,6 +249,8 @@ impl Subject {
             format!("client-listen: {own}:2379"),
             format!("peer-listen: {own}:2380"),
             format!("metrics-listen: {own}:2381"),
+            // etcd makes none without K3s. The first one would count 48 times in an idle day.
+            "etcd-disable-snapshots: true".to_owned(),
         ];
         if number == 1 {
             lines.push("cluster-init: true".to_owned());
