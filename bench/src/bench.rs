@@ -230,12 +230,12 @@ async fn run(
         _ => 9,
     };
     let connections = cluster.connections(count, PATIENCE).await?;
+    let updaters = if let Work::Update { clients } = work { clients } else { 0 };
+    let revisions = updates::revisions(&connections[0], updaters).await?;
     let before = cluster.look().await?;
     let recorder = match work {
         Work::Put { clients, size } => puts::closed_loop(&connections, clients, size, length).await,
-        Work::Update { clients } => {
-            updates::closed_loop(&connections, clients, 1_024, length).await
-        }
+        Work::Update { .. } => updates::closed_loop(&connections, revisions, 1_024, length).await,
         Work::Isolated => puts::open_loop(&connections, ISOLATED_WRITES_S, length).await,
         Work::Mixed => puts::mixed(&connections, 32, length).await,
         _ => burst::churn(&connections, (settings.seconds * 20.0) as usize).await,

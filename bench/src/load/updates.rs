@@ -1,8 +1,11 @@
 //! Updates as an API server makes them: each names the revision that it replaces. kine takes no other writes.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, Compare, CompareOp, Error, KvClient, Txn, TxnOp, TxnOpResponse};
+use etcd_client::{
+    Client, Compare, CompareOp, Error, GetOptions, KvClient, Txn, TxnOp, TxnOpResponse,
+};
 use tokio::task::JoinSet;
 
 use super::{Random, Recorder};
@@ -10,9 +13,13 @@ use super::{Random, Recorder};
 /// Objects of each client, so that no two clients meet.
 pub const OBJECTS: usize = 50;
 
+fn prefix(client: usize) -> String {
+    format!("/registry/bench/{client:04}/")
+}
+
 /// The key of one object of one client.
 pub fn key(client: usize, object: usize) -> String {
-    format!("/registry/bench/{client:04}/{object:04}")
+    format!("{}{object:04}", prefix(client))
 }
 
 /// Puts a value in the place of the one with this revision; 0 stands for none. The new revision, or `Err` with the one that is there.
@@ -36,27 +43,48 @@ pub async fn replace(
     Ok(Err(found.unwrap_or(0)))
 }
 
-/// `clients` clients update objects of `size` bytes one after the other for `length`.
+/// For each client, the revisions that earlier rounds have left. To learn them from refused updates would take most of a slow
+/// subject's round.
+pub async fn revisions(client: &Client, clients: usize) -> Result<Vec<[i64; OBJECTS]>, Error> {
+    let mut all = Vec::new();
+    for number in 0..clients {
+        let options = Some(GetOptions::new().with_prefix());
+        let listed = client.kv_client().get(prefix(number), options).await?;
+        let found: BTreeMap<_, _> =
+            listed.kvs().iter().map(|kv| (kv.key(), kv.mod_revision())).collect();
+        all.push(std::array::from_fn(|object| {
+            found.get(key(number, object).as_bytes()).copied().unwrap_or(0)
+        }));
+    }
+    Ok(all)
+}
+
+/// One client for each of `revisions` updates objects of `size` bytes one after the other for `length`.
 pub async fn closed_loop(
     connections: &[Client],
-    clients: usize,
+    revisions: Vec<[i64; OBJECTS]>,
     size: usize,
     length: Duration,
 ) -> Recorder {
     let recorder = Recorder::new();
     let mut tasks = JoinSet::new();
-    for number in 0..clients {
+    for (number, revisions) in revisions.into_iter().enumerate() {
         let client = connections[number % connections.len()].kv_client();
-        tasks.spawn(update_on(client, recorder.clone(), number, size));
+        tasks.spawn(update_on(client, recorder.clone(), number, revisions, size));
     }
     recorder.run_for(length).await;
     tasks.join_all().await;
     recorder
 }
 
-async fn update_on(mut client: KvClient, recorder: Recorder, number: usize, size: usize) {
+async fn update_on(
+    mut client: KvClient,
+    recorder: Recorder,
+    number: usize,
+    mut revisions: [i64; OBJECTS],
+    size: usize,
+) {
     let mut random = Random::new(number as u64 + 1);
-    let mut revisions = [0; OBJECTS];
     for turn in 0.. {
         if !recorder.goes_on() {
             return;
@@ -70,7 +98,7 @@ async fn update_on(mut client: KvClient, recorder: Recorder, number: usize, size
                 revisions[object] = revision;
                 recorder.succeeded("update", begin.elapsed(), bytes);
             }
-            // Of an earlier round.
+            // Of a write that failed and was made all the same.
             Ok(Err(revision)) => revisions[object] = revision,
             Err(error) => {
                 recorder.failed(&error);
