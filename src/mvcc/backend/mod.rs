@@ -134,6 +134,7 @@ pub struct Options {
     pub held_bytes_max: usize,
     /// While more than this waits for the card, [`Backend::eased`] does. More than an epoch, so that the drain always has one to
     /// write; and an epoch less than what may be held, which counts what is written of an epoch until all of it is.
+    /// Right after a checkpoint more may wait, because redb's own buffer is empty then.
     pub eased_bytes: usize,
     /// An open epoch this large is closed without waiting for redb's barrier.
     pub epoch_bytes_max: usize,
