@@ -142,6 +142,12 @@ pub(super) fn millis_until(now: Instant, deadline: Instant) -> u64 {
 const OWN_CARD: Duration = Duration::from_millis(50);
 const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
 
+/// A log that catches up after a pause has one barrier after the other, none of them long. So the
+/// time that the client has `waited` counts as well as that of the running `barrier`.
+fn is_card_in_the_way(barrier: Option<Duration>, waited: Duration) -> bool {
+    barrier.is_some_and(|barrier| OWN_CARD <= barrier.max(waited))
+}
+
 /// Longest a callee works on what it was asked, whatever the caller wants.
 const ASKED_MAX: Duration = Duration::from_secs(60);
 
@@ -391,7 +397,8 @@ impl Node {
             return Ok(());
         }
         let mut applied = std::pin::pin!(self.wait_applied(index));
-        while self.wal().stalled_for().is_none_or(|stalled| stalled < OWN_CARD) {
+        let (clock, begin) = (&self.env().clock, self.env().clock.now());
+        while !is_card_in_the_way(self.wal().stalled_for(), clock.now() - begin) {
             if let Ok(result) = tokio::time::timeout(OWN_CARD_LOOK, &mut applied).await {
                 return result;
             }
@@ -459,6 +466,15 @@ mod tests {
         ] {
             assert_eq!(judge(answer.clone()), Attempt::Failed(error), "{answer:?}");
         }
+    }
+
+    #[test]
+    fn a_client_is_answered_early_only_because_of_the_card() {
+        let short = OWN_CARD / 2;
+        assert!(is_card_in_the_way(Some(OWN_CARD), Duration::ZERO));
+        assert!(is_card_in_the_way(Some(short), OWN_CARD));
+        assert!(!is_card_in_the_way(Some(short), short));
+        assert!(!is_card_in_the_way(None, 100 * OWN_CARD));
     }
 
     #[test]
