@@ -34,12 +34,13 @@ use crate::env::threads::blocking;
 const MAGIC: &[u8; 8] = b"k3sstate";
 const STREAM_VERSION: u32 = 1;
 
-/// Records gathered before a chunk is packed. A larger record makes a larger chunk.
-const CHUNK_BYTES: usize = 128 << 10;
+/// Records gathered before a chunk is packed. A larger record makes a larger chunk. Few, because the thread of all tasks
+/// encrypts and sends it, and writes wait meanwhile.
+const CHUNK_BYTES: usize = 32 << 10;
 /// Largest chunk believed: a full one and the largest record there can be, with room to spare.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
-/// What a receiver gathers between commits.
-const COMMIT_BYTES: usize = 1 << 20;
+/// What a receiver gathers between commits: less than a millisecond of work.
+const COMMIT_BYTES: usize = 128 << 10;
 
 const KIND_RECORDS: u8 = 1;
 const KIND_END: u8 = 2;

@@ -166,7 +166,8 @@ impl Sending {
             Ok(unit) => {
                 let unit = unit?;
                 self.moving.moved(unit.len() as u64, self.units.records());
-                self.free_at = Instant::now() + time_of(unit.len() as u64);
+                // From when it was due: a timer ends late by as much as a small unit may take.
+                self.free_at = (self.free_at + time_of(unit.len() as u64)).max(Instant::now());
                 Some(unit)
             }
             Err(error) => {
