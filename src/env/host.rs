@@ -15,7 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
+use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag, PosixFadviseAdvice, posix_fadvise};
+use nix::libc;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 use rustix::io::{ReadWriteFlags, preadv2};
@@ -202,6 +204,25 @@ impl DiskFile for HostFile {
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(blocking(|| self.file.sync_data())))
+    }
+
+    fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(std::future::ready(blocking(|| write_out(&self.file))))
+    }
+}
+
+#[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
+fn write_out(file: &File) -> io::Result<()> {
+    let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        | libc::SYNC_FILE_RANGE_WRITE
+        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: it takes numbers, and the descriptor is open while `file` is borrowed. A length of 0
+    // means the whole file.
+    match Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) }) {
+        Ok(_) => Ok(()),
+        // Some sandboxes lack the call.
+        Err(Errno::ENOSYS | Errno::EPERM) => file.sync_data(),
+        Err(errno) => Err(errno.into()),
     }
 }
 

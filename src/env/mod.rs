@@ -113,6 +113,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// A future, because a simulated card takes simulated time. On the host it blocks the calling
     /// task.
     fn sync(&self) -> BoxFuture<'_, io::Result<()>>;
+    /// Returns when the card has taken what was written, which need not survive a power cut yet.
+    /// For a long write in pieces: in a file that grows, a barrier after each would also commit the
+    /// file system's journal. An error means what it means for [`DiskFile::sync`], which will not
+    /// report it again.
+    fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.sync()
+    }
 }
 
 /// Time. Timers and leases use only `now`; `wall` is for people and certificates.

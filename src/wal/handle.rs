@@ -313,8 +313,8 @@ pub(super) struct State {
     queue: VecDeque<Batch>,
     idle_buffers: Vec<FrameBuffer>,
     in_flight_done: Vec<Done>,
-    /// Blocks left in the active segment, and how many it has.
-    room: (u32, u32),
+    /// Blocks left in the active segment.
+    room: u32,
     filler: FillerState,
     /// A slot is being filled: the filler wants to know when a barrier has returned.
     filling: bool,
@@ -634,8 +634,7 @@ impl Shared {
         if matches!(state.filler, FillerState::Awaited) {
             return Some(0);
         }
-        let (left, _) = state.room;
-        state.spares.is_empty().then(|| segment::offset_of(left))
+        state.spares.is_empty().then(|| segment::offset_of(state.room))
     }
 
     /// A chunk written now would share the card with somebody's barrier.
@@ -708,12 +707,10 @@ impl State {
         self.segments.len() + self.spares.len() + usize::from(self.taken.is_some())
     }
 
-    /// A slot should be filled: too few exist, or none is spare and the active segment is half
-    /// full.
+    /// A slot should be filled: too few exist, or none is spare. A used one becomes spare only
+    /// when the next segment has begun, so to wait would save nothing.
     fn wants_slot(&self, options: &Options) -> bool {
-        let (left, blocks) = self.room;
-        let needed = matches!(self.filler, FillerState::Awaited) || left <= blocks / 2;
-        self.slots() < options.slots_min || (self.spares.is_empty() && needed)
+        self.slots() < options.slots_min || self.spares.is_empty()
     }
 
     fn has_too_many(&self, options: &Options) -> bool {

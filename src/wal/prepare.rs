@@ -45,9 +45,8 @@ use crate::mutants::{Mutant, is_planted};
 /// as long as one chunk takes.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// The same when there is no time for pauses. Each chunk has a barrier, and changes the file's
-/// metadata with it.
-const HURRIED_CHUNK_BYTES: usize = 512 << 10;
+/// Most chunks in one turn at the card: as much as the writer takes when it catches up.
+const CHUNKS_MAX: u64 = 16;
 
 /// Pauses are so many times shorter while nobody writes.
 const IDLE: u32 = 20;
@@ -55,26 +54,11 @@ const IDLE: u32 = 20;
 /// Pause after a failure nobody waits for: a full card, mostly.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// How filling has to go on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pace {
-    /// With pauses.
-    Ahead,
-    /// The next chunk now, to be as fast as the writer.
-    Due,
-    /// Twice as fast is not enough, as when filling begins with half of the segment left.
-    Late,
-}
-
-impl Pace {
-    /// The writer needs the slot after `left` more bytes; the filler wants to be `lead` earlier.
-    const fn of(left: Option<u64>, missing: u64, lead: u64) -> Self {
-        match left {
-            Some(left) if 2 * left < missing => Self::Late,
-            Some(left) if left < missing + lead => Self::Due,
-            Some(_) | None => Self::Ahead,
-        }
-    }
+/// Chunks that are due now, to be as fast as the writer. It needs the slot after `left` more bytes;
+/// the filler wants to be `lead` earlier.
+fn chunks_due(left: Option<u64>, missing: u64, lead: u64) -> u64 {
+    let behind = left.map_or(0, |left| (missing + lead).saturating_sub(left));
+    behind.div_ceil(CHUNK_BYTES as u64).min(CHUNKS_MAX)
 }
 
 /// The lowest slot number that is not used.
@@ -203,21 +187,15 @@ impl Filler {
         let shared = &self.shared;
         let slot_bytes = shared.options.segment_bytes;
         let file = create(&shared.env, &shared.dir, number)?;
-        let zeros = vec![0; HURRIED_CHUNK_BYTES];
+        let zeros = vec![0; CHUNK_BYTES];
         let (mut offset, mut barriers) = (0, 0);
         while offset < slot_bytes {
             let lead =
                 shared.env.entropy.next_u64() % (2 * CHUNK_BYTES as u64).min(slot_bytes / 32);
-            let pace =
-                |shared: &Shared| Pace::of(shared.bytes_until_needed(), slot_bytes - offset, lead);
+            let due = |lead| chunks_due(shared.bytes_until_needed(), slot_bytes - offset, lead);
             let before = std::mem::replace(&mut barriers, shared.counters.barriers.load(Relaxed));
             let pause = shared.options.fill_pause / if before == barriers { IDLE } else { 1 };
-            self.pause_unless(
-                |shared| pace(shared) != Pace::Ahead,
-                shared.env.entropy.about(pause),
-            )
-            .await;
-            let chunk = if pace(shared) == Pace::Late { HURRIED_CHUNK_BYTES } else { CHUNK_BYTES };
+            self.pause_unless(|_| 0 < due(lead), shared.env.entropy.about(pause)).await;
             // One barrier is waited for, not more: under load there is always another, and a slot
             // that is not ready in time stalls everybody.
             if shared.must_filling_wait() {
@@ -226,11 +204,14 @@ impl Filler {
             if shared.is_closed() {
                 return Ok(None);
             }
-            let bytes = fill_chunk(file.as_ref(), &zeros[..chunk], offset, slot_bytes)?;
-            file.sync().await?;
-            super::stats::add(&shared.counters.fill_bytes, bytes);
-            offset += bytes;
+            let (begin, end) = (offset, offset + due(0).max(1) * CHUNK_BYTES as u64);
+            while offset < end.min(slot_bytes) {
+                offset += fill_chunk(file.as_ref(), &zeros, offset, slot_bytes)?;
+            }
+            file.write_out().await?;
+            super::stats::add(&shared.counters.fill_bytes, offset - begin);
         }
+        file.sync().await?;
         let (dir, identity) = (&shared.dir, self.identity);
         finish(&shared.env, dir, number, identity, slot_bytes).await.map(Some)
     }
@@ -253,16 +234,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filling_keeps_up_with_the_writer_long_before_it_has_to_hurry() {
-        for (left, pace) in [
-            (None, Pace::Ahead),
-            (Some(110), Pace::Ahead),
-            (Some(109), Pace::Due),
-            (Some(50), Pace::Due),
-            (Some(49), Pace::Late),
-            (Some(0), Pace::Late),
+    fn filling_makes_up_for_what_it_is_behind_the_writer() {
+        let chunk = CHUNK_BYTES as u64;
+        for (left, due) in [
+            (None, 0),
+            (Some(50 * chunk + 10), 0),
+            (Some(50 * chunk + 9), 1),
+            (Some(45 * chunk + 10), 5),
+            (Some(0), CHUNKS_MAX),
         ] {
-            assert_eq!(Pace::of(left, 100, 10), pace, "{left:?}");
+            assert_eq!(chunks_due(left, 50 * chunk, 10), due, "{left:?}");
         }
     }
 }

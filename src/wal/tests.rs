@@ -405,6 +405,19 @@ async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
 }
 
 #[tokio::test]
+async fn a_log_that_outgrows_its_slots_has_a_whole_segment_of_time_to_fill_the_next() {
+    let bench = bench().await;
+    let mut index = 0;
+    while bench.wal.stats().live_segments <= options().slots_min {
+        index += 1;
+        bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
+        assert!(bench.wal.flush().await.is_ok());
+        settle().await;
+        assert_eq!(bench.wal.stats().spare_slots, 1, "after entry {index}");
+    }
+}
+
+#[tokio::test]
 async fn filling_ahead_that_fails_is_tried_again_when_nobody_waits() {
     let bench = bench().await;
     bench.disk.fail(Fault {
@@ -418,7 +431,7 @@ async fn filling_ahead_that_fails_is_tried_again_when_nobody_waits() {
         assert!(bench.wal.flush().await.is_ok());
     }
     settle().await;
-    // The spare is there; the next is wanted when that is in use and half full.
+    // The spare is there; the next is wanted when that is in use.
     for index in 11..=24 {
         bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
         assert!(bench.wal.flush().await.is_ok());

@@ -104,7 +104,7 @@ impl Appender {
 
     /// Whether the segment has room.
     pub(super) fn fits(&self, blocks: u32) -> bool {
-        blocks <= self.segment.slot.copy_block().saturating_sub(self.next_block)
+        blocks <= self.room()
     }
 
     /// Goes on in another slot. `oldest_live` is the oldest segment that holds an entry, if there
@@ -185,10 +185,9 @@ impl Appender {
         self.position.state
     }
 
-    /// Blocks left in the segment, and how many it has.
-    pub(super) fn room(&self) -> (u32, u32) {
-        let end = self.segment.slot.copy_block();
-        (end.saturating_sub(self.next_block), end)
+    /// Blocks left in the segment.
+    pub(super) fn room(&self) -> u32 {
+        self.segment.slot.copy_block().saturating_sub(self.next_block)
     }
 }
 

@@ -17,7 +17,7 @@ mod support;
 use std::time::Duration;
 
 use card::{Card, Counters};
-use k3s_server::env::{Env, host};
+use k3s_server::env::{Env, Open, host};
 use k3s_server::testkit::{ManualClock, Random};
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term};
 use k3s_server::wal::{Identity, Options, Record, Urgency, Wal};
@@ -50,13 +50,20 @@ struct Log {
 impl Log {
     async fn open(card: Card, env: &Env, linger: Duration) -> Self {
         let identity = Identity { cluster: ClusterId::new(1), node: NodeId::new(1) };
-        // Slots of ordinary size; none is filled ahead while we count.
-        let options = Options { linger, slots_min: 1, ..Options::default() };
+        // Slots of ordinary size; the spare is filled before we count.
+        let options =
+            Options { linger, slots_min: 2, fill_pause: Duration::ZERO, ..Options::default() };
         let path = card.mount_point().join("wal");
         let (wal, _, writer) = Wal::open(env, &path, identity, options).await.unwrap();
         let thread = writer.spawn_thread().unwrap();
         let mut log = Self { wal, thread, next: 1, random: Random::new(1), card };
         log.append(1, Urgency::Urgent).await.unwrap();
+        let filled = async {
+            while log.wal.stats().spare_slots == 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(120), filled).await.unwrap();
         log.card.settle();
         log
     }
@@ -146,6 +153,25 @@ async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
     let cost = log.card.counters() - before;
     log.close().await;
     assert_eq!(cost, Counters { bytes: ROUNDS * BLOCK, flushes: ROUNDS });
+}
+
+#[tokio::test]
+async fn a_piece_of_a_growing_file_is_written_out_without_the_journal_that_a_barrier_costs() {
+    let Some(card) = card() else { return };
+    let file = host::env().disk.open(&card.mount_point().join("grows"), Open::Create).unwrap();
+    card.settle();
+
+    const PIECE: u64 = 8 * BLOCK;
+    let before = card.counters();
+    for done in 1..=20 {
+        file.write_at(&vec![7; PIECE.try_into().unwrap()], (done - 1) * PIECE).unwrap();
+        file.write_out().await.unwrap();
+        assert_eq!(card.counters() - before, Counters { bytes: done * PIECE, flushes: 0 });
+    }
+    let before = card.counters();
+    file.sync().await.unwrap();
+    let journal = card.counters() - before;
+    assert!(3 * BLOCK <= journal.bytes && 0 < journal.flushes, "{journal:?}");
 }
 
 /// When something is written in a minute of an idle cluster of three servers and five nodes, in ms,

@@ -444,4 +444,8 @@ impl DiskFile for LogFile {
             synced
         })
     }
+
+    fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.file.write_out()
+    }
 }

@@ -364,6 +364,11 @@ impl DiskFile for CardFile {
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(Barrier { file: self, covered: None, polls: 0 })
     }
+
+    /// Waits and fails as a barrier does, and covers nothing.
+    fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(Barrier { file: self, covered: Some(0), polls: 0 })
+    }
 }
 
 /// Takes a few polls, so that redb's operations and the drain's interleave.

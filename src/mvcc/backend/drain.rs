@@ -201,7 +201,11 @@ impl Drain {
     /// Writes the first `len` bytes of what has gathered. Before that it is the log's turn, if it is.
     async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), Failure> {
         if row.burst_max <= row.burst {
-            self.sync().await?;
+            self.shared
+                .file
+                .write_out()
+                .await
+                .map_err(|error| Failure::io(Operation::Sync, error))?;
             self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
             // For whoever waits to write more.
             self.shared.progress.send_modify(|_| {});
@@ -356,7 +360,7 @@ struct Row {
     blocks: usize,
     /// Sectors taken so far.
     sectors: u32,
-    /// Bytes written since the last barrier, and how many there may be.
+    /// Bytes written in this turn, and how many there may be.
     burst: usize,
     burst_max: usize,
 }

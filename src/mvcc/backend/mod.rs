@@ -60,7 +60,7 @@
 //! # Cost
 //!
 //! A record takes two blocks per 330 changed ones, and a checkpoint, which has two epochs, two barriers more than a plain
-//! file, and one for each piece ([`Options::burst_bytes`]). Once per 32 to 63 such blocks the whole map is written anew (twice
+//! file. Once per 32 to 63 such blocks the whole map is written anew (twice
 //! 200 KiB for a database of 100 MB). The file may be twice as long as what it holds; before it grows further, blocks in
 //! half-empty zones are written once more. Memory: 12 bytes per block, and the held writes. Processor: some 10 us to compress a block,
 //! against the 200 that a card takes to write it.
@@ -138,14 +138,14 @@ pub struct Options {
     pub eased_bytes: usize,
     /// An open epoch this large is closed without waiting for redb's barrier.
     pub epoch_bytes_max: usize,
-    /// Largest single write, and the most between two barriers while there is time: a barrier of the log waits for it.
+    /// Largest single write, and the most in one turn while there is time: a barrier of the log waits for it.
     pub chunk_bytes: usize,
-    /// A barrier is taken this often, because a barrier of the log waits for all that was written before it. Once more of it for
-    /// each MiB that waits: log and state take turns at a busy card, and this is the state's share. The longer its turns, the fewer
-    /// barriers there are, and the sooner it has caught up. It grows for as long as memory lasts: a log that catches up after
+    /// So much is written out in one turn, because a barrier of the log waits for all that was written before it. Once more of it for
+    /// each MiB that waits: log and state take turns at a busy card, and this is the state's share. The longer its turns,
+    /// the sooner it has caught up. It grows for as long as memory lasts: a log that catches up after
     /// a pause takes turns of 2 MiB.
     pub burst_bytes: usize,
-    /// Longest pause after each such barrier: the log's turn. The more waits for the card the shorter it is, and none while an
+    /// Longest pause after each of them: the log's turn. The more waits for the card the shorter it is, and none while an
     /// epoch's worth does: otherwise the log would soon wait for the state.
     pub pause: Duration,
     /// Zones of 256 KiB that the file may have beside twice those it needs: a small database is never tidied up.

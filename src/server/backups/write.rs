@@ -29,17 +29,17 @@ pub(super) const UNFINISHED: &str = ".unfinished";
 /// directory.
 const ABANDONED: Duration = Duration::from_hours(1);
 
-/// What goes to the card between two barriers.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
+/// What goes to the card at once: a barrier of the log waits some 3 ms for it.
+pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// Room that a backup leaves on its file system: the datastore comes first.
 const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// Longest pause after a piece, so that a card that hangs once does not cost minutes.
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(2);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Between two looks at a log that waits for its card.
-pub(super) const STALL_POLL: Duration = Duration::from_millis(20);
+pub(super) const STALL_POLL: Duration = Duration::from_millis(2);
 
 /// How long the log has the card for itself after a piece that took so long.
 ///
@@ -167,6 +167,7 @@ pub(super) async fn into_file(
     let mut out = Out { env, node, file: &*file, at: 0, pending, sum, logged };
     fill(&mut out).await?;
     out.flush().await?;
+    file.sync().await?;
     out.read_back().await?;
     env.disk.rename(&unfinished.path, path)?;
     env.disk.sync_dir(directory)?;
@@ -258,7 +259,7 @@ impl Out<'_> {
         let begin = self.give_way().await;
         self.sum.update(&self.pending);
         self.file.write_at(&self.pending, self.at)?;
-        self.file.sync().await?;
+        self.file.write_out().await?;
         self.at += self.pending.len() as u64;
         self.pending.clear();
         self.rest(begin).await;

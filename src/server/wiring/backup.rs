@@ -22,8 +22,8 @@ use crate::raft::{Member, Node};
 use crate::server::ending::stopped;
 use crate::types::{ClusterId, LogId, Revision};
 
-/// History read from the store at a time.
-const CHUNK_BYTES: usize = 1 << 20;
+/// History read from the store at a time. A write may wait for the processor meanwhile.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// One moment of the store, and what etcd's file wants to know besides.
 struct Moment {

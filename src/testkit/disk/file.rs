@@ -100,6 +100,17 @@ impl DiskFile for FaultFile {
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.wait_for_card(true)
+    }
+
+    fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.wait_for_card(false)
+    }
+}
+
+impl FaultFile {
+    /// Writing out takes as long as a barrier and fails as one, but makes nothing durable.
+    fn wait_for_card(&self, is_barrier: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let (failure, upto, delay) = {
                 let mut world = self.lock_to_change()?;
@@ -120,6 +131,7 @@ impl DiskFile for FaultFile {
                     inode.forget(upto);
                     return Err(World::error(failure));
                 }
+                None if !is_barrier => return Ok(()),
                 None if lying => {}
                 None => inode.settle(upto),
             }
