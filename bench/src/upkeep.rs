@@ -125,7 +125,8 @@ async fn refill(
     leader: usize,
     measures: &mut Measures,
 ) -> Result<(), Failure> {
-    let away = (leader + 1) % cluster.len();
+    // Not the last one, which has not joined yet.
+    let away = usize::from(leader == 0);
     cluster.end(away, sys::SIGTERM);
     cluster.slow(false)?;
     let connections = cluster.connections(9, PATIENCE).await?;
