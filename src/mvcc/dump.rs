@@ -39,7 +39,7 @@ const STREAM_VERSION: u32 = 1;
 const CHUNK_BYTES: usize = 32 << 10;
 /// Largest chunk believed: a full one and the largest record there can be, with room to spare.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
-/// What a receiver gathers between commits: less than a millisecond of work.
+/// What a receiver gathers between commits. Little, so that none keeps a core for long.
 const COMMIT_BYTES: usize = 128 << 10;
 
 const KIND_RECORDS: u8 = 1;

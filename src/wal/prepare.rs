@@ -211,6 +211,7 @@ impl Filler {
             file.write_out().await?;
             super::stats::add(&shared.counters.fill_bytes, offset - begin);
         }
+        // The header says that the zeros are there, so it must not reach the card before them.
         file.sync().await?;
         let (dir, identity) = (&shared.dir, self.identity);
         finish(&shared.env, dir, number, identity, slot_bytes).await.map(Some)
