@@ -10,6 +10,7 @@
 
 mod damage;
 mod disk;
+mod large_map;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -12,7 +12,6 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crate::env::Env;
 
@@ -21,6 +20,7 @@ use super::overlay::Writes;
 use super::pack;
 use super::read::{From, read_packed};
 use super::space::{BLOCK_BYTES, Place, Space, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
+use super::turn::Turn;
 use super::{Epoch, Failure, Operation, Shared};
 
 /// The only writer of the file. See [`super`] for the order in which it writes.
@@ -108,7 +108,7 @@ impl Drain {
     }
 
     async fn write_epoch(&mut self, writes: &Writes) -> Result<(), Failure> {
-        let mut row = Row::new(self.turn().0);
+        let mut row = Row::new(self.turn());
         let mut changes = BTreeMap::new();
         let mut packed = Vec::new();
         for (block, bytes) in &writes.blocks {
@@ -139,7 +139,7 @@ impl Drain {
             let mut state = self.shared.lock();
             state.overlay.complete(&record, |place| self.space.release(&place.sectors()));
             state.written_bytes = 0;
-            state.is_awaited &= !state.overlay.is_drained();
+            state.is_hurried &= !state.overlay.is_drained();
         }
         self.shared.progress.send_modify(|progress| {
             // A retired file is as durable as it will ever be needed.
@@ -200,32 +200,32 @@ impl Drain {
 
     /// Writes the first `len` bytes of what has gathered. Before that it is the log's turn, if it is.
     async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), Failure> {
-        if row.burst_max <= row.burst {
-            self.shared
-                .file
-                .write_out()
-                .await
-                .map_err(|error| Failure::io(Operation::Sync, error))?;
+        if row.turn.is_over() {
+            self.write_out().await?;
             self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
             // For whoever waits to write more.
             self.shared.progress.send_modify(|_| {});
-            let (burst_max, pause) = self.turn();
-            (row.burst, row.burst_max) = (0, burst_max);
-            self.env.clock.sleep(pause).await;
+            row.turn = self.next_turn().await;
         }
         self.shared.lock().stats.data_bytes += len as u64;
         self.write(Operation::Write, &row.bytes[..len], sector_offset(row.at)).await?;
-        row.burst += len;
+        row.turn.take(len);
         row.at += sectors_for(len);
         row.bytes.drain(..len);
         Ok(())
     }
 
-    /// The state's share of the card, and the log's.
-    fn turn(&self) -> (usize, Duration) {
+    fn turn(&self) -> Turn {
         let state = self.shared.lock();
         let has_time = state.has_time(self.env.clock.now());
-        self.shared.options.turn(state.waiting_bytes(), has_time)
+        Turn::new(&self.shared.options, state.waiting_bytes(), has_time)
+    }
+
+    /// Leaves the card to the log first.
+    async fn next_turn(&self) -> Turn {
+        let turn = self.turn();
+        self.env.clock.sleep(turn.pause).await;
+        turn
     }
 
     async fn write_record(&mut self, record: &Record) -> Result<(), Failure> {
@@ -235,7 +235,7 @@ impl Drain {
             Some(end) if end + bytes.len() <= room => end,
             _ => self.renew_map(Epoch::new(record.epoch.get() - 1), bytes.len()).await?,
         };
-        self.write_map(&bytes, end).await?;
+        self.write_map(&bytes, end, Turn::ENDLESS).await?;
         self.map_end = Some(end + bytes.len());
         self.sync().await
     }
@@ -243,20 +243,22 @@ impl Drain {
     /// Writes the whole map to other zones, with room for a record of `room` bytes and more, and says in the root where it is.
     /// Returns where records go.
     async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, Failure> {
-        let bytes = {
+        let (bytes, is_awaited) = {
             let state = self.shared.lock();
-            map::encode_snapshot(self.shared.id, epoch, state.overlay.places())
+            let bytes = map::encode_snapshot(self.shared.id, epoch, state.overlay.places());
+            // A start waits for the first one.
+            (bytes, self.map_end.is_none() || state.is_awaited())
         };
-        let count = map::zones_for(bytes.len() + room);
-        if Root::ZONES_MAX < count {
+        let Some(count) = map::zones_for(bytes.len() + room) else {
             return Err(Failure::io(Operation::Map, io::ErrorKind::FileTooLarge.into()));
-        }
+        };
         let mut zones = || (0..count).map(|_| self.space.take_zone()).collect::<Vec<_>>();
         let root =
             Root { id: self.shared.id, number: self.root.number + 1, zones: [zones(), zones()] };
         let old = std::mem::replace(&mut self.root, root);
         self.reach(self.root.end()).map_err(|error| Failure::io(Operation::Map, error))?;
-        self.write_map(&bytes, 0).await?;
+        let turn = if is_awaited { Turn::ENDLESS } else { self.turn() };
+        self.write_map(&bytes, 0, turn).await?;
         self.sync().await?;
         self.write_root().await?;
         old.zones.into_iter().flatten().for_each(|zone| self.space.release(&sectors_of(zone)));
@@ -269,13 +271,17 @@ impl Drain {
     }
 
     /// Writes to both copies of the map.
-    async fn write_map(&self, bytes: &[u8], from: usize) -> Result<(), Failure> {
+    async fn write_map(&self, bytes: &[u8], from: usize, mut turn: Turn) -> Result<(), Failure> {
         self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
         for zones in &self.root.zones {
             let mut done = 0;
             while done < bytes.len() {
+                if turn.is_over() {
+                    self.write_out().await?;
+                    turn = self.next_turn().await;
+                }
                 let at = from + done;
-                let len = (ZONE_BYTES - at % ZONE_BYTES).min(bytes.len() - done);
+                let len = turn.take((ZONE_BYTES - at % ZONE_BYTES).min(bytes.len() - done));
                 let zone = sectors_of(zones[at / ZONE_BYTES]);
                 let offset = sector_offset(zone.start) + (at % ZONE_BYTES) as u64;
                 self.write(Operation::Map, &bytes[done..done + len], offset).await?;
@@ -343,6 +349,10 @@ impl Drain {
         Ok(())
     }
 
+    async fn write_out(&self) -> Result<(), Failure> {
+        self.shared.file.write_out().await.map_err(|error| Failure::io(Operation::Sync, error))
+    }
+
     async fn sync(&self) -> Result<(), Failure> {
         self.shared.lock().stats.barriers += 1;
         self.shared.file.sync().await.map_err(|error| Failure::io(Operation::Sync, error))
@@ -360,14 +370,12 @@ struct Row {
     blocks: usize,
     /// Sectors taken so far.
     sectors: u32,
-    /// Bytes written in this turn, and how many there may be.
-    burst: usize,
-    burst_max: usize,
+    turn: Turn,
 }
 
 impl Row {
-    const fn new(burst_max: usize) -> Self {
-        Self { at: 0, bytes: Vec::new(), blocks: 0, sectors: 0, burst: 0, burst_max }
+    const fn new(turn: Turn) -> Self {
+        Self { at: 0, bytes: Vec::new(), blocks: 0, sectors: 0, turn }
     }
 
     /// Behind everything in it.

@@ -207,9 +207,14 @@ impl Map {
     }
 }
 
-/// Zones that a copy of the map needs for a snapshot of so many bytes, with room for records behind it.
-pub const fn zones_for(snapshot_bytes: usize) -> usize {
-    (snapshot_bytes + ZONE_BYTES / 2).div_ceil(ZONE_BYTES)
+/// Zones that a copy of the map needs for a snapshot of so many bytes, with room for records behind it. `None` if a root cannot name
+/// so many.
+///
+/// The room grows with the snapshot. So the snapshots cost the card no more than the records between them, however large the file is.
+pub fn zones_for(snapshot_bytes: usize) -> Option<usize> {
+    let least = (snapshot_bytes + ZONE_BYTES / 2).div_ceil(ZONE_BYTES);
+    let ample = (2 * snapshot_bytes).div_ceil(ZONE_BYTES);
+    (least <= Root::ZONES_MAX).then(|| ample.clamp(least, Root::ZONES_MAX))
 }
 
 /// The common shape of all parts.
@@ -380,10 +385,12 @@ mod tests {
     }
 
     #[test]
-    fn copy_of_the_map_has_room_for_half_a_zone_of_records_at_least() {
+    fn copy_of_the_map_has_room_for_as_much_again_and_half_a_zone_at_least() {
         assert_eq!(
-            [1, 32, 33, 96, 97].map(|blocks| zones_for(blocks * BLOCK_BYTES)),
-            [1, 1, 2, 2, 3]
+            [1, 32, 33, 64, 65, 640].map(|blocks| zones_for(blocks * BLOCK_BYTES)),
+            [1, 1, 2, 2, 3, 20].map(Some)
         );
+        assert_eq!(zones_for((Root::ZONES_MAX - 1) * ZONE_BYTES), Some(Root::ZONES_MAX));
+        assert_eq!(zones_for(Root::ZONES_MAX * ZONE_BYTES), None);
     }
 }

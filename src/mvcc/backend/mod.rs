@@ -13,6 +13,7 @@
 //! - [`space`] (pure): where in the file the next blocks go. Never where they were.
 //! - [`map`] (pure): the bytes that tell which place holds which block, with its checksum.
 //! - [`pack`] (pure): a block, compressed.
+//! - `turn` (pure): how the state shares the card with the log.
 //! - [`Drain`]: one worker, the only code that writes. Takes sealed epochs in order.
 //! - `open`: what a crash left. `read`: blocks, checked.
 //! - [`Backend`]: what redb sees.
@@ -60,7 +61,7 @@
 //! # Cost
 //!
 //! A record takes two blocks per 330 changed ones, and a checkpoint, which has two epochs, two barriers more than a plain
-//! file. Once per 32 to 63 such blocks the whole map is written anew (twice
+//! file. When the records are as long as the whole map, and 128 KiB at least, that is written anew (twice
 //! 200 KiB for a database of 100 MB). The file may be twice as long as what it holds; before it grows further, blocks in
 //! half-empty zones are written once more. Memory: 12 bytes per block, and the held writes. Processor: some 10 us to compress a block,
 //! against the 200 that a card takes to write it.
@@ -78,6 +79,7 @@ pub mod overlay;
 pub mod pack;
 mod read;
 pub mod space;
+mod turn;
 
 use std::fmt;
 use std::io;
@@ -140,10 +142,7 @@ pub struct Options {
     pub epoch_bytes_max: usize,
     /// Largest single write, and the most in one turn while there is time: a barrier of the log waits for it.
     pub chunk_bytes: usize,
-    /// So much is written out in one turn, because a barrier of the log waits for all that was written before it. Once more of it for
-    /// each MiB that waits: log and state take turns at a busy card, and this is the state's share. The longer its turns,
-    /// the sooner it has caught up. It grows for as long as memory lasts: a log that catches up after
-    /// a pause takes turns of 2 MiB.
+    /// The shortest turn of the state at a busy card. The more waits, the more of these make a turn.
     pub burst_bytes: usize,
     /// Longest pause after each of them: the log's turn. The more waits for the card the shorter it is, and none while an
     /// epoch's worth does: otherwise the log would soon wait for the state.
@@ -156,34 +155,14 @@ pub struct Options {
     pub starved_max: u32,
 }
 
-impl Options {
-    /// How much is written at once, and how long the log has the card for itself after that.
-    fn turn(&self, waiting_bytes: usize, has_time: bool) -> (usize, Duration) {
-        if has_time && waiting_bytes < self.eased_bytes {
-            return (self.chunk_bytes, self.pause);
-        }
-        (self.burst_with(waiting_bytes), self.pause_with(waiting_bytes))
-    }
-
-    /// How long the log has the card for itself while so many bytes wait.
-    fn pause_with(&self, waiting_bytes: usize) -> Duration {
-        let left = self.epoch_bytes_max.saturating_sub(waiting_bytes);
-        self.pause.mul_f64(left as f64 / self.epoch_bytes_max.max(1) as f64)
-    }
-
-    /// How much is written at once while so many bytes wait.
-    fn burst_with(&self, waiting_bytes: usize) -> usize {
-        self.burst_bytes.saturating_mul(1 + (waiting_bytes >> 20).min(31))
-    }
-}
-
 impl Default for Options {
     fn default() -> Self {
+        let epoch_bytes_max = 4 << 20;
         Self {
             held_bytes_max: limits::STATE_HELD_BYTES_MAX,
-            // What redb holds back itself, half of its cache at most, comes all at once with a checkpoint, and must fit in.
-            eased_bytes: limits::STATE_HELD_BYTES_MAX - limits::STATE_CACHE_BYTES_MAX / 2,
-            epoch_bytes_max: 4 << 20,
+            // Beside what waits there is room for the epoch that is being written, and for one batch.
+            eased_bytes: limits::STATE_HELD_BYTES_MAX - 2 * epoch_bytes_max,
+            epoch_bytes_max,
             chunk_bytes: 32 << 10,
             burst_bytes: 80 << 10,
             pause: Duration::from_millis(20),
@@ -252,7 +231,7 @@ struct State {
     /// Until then the log has more of the card.
     unhurried_until: Option<Instant>,
     /// Somebody waits for all of it.
-    is_awaited: bool,
+    is_hurried: bool,
     /// redb has written nothing since its last barrier: its own buffer takes the next batches.
     is_flushed: bool,
     /// What is on the card of the oldest sealed epoch.
@@ -275,9 +254,12 @@ impl State {
         self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_room)
     }
 
+    fn is_awaited(&self) -> bool {
+        self.closing || self.retired || self.is_hurried
+    }
+
     fn has_time(&self, now: Instant) -> bool {
-        let is_awaited = self.closing || self.retired || self.is_awaited;
-        !is_awaited && self.unhurried_until.is_some_and(|until| now < until)
+        !self.is_awaited() && self.unhurried_until.is_some_and(|until| now < until)
     }
 }
 
@@ -374,7 +356,7 @@ impl Backend {
 
     /// Somebody waits until all that is held now is on the card.
     pub fn hurry(&self) {
-        self.shared.lock().is_awaited = true;
+        self.shared.lock().is_hurried = true;
     }
 
     /// Completes when everything up to and including `epoch` survives a power cut, or never will.
@@ -714,18 +696,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_more_waits_for_the_card_the_shorter_the_logs_turn_and_the_longer_the_states() {
-        let options = Options::default();
-        assert_eq!(options.pause_with(0), options.pause);
-        assert_eq!(options.pause_with(options.epoch_bytes_max / 2), options.pause / 2);
-        assert_eq!(options.pause_with(options.epoch_bytes_max), Duration::ZERO);
-        assert_eq!(options.pause_with(usize::MAX), Duration::ZERO);
-        assert_eq!(options.burst_with(0), options.burst_bytes);
-        assert_eq!(options.burst_with(4 << 20), 5 * options.burst_bytes);
-        assert_eq!(options.burst_with(usize::MAX), 32 * options.burst_bytes);
-    }
-
-    #[test]
     fn nobody_waits_for_what_a_checkpoint_brought_while_redb_and_memory_have_room() {
         use futures_util::FutureExt as _;
         use redb::StorageBackend as _;
@@ -748,14 +718,5 @@ mod tests {
         });
         let expected = [(true, true), (true, true), (false, true), (false, true), (false, false)];
         assert_eq!(before_and_after_a_barrier, expected);
-    }
-
-    #[test]
-    fn log_has_most_of_the_card_while_there_is_time_and_memory() {
-        let options = Options::default();
-        let (waits, calm) = (options.epoch_bytes_max, (options.chunk_bytes, options.pause));
-        assert_eq!(options.turn(waits, true), calm);
-        assert_eq!(options.turn(waits, false), (5 * options.burst_bytes, Duration::ZERO));
-        assert_eq!(options.turn(options.eased_bytes, true).1, Duration::ZERO);
     }
 }

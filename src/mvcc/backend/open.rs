@@ -145,7 +145,7 @@ fn shared(
             threaded: false,
             waiting: false,
             unhurried_until: None,
-            is_awaited: false,
+            is_hurried: false,
             is_flushed: false,
             written_bytes: 0,
             retired: false,

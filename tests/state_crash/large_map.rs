@@ -1,0 +1,71 @@
+//! The map of a large database is megabytes, and is written anew now and then while clients wait.
+
+use std::path::Path;
+use std::task::{Context, Waker};
+
+use k3s_server::mvcc::backend::{Backend, Options};
+use redb::StorageBackend;
+
+use crate::PATH;
+use crate::disk::{CardDisk, Chance};
+
+/// 400 MB of database, 800 KB of map.
+const BLOCKS: u64 = 100_000;
+const BLOCK: u64 = 4096;
+
+fn block_of(epoch: u64) -> Vec<u8> {
+    epoch.to_le_bytes().repeat(BLOCK as usize / 8)
+}
+
+/// Writes the number of each epoch to the last block. Whenever the drain has written something and
+/// waits for the card, `look` is told the epoch, and how much that was.
+fn write_epochs(disk: &CardDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
+    let (backend, drain) =
+        Backend::open(&disk.env(1), Path::new(PATH), Options::default()).unwrap();
+    let mut drain = Box::pin(drain.run());
+    backend.set_len(BLOCKS * BLOCK).unwrap();
+    // A file without the header of redb counts as empty.
+    backend.write(0, b"redb\x1A\x0A\xA9\x0D\x0A").unwrap();
+    for epoch in 0..count {
+        backend.write((BLOCKS - 1) * BLOCK, &block_of(epoch)).unwrap();
+        backend.sync_data().unwrap();
+        while 0 < backend.stats().held_bytes {
+            let before = disk.written();
+            assert!(drain.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            if before < disk.written() {
+                look(epoch, disk.written() - before);
+            }
+        }
+    }
+    backend
+}
+
+#[test]
+fn it_costs_the_card_little_more_than_the_records_between() {
+    const EPOCHS: u64 = 1_000;
+    let written = write_epochs(&CardDisk::default(), EPOCHS, |_, _| ()).stats().map_bytes;
+    let records = EPOCHS * 2 * BLOCK;
+    assert!((records + BLOCKS * 16..=2 * records).contains(&written), "{written} for {records}");
+}
+
+#[test]
+fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
+    let (disk, mut chance) = (CardDisk::default(), Chance::new(1));
+    let turn = Options::default().burst_bytes as u64;
+    let mut turns = 0;
+    write_epochs(&disk, 100, |epoch, written| {
+        assert!(written <= turn, "the log would wait for {written} bytes");
+        if written <= 4 * BLOCK {
+            return;
+        }
+        turns += 1;
+        let cut = disk.copy();
+        cut.power_on(&mut chance);
+        let (found, _drain) =
+            Backend::open(&cut.env(2), Path::new(PATH), Options::default()).unwrap();
+        let mut block = block_of(0);
+        found.read((BLOCKS - 1) * BLOCK, &mut block).unwrap();
+        assert!(block == block_of(epoch - 1), "turn {turns}");
+    });
+    assert!(BLOCKS * 16 / turn <= turns, "the map was written in {turns} turns");
+}
