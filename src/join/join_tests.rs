@@ -128,7 +128,8 @@ impl Wire {
     fn to(server: &Server, binding: ChannelBinding, world: &World) -> Self {
         let remote = SocketAddr::from(([192, 168, 1, 9], 40_000));
         let local = SocketAddr::from(([192, 168, 1, 1], 2380));
-        let caller = Caller { remote, local, identity: None, binding: Some(binding) };
+        let caller =
+            Caller { remote, local, identity: None, binding: Some(binding), is_duct: false };
         let (sent, begun) = (Arc::clone(&world.sent), Arc::clone(&world.begun));
         Self { door: Arc::clone(&server.door), caller, sent, begun, introduction: None }
     }

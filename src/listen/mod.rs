@@ -52,7 +52,7 @@ use crate::announce;
 use crate::env::threads::blocking_steps;
 use crate::events::{EventId, fields};
 use crate::metrics::Connections;
-use crate::pki::{ALPN_JOIN, Caller, ChannelBinding, Identity};
+use crate::pki::{ALPN_DUCT, ALPN_JOIN, Caller, ChannelBinding, Identity};
 
 mod inherited;
 mod outbox;
@@ -508,7 +508,7 @@ impl Acceptor {
     ) -> io::Result<()> {
         tune(&stream)?;
         let local = stream.local_addr()?;
-        let caller = Caller { remote, local, identity: None, binding: None };
+        let caller = Caller { remote, local, identity: None, binding: None, is_duct: false };
         let Some(tls) = self.tls.clone() else {
             return self.hand_over(&self.sender, Io::Plain(stream), caller, place).await;
         };
@@ -521,7 +521,8 @@ impl Acceptor {
             return self.establish_newcomer(side, hello, caller).await;
         }
         let stream = self.shake_hands(hello, tls).await?;
-        let caller = Caller { identity: Some(owner(&stream)?), ..caller };
+        let is_duct = stream.get_ref().1.alpn_protocol() == Some(ALPN_DUCT);
+        let caller = Caller { identity: Some(owner(&stream)?), is_duct, ..caller };
         self.hand_over(&self.sender, Io::Tls(Box::new(stream)), caller, place).await
     }
 
@@ -699,6 +700,10 @@ impl AsyncWrite for Connection {
         let this = &mut *self;
         match &mut this.io {
             Io::Plain(stream) => this.outbox.poll_write(stream, cx, slices),
+            // A duct gathers by itself, and its writer does not read.
+            Io::Tls(stream) if this.info.is_duct => {
+                Pin::new(stream).poll_write_vectored(cx, slices)
+            }
             Io::Tls(stream) => this.outbox.poll_write(stream, cx, slices),
         }
     }

@@ -55,6 +55,9 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Everything up to the answer of the greeting. Generous: a Pi 3 under load takes a while to sign.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The header by which the answer to a greeting offers ducts. Earlier releases lack it.
+pub(super) const DUCT_OFFER: &str = "k3s-duct";
+
 /// Connects and finishes the handshake. The caller limits the time.
 pub(super) async fn tls(
     address: SocketAddr,
@@ -207,6 +210,7 @@ pub(super) struct Link {
     pub(super) version: u32,
     /// Which run of the node's process is at the other end.
     pub(super) incarnation: u64,
+    pub(super) offers_ducts: bool,
     _connected: Connected,
 }
 
@@ -215,6 +219,15 @@ impl Link {
     pub(super) fn has_ended(&self) -> bool {
         let leash = self.leash.lock().unwrap_or_else(PoisonError::into_inner);
         leash.as_ref().is_none_or(Leash::has_ended)
+    }
+
+    /// Completes when calls can only fail.
+    pub(super) async fn ended(&self) {
+        let end =
+            self.leash.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Leash::end);
+        if let Some(end) = end {
+            end.comes().await;
+        }
     }
 
     /// Ends the connection and everything on it.
@@ -239,6 +252,7 @@ struct Greeted {
     version: u32,
     /// Of the other end.
     incarnation: u64,
+    offers_ducts: bool,
 }
 
 /// Exchanges identities with the other end, and times it.
@@ -256,7 +270,8 @@ async fn greet(client: &PeersClient<Channel>, own: &Own) -> Result<Greeted, Miss
     }
     let theirs = Passport::read(&headers).map_err(Miss::Refused)?;
     let version = own.passport.check(&theirs).map_err(Miss::Refused)?;
-    Ok(Greeted { took, version, incarnation: theirs.incarnation })
+    let offers_ducts = headers.contains_key(DUCT_OFFER);
+    Ok(Greeted { took, version, incarnation: theirs.incarnation, offers_ducts })
 }
 
 /// A request with our headers.
@@ -278,11 +293,11 @@ pub(super) async fn connect(
         let client = PeersClient::new(channel)
             .max_decoding_message_size(ENVELOPE_BYTES_MAX)
             .max_encoding_message_size(ENVELOPE_BYTES_MAX);
-        let Greeted { took, version, incarnation } = greet(&client, own).await?;
+        let Greeted { took, version, incarnation, offers_ducts } = greet(&client, own).await?;
         traffic.round_trip(took);
         let leash = Mutex::new(Some(leash));
         let _connected = traffic.connected();
-        Ok(Link { client, leash, address, version, incarnation, _connected })
+        Ok(Link { client, leash, address, version, incarnation, offers_ducts, _connected })
     };
     let late = || Err(Miss::Failed("no answer in time".to_owned()));
     tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| late())

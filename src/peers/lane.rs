@@ -49,7 +49,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// What a connection is for. Bulk never delays a heartbeat, because it has a connection of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    /// Calls, and streams of entries.
+    /// Calls, and streams that have no duct.
     Calls,
     /// Snapshots.
     Bulk,
@@ -136,6 +136,11 @@ impl Peer {
 
     pub(super) fn own(&self) -> Arc<Own> {
         self.dialer.own()
+    }
+
+    /// Accepts no other node.
+    pub(super) fn tls(&self) -> Result<Arc<rustls::ClientConfig>, CallError> {
+        self.dialer.pki.call_peer(self.node).map_err(|error| self.unreachable(&error.to_string()))
     }
 
     fn lane(&self, purpose: Use) -> MutexGuard<'_, Lane> {
@@ -294,8 +299,7 @@ impl Peer {
     /// Tries one place after the other, each with a head start over the next; the first that proves
     /// to be the node wins.
     async fn dial(&self) -> Result<Link, CallError> {
-        let config = self.dialer.pki.call_peer(self.node);
-        let config = config.map_err(|error| self.unreachable(&error.to_string()))?;
+        let config = self.tls()?;
         let own = self.own();
         if let Some(address) = lock(&self.dialer.sightings).remove(&self.node) {
             lock(&self.book).learn([Location::Address(address)]);
@@ -344,7 +348,7 @@ impl Peer {
 
     /// Whether this run of the node's process, and no other, answers at one of these places.
     pub(super) async fn runs_at(&self, places: HashSet<Location>, incarnation: u64) -> bool {
-        let Ok(config) = self.dialer.pki.call_peer(self.node) else { return false };
+        let Ok(config) = self.tls() else { return false };
         let own = self.own();
         let ask = |place| self.try_one(place, Arc::clone(&config), Arc::clone(&own));
         let mut asked: FuturesUnordered<_> = places.into_iter().map(ask).collect();

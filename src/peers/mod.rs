@@ -1,14 +1,16 @@
-//! Carries messages between nodes: gRPC over mutual TLS on port 2380, wherever the nodes are today.
+//! Carries messages between nodes: over mutual TLS on port 2380, wherever the nodes are today.
 //!
 //! # Shape
 //!
 //! [`Peers`] is the calling side, a [`Transport`](crate::raft::transport::Transport). It keeps two
-//! connections to each node: one for calls and streams of entries, one for snapshots, so that no
-//! heartbeat waits behind bulk. `lane` makes and keeps them, `dial` opens one, [`address`] decides
-//! where to look, `gone` notices that a process has ended. [`serve`] is the answering side: it
-//! knows the caller by its certificate, asks a [`Standings`] what the cluster knows of it, and
-//! passes messages to a [`raft::transport::Answer`](crate::raft::transport::Answer). [`join`] is
-//! the door for nodes that have no certificate yet.
+//! gRPC connections to each node: one for calls and one for snapshots, so that no heartbeat waits
+//! behind bulk. A leader's entries take a third, a `duct`. `lane` makes and keeps the first two,
+//! `dial` opens one, [`address`] decides where to look, `gone` notices that a process has ended.
+//!
+//! [`serve`] is the answering side: it knows the caller by its certificate, asks a [`Standings`]
+//! what the cluster knows of it, and passes messages to a
+//! [`raft::transport::Answer`](crate::raft::transport::Answer). [`join`] is the door for nodes that
+//! have no certificate yet.
 //!
 //! A connection is used only after a greeting went to and fro. So a certificate that is refused,
 //! another release or another cluster are noticed before any message is sent, and `Unreachable` is
@@ -18,7 +20,8 @@
 //!
 //! - The certificate proves the identity of the other end, never the address.
 //! - Nothing waits for ever: calls have deadlines, connections have pings.
-//! - What is received and not read yet is bounded by HTTP/2's windows and one message per stream.
+//! - What is received and not read yet is bounded by HTTP/2's windows, or a duct's socket, and one
+//!   message per stream.
 //!
 //! # Not here
 //!
@@ -31,6 +34,7 @@ pub mod names;
 
 mod dial;
 mod doors;
+mod duct;
 mod envelope;
 mod gone;
 mod lane;

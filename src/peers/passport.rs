@@ -6,6 +6,7 @@
 
 use std::ops::RangeInclusive;
 
+use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 
 use crate::env::Entropy;
@@ -77,27 +78,46 @@ impl Passport {
         Err(Refused::Incompatible(text))
     }
 
+    fn fields(&self) -> [(&'static str, String); 5] {
+        [
+            (CLUSTER, self.cluster.to_string()),
+            (WIRE, format!("{}-{}", self.wire.start(), self.wire.end())),
+            (RELEASE, self.release.clone()),
+            (INCARNATION, format!("{:x}", self.incarnation)),
+            (EPOCH, self.epoch.to_string()),
+        ]
+    }
+
     pub(super) fn write(&self, headers: &mut MetadataMap) {
-        let mut put = |name: &'static str, value: String| {
+        for (name, value) in self.fields() {
             // Digits, dashes and a release name are always valid; a name that is not is left out
             // and then missed.
             if let Ok(value) = value.parse() {
                 headers.insert(name, value);
             }
-        };
-        put(CLUSTER, self.cluster.to_string());
-        put(WIRE, format!("{}-{}", self.wire.start(), self.wire.end()));
-        put(RELEASE, self.release.clone());
-        put(INCARNATION, format!("{:x}", self.incarnation));
-        put(EPOCH, self.epoch.to_string());
+        }
     }
 
     pub(super) fn read(headers: &MetadataMap) -> Result<Self, Refused> {
+        Self::of_fields(|name| headers.get(name)?.to_str().ok())
+    }
+
+    /// For a duct, which has no headers.
+    pub(super) fn to_lines(&self) -> Bytes {
+        self.fields().map(|(name, value)| format!("{name}: {value}\n")).concat().into()
+    }
+
+    pub(super) fn of_lines(lines: &[u8]) -> Result<Self, Refused> {
+        let lines = std::str::from_utf8(lines).unwrap_or_default();
+        Self::of_fields(|name| {
+            let value = lines.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+            value.filter(|value| !value.contains(char::is_control))
+        })
+    }
+
+    fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Self, Refused> {
         let malformed = |name: &str| Refused::Malformed(format!("no usable header `{name}`"));
-        let text = |name| {
-            let value = headers.get(name).and_then(|value| value.to_str().ok());
-            value.ok_or_else(|| malformed(name))
-        };
+        let text = |name| field(name).ok_or_else(|| malformed(name));
         let number =
             |name, radix| u64::from_str_radix(text(name)?, radix).map_err(|_| malformed(name));
         let version = |text: &str| text.parse::<u32>().map_err(|_| malformed(WIRE));

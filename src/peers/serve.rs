@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, TryStreamExt, future};
 use http::{Request, Response};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,6 +20,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::dial::{CONNECTION_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES};
+use super::duct;
 use super::envelope::ENVELOPE_BYTES_MAX;
 use super::join::MESSAGE_BYTES_MAX as JOIN_BYTES_MAX;
 use super::service::{Service, Standings};
@@ -59,19 +60,21 @@ where
     IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Caller> + Unpin + Send + 'static,
 {
     let shared = Arc::clone(&peers.0);
-    let service = Service { shared: Arc::clone(&shared), answer, standings };
-    let service = PeersServer::new(service)
+    let service = Arc::new(Service { shared: Arc::clone(&shared), answer, standings });
+    let grpc = PeersServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(ENVELOPE_BYTES_MAX)
         .max_encoding_message_size(ENVELOPE_BYTES_MAX);
-    let incoming = incoming.map(move |connection| {
-        connection.map(|connection| {
-            let node = connection.connect_info().identity.map(|identity| identity.node);
-            let (connection, leash) = Tracked::new(connection);
-            if let Some(node) = node {
-                shared.doors.opened(node, leash);
-            }
-            connection
-        })
+    let incoming = incoming.try_filter_map(move |connection| {
+        let caller = connection.connect_info();
+        let (connection, leash) = Tracked::new(connection);
+        if let Some(identity) = caller.identity {
+            shared.doors.opened(identity.node, leash);
+        }
+        if caller.is_duct {
+            tokio::spawn(duct::callee::answer(Arc::clone(&service), caller, connection));
+            return future::ok(None);
+        }
+        future::ok(Some(connection))
     });
     Server::builder()
         .max_concurrent_streams(STREAMS_MAX)
@@ -81,7 +84,7 @@ where
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .add_service(service)
+        .add_service(grpc)
         .serve_with_incoming_shutdown(incoming, peers.0.closed())
         .await
 }

@@ -7,15 +7,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::envelope;
 use super::passport::Passport;
 use super::traffic::Traffic;
 use super::transport::Shared;
+use super::{dial, envelope};
 use crate::announce;
 use crate::events::{EventId, fields};
 use crate::pki::{Caller, Role};
@@ -96,7 +96,12 @@ fn admit_to_all(standing: Standing) -> Result<(), Refused> {
     }
 }
 
-/// The gRPC service.
+/// What a caller sent in a stream, or why the stream broke.
+type Arrived = Result<Envelope, String>;
+
+type Replies = BoxStream<Result<Bytes, Refused>>;
+
+/// Answers gRPC and ducts.
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) answer: Arc<dyn Answer>,
@@ -104,32 +109,42 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// The caller. Without a certificate no call gets this far; one that does is a defect.
-    fn visitor<T>(&self, request: &Request<T>) -> Result<Result<Visitor, Refused>, Status> {
-        let caller = request.extensions().get::<Caller>();
-        let identity = caller.and_then(|caller| caller.identity).filter(|identity| {
+    /// The caller of a gRPC method.
+    fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<Visitor, Refused>, Status> {
+        let caller = request.extensions().get::<Caller>().ok_or_else(no_certificate)?;
+        let node = self.node_of(caller)?;
+        let passport = Passport::read(request.metadata());
+        Ok(passport.and_then(|passport| self.visitor(node, caller.remote, passport)))
+    }
+
+    /// Without a certificate no call gets this far; one that does is a defect.
+    pub(super) fn node_of(&self, caller: &Caller) -> Result<NodeId, Status> {
+        let identity = caller.identity.filter(|identity| {
             identity.role == Role::Peer && identity.cluster == self.shared.own().passport.cluster
         });
-        let (Some(caller), Some(identity)) = (caller, identity) else {
-            return Err(Status::unauthenticated("a peer certificate of this cluster is required"));
-        };
-        let (remote, node) = (caller.remote, identity.node);
-        let passport = Passport::read(request.metadata());
-        Ok(passport.and_then(|passport| {
-            let fits = self.shared.own().passport.check(&passport);
-            if let Err(refused @ Refused::Incompatible(_)) = &fits
-                && self.shared.is_first_refusal(node, passport.incarnation)
-            {
-                announce!(
-                    EventId::Incompatible,
-                    { fields::PEER } = %node,
-                    "node {node} at {} is not heard: {refused}",
-                    remote.ip()
-                );
-            }
-            fits?;
-            Ok(Visitor { node, remote, passport })
-        }))
+        Ok(identity.ok_or_else(no_certificate)?.node)
+    }
+
+    /// The caller, if its cluster and versions fit.
+    pub(super) fn visitor(
+        &self,
+        node: NodeId,
+        remote: SocketAddr,
+        passport: Passport,
+    ) -> Result<Visitor, Refused> {
+        let fits = self.shared.own().passport.check(&passport);
+        if let Err(refused @ Refused::Incompatible(_)) = &fits
+            && self.shared.is_first_refusal(node, passport.incarnation)
+        {
+            announce!(
+                EventId::Incompatible,
+                { fields::PEER } = %node,
+                "node {node} at {} is not heard: {refused}",
+                remote.ip()
+            );
+        }
+        fits?;
+        Ok(Visitor { node, remote, passport })
     }
 
     /// Whether a message in this version can be read. A caller that names none speaks the first.
@@ -162,22 +177,18 @@ impl Service {
         Ok(reply)
     }
 
-    /// Reads which stream it is to be, and starts it.
-    async fn start(
+    /// Starts the stream that `opening` asks for.
+    pub(super) fn start(
         &self,
-        visitor: Visitor,
-        mut requests: Streaming<Envelope>,
-    ) -> Result<BoxStream<Result<Bytes, Refused>>, Refused> {
-        let malformed = |text: &str| Refused::Malformed(text.to_owned());
-        let opening = tokio::time::timeout(OPENING_TIMEOUT, requests.message()).await;
-        let opening = opening.map_err(|_| malformed("the stream did not begin in time"))?;
-        let opening = opening.map_err(|status| Refused::Malformed(status.message().to_owned()))?;
-        let opening = opening.ok_or_else(|| malformed("the stream ended before it began"))?;
+        visitor: &Visitor,
+        opening: &Envelope,
+        requests: impl Stream<Item = Arrived> + Send + Unpin + 'static,
+    ) -> Result<Replies, Refused> {
         self.reads(opening.wire_version)?;
         let method = StreamMethod::of_number(opening.method);
         let method = method.ok_or_else(|| unknown(opening.method))?;
-        admit_to_all(self.standings.standing(&visitor))
-            .inspect_err(|why| self.standings.turned_away(&visitor, why))?;
+        admit_to_all(self.standings.standing(visitor))
+            .inspect_err(|why| self.standings.turned_away(visitor, why))?;
         let traffic = self.shared.peer(visitor.node).map(|peer| Arc::clone(&peer.traffic));
         let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
         let requests: BoxStream<_> = match method {
@@ -186,7 +197,7 @@ impl Service {
             StreamMethod::Snapshot | StreamMethod::Propose => Box::pin(incoming),
         };
         let replies = self.answer.answer_stream(visitor.node, method, requests);
-        Ok(Box::pin(apart(replies).inspect(move |reply| {
+        Ok(Box::pin(replies.inspect(move |reply| {
             if let (Ok(body), Some(traffic)) = (reply, &traffic) {
                 traffic.sent(body.len());
             }
@@ -194,10 +205,40 @@ impl Service {
     }
 }
 
+fn no_certificate() -> Status {
+    Status::unauthenticated("a peer certificate of this cluster is required")
+}
+
+/// Reads which stream it is to be.
+pub(super) async fn opening(
+    requests: &mut (impl Stream<Item = Arrived> + Unpin),
+) -> Result<Envelope, Refused> {
+    let malformed = |text: &str| Refused::Malformed(text.to_owned());
+    let opening = tokio::time::timeout(OPENING_TIMEOUT, requests.next()).await;
+    let opening = opening.map_err(|_| malformed("the stream did not begin in time"))?;
+    opening
+        .ok_or_else(|| malformed("the stream ended before it began"))?
+        .map_err(Refused::Malformed)
+}
+
+/// What the callee sends: whether it accepts, then its replies.
+pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item = Envelope> {
+    let first = started.as_ref().map(|_| Bytes::new()).map_err(Refused::clone);
+    let replies = started.unwrap_or_else(|_| Box::pin(stream::empty()));
+    stream::iter([first]).chain(replies).map(envelope::answer)
+}
+
+/// Lets a stream that nobody needs any more come to its end.
+pub(super) async fn run_out(rest: impl Stream) {
+    if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
+        tracing::debug!("a stream was dropped whose caller had gone");
+    }
+}
+
 /// Runs an answering stream in a task of its own. gRPC drops what it streams when the caller is
 /// gone; so the answer has the time to hear of that in its requests, and to put in order what it
 /// had begun.
-fn apart(mut replies: BoxStream<Result<Bytes, Refused>>) -> ReceiverStream<Result<Bytes, Refused>> {
+fn apart(mut replies: Replies) -> Replies {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {
@@ -210,12 +251,9 @@ fn apart(mut replies: BoxStream<Result<Bytes, Refused>>) -> ReceiverStream<Resul
                 break;
             }
         }
-        let rest = async { while replies.next().await.is_some() {} };
-        if tokio::time::timeout(GONE_TIMEOUT, rest).await.is_err() {
-            tracing::debug!("a stream was dropped whose caller had gone");
-        }
+        run_out(replies).await;
     });
-    ReceiverStream::new(receiver)
+    Box::pin(ReceiverStream::new(receiver))
 }
 
 fn unknown(method: u32) -> Refused {
@@ -227,7 +265,7 @@ impl PeersService for Service {
     type StreamStream = BoxStream<Result<Envelope, Status>>;
 
     async fn call(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        let visitor = self.visitor(&request)?;
+        let visitor = self.visitor_of(&request)?;
         let envelope = request.into_inner();
         let is_greeting = envelope.method == 0;
         let result = match visitor {
@@ -237,6 +275,7 @@ impl PeersService for Service {
         let mut response = Response::new(envelope::answer(result));
         if is_greeting {
             *response.metadata_mut() = self.shared.own().headers.clone();
+            response.metadata_mut().insert(dial::DUCT_OFFER, 1.into());
         }
         Ok(response)
     }
@@ -245,28 +284,25 @@ impl PeersService for Service {
         &self,
         request: Request<Streaming<Envelope>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let started = match self.visitor(&request)? {
-            Ok(visitor) => self.start(visitor, request.into_inner()).await,
-            Err(refused) => Err(refused),
+        let visitor = self.visitor_of(&request)?;
+        let mut requests = request.into_inner().map_err(|status| dial::reason(&status));
+        let start = async {
+            let visitor = visitor?;
+            let opening = opening(&mut requests).await?;
+            self.start(&visitor, &opening, requests).map(apart)
         };
-        let first = match &started {
-            Ok(_) => envelope::message(Bytes::new()),
-            Err(refused) => envelope::answer(Err(refused.clone())),
-        };
-        let replies = started.unwrap_or_else(|_| Box::pin(stream::empty()));
-        let replies = replies.map(|reply| Ok(envelope::answer(reply)));
-        Ok(Response::new(Box::pin(stream::once(async { Ok(first) }).chain(replies))))
+        Ok(Response::new(Box::pin(enveloped(start.await).map(Ok))))
     }
 }
 
 /// What a caller sends in a stream, up to its proper end; anything else is the error that ends it.
-struct Incoming {
+struct Incoming<S> {
     /// `None` after the end.
-    requests: Option<Streaming<Envelope>>,
+    requests: Option<S>,
     traffic: Option<Arc<Traffic>>,
 }
 
-impl Stream for Incoming {
+impl<S: Stream<Item = Arrived> + Unpin> Stream for Incoming<S> {
     type Item = Result<Bytes, CallError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -279,7 +315,7 @@ impl Stream for Incoming {
                 }
                 return Poll::Ready(Some(Ok(envelope.body)));
             }
-            Some(Err(status)) => Some(super::dial::reason(&status)),
+            Some(Err(why)) => Some(why),
             None => Some("the caller ended the stream in the middle".to_owned()),
         };
         self.requests = None;

@@ -21,6 +21,7 @@ use tonic::metadata::MetadataMap;
 use super::address::{self, Location};
 use super::dial::{self, Link, Own};
 use super::doors::Doors;
+use super::duct;
 use super::envelope;
 use super::gone;
 use super::lane::{Dialer, Peer, Use, lock};
@@ -32,7 +33,7 @@ use crate::pki::{Pki, Role};
 use crate::proto::node::{self as wire, Envelope};
 use crate::raft::Member;
 use crate::raft::transport::{
-    BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Refused, StreamMethod, Transport,
+    BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Opening, Refused, StreamMethod, Transport,
 };
 use crate::types::NodeId;
 
@@ -45,6 +46,9 @@ const NODES_MAX: usize = 256;
 
 /// A stream is accepted or refused within this; the answer comes from memory.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A duct that is not open by then is done without. Less than a leader waits for its stream.
+const DUCT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Greetings that nobody has looked at yet. Of more than these some are forgotten; then openraft
 /// finds out at its own pace who is there.
@@ -255,28 +259,28 @@ impl Transport for Peers {
         let peer = self.0.member(to);
         Box::pin(async move {
             let peer = peer?;
-            let result = call(&peer, method, request, Instant::now() + timeout).await;
-            if matches!(result, Err(CallError::Unreachable(_) | CallError::Interrupted(_))) {
-                peer.traffic.sending_failed();
-            }
-            result
+            counted(&peer, call(&peer, method, request, Instant::now() + timeout).await)
         })
     }
 
-    fn stream(
+    fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening {
+        let peer = self.0.member(to);
+        Box::pin(async move {
+            let peer = peer?;
+            counted(&peer, stream(&peer, method, requests).await)
+        })
+    }
+
+    fn lasting_stream(
         &self,
         to: &Member,
         method: StreamMethod,
         requests: BoxStream<Bytes>,
-    ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>> {
+    ) -> Opening {
         let peer = self.0.member(to);
         Box::pin(async move {
             let peer = peer?;
-            let result = stream(&peer, method, requests).await;
-            if matches!(result, Err(CallError::Unreachable(_) | CallError::Interrupted(_))) {
-                peer.traffic.sending_failed();
-            }
-            result
+            counted(&peer, lasting_stream(&peer, method, requests).await)
         })
     }
 
@@ -327,6 +331,13 @@ impl Transport for Peers {
     }
 }
 
+fn counted<T>(peer: &Peer, result: Result<T, CallError>) -> Result<T, CallError> {
+    if matches!(result, Err(CallError::Unreachable(_) | CallError::Interrupted(_))) {
+        peer.traffic.sending_failed();
+    }
+    result
+}
+
 async fn call(
     peer: &Arc<Peer>,
     method: Method,
@@ -360,6 +371,26 @@ async fn call(
 
 fn too_large(bytes: usize) -> Refused {
     Refused::Malformed(format!("found {bytes} bytes, expected at most {MESSAGE_BYTES_MAX}"))
+}
+
+/// Through a duct if one is to be had, else as any stream.
+async fn lasting_stream(
+    peer: &Arc<Peer>,
+    method: StreamMethod,
+    requests: BoxStream<Bytes>,
+) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
+    let link = peer.link(Use::Calls).await?;
+    if link.offers_ducts {
+        let opened = timeout(DUCT_TIMEOUT, duct::caller::open(peer, &link, method)).await;
+        match opened.unwrap_or_else(|late| Err(late.into())) {
+            Ok((duct, first)) => {
+                envelope::answered(first)?;
+                return Ok(duct.carry(requests, link, Arc::clone(&peer.traffic)));
+            }
+            Err(error) => tracing::debug!(node = %peer.node, %error, "no duct"),
+        }
+    }
+    stream(peer, method, requests).await
 }
 
 async fn stream(

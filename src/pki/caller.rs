@@ -45,4 +45,6 @@ pub struct Caller {
     pub identity: Option<Identity>,
     /// On a connection for joining, what binds a proof to this connection.
     pub binding: Option<ChannelBinding>,
+    /// It has asked for [`super::ALPN_DUCT`].
+    pub is_duct: bool,
 }

@@ -55,5 +55,5 @@ pub use identity::{Identity, Owner, Role, WrongIdentity};
 pub use names::Names;
 pub use store::{Issued, Paths, Pki, check_authority_pair};
 pub use stranger::{call_stranger, introduced};
-pub use tls::{ALPN_JOIN, Port};
+pub use tls::{ALPN_DUCT, ALPN_JOIN, Port};
 pub use validity::{CertificateClock, Due, clock_is_unset};

@@ -44,6 +44,9 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// HTTP/2 as well.
 pub const ALPN_JOIN: &[u8] = b"k3s-join";
 
+/// Asks port 2380 for a connection without HTTP/2: see `peers::duct`.
+pub const ALPN_DUCT: &[u8] = b"k3s-duct";
+
 /// Debian's etcdctl and older tools may not speak 1.3.
 static CLIENT_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 /// Both ends are ours.
@@ -82,7 +85,7 @@ impl Port {
     fn protocols(self) -> &'static [&'static [u8]] {
         match self {
             Self::Clients => &[ALPN_H2, ALPN_HTTP1],
-            Self::Peers => &[ALPN_H2],
+            Self::Peers => &[ALPN_H2, ALPN_DUCT],
             Self::Join => &[ALPN_JOIN],
         }
     }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{
@@ -156,12 +156,15 @@ impl Peer {
         // openraft pauses before its first request after a failure, not before it asks for a
         // stream: opened at once, a stream to a peer that refuses would be refused and opened again
         // without any pause.
-        let mut input = Box::pin(input);
+        let mut input = Box::pin(input.peekable());
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        // While openraft looks for the end of a follower's log, each stream has one request.
+        let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
         let input = notice::thinned(input, self.to.id, self.peers.askers());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
-        let setup = option.soft_ttl();
-        let open = pipeline::open(&*self.peers.transport, &self.to, input, setup);
+        let least = if is_lasting { pipeline::PATIENCE } else { Duration::ZERO };
+        let setup = option.soft_ttl().max(least);
+        let open = pipeline::open(&*self.peers.transport, &self.to, input, is_lasting, setup);
         let timed_out = self.timed_out(RPCTypes::AppendEntries, setup);
         match tokio::time::timeout(setup, open).await {
             Ok(replies) => replies.map_err(rpc_error),

@@ -32,7 +32,7 @@ const UNANSWERED_BYTES_MAX: usize = 2 << 20;
 /// How long a peer may be silent that owes an answer, if openraft's own time is shorter: a full
 /// request takes that long on a slow wireless link, and sending it once more would not make that
 /// better.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
 /// How often a follower that owes an answer says that it is alive.
 pub(super) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
@@ -77,12 +77,17 @@ pub(super) async fn open(
     transport: &dyn Transport,
     to: &Member,
     input: BoxStream<Append>,
+    is_lasting: bool,
     soft_ttl: Duration,
 ) -> Result<BoxStream<Result<Appended, RpcError>>, CallError> {
     let (queue, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
     let mut outgoing = Outgoing { source: Some((input, queue)), unanswered: Unanswered::default() };
-    let mut opening = transport.stream(to, StreamMethod::Append, requests);
+    let mut opening = if is_lasting {
+        transport.lasting_stream(to, StreamMethod::Append, requests)
+    } else {
+        transport.stream(to, StreamMethod::Append, requests)
+    };
     let replies = loop {
         tokio::select! {
             biased;

@@ -26,6 +26,9 @@ use crate::types::NodeId;
 /// A stream that is owned and sent between tasks.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
+/// A stream that is being opened: it comes to the replies.
+pub type Opening = BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>>;
+
 /// Largest message, either way: a chunk of a snapshot.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
@@ -152,12 +155,18 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Opens a stream. It ends when either side drops its end; how long it may be silent is the
     /// caller's business.
-    fn stream(
+    fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
+
+    /// The same for a stream that will carry much, for long. It may take a second more to open, and
+    /// may send requests only while somebody waits for a reply.
+    fn lasting_stream(
         &self,
         to: &Member,
         method: StreamMethod,
         requests: BoxStream<Bytes>,
-    ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>>;
+    ) -> Opening {
+        self.stream(to, method, requests)
+    }
 
     /// Nodes that say that they are there, each time: they may have been away.
     fn greetings(&self) -> BoxStream<NodeId> {
@@ -225,12 +234,7 @@ impl Transport for NoPeers {
         Box::pin(async move { Err(error) })
     }
 
-    fn stream(
-        &self,
-        to: &Member,
-        _method: StreamMethod,
-        _requests: BoxStream<Bytes>,
-    ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>> {
+    fn stream(&self, to: &Member, _method: StreamMethod, _requests: BoxStream<Bytes>) -> Opening {
         let error = CallError::Unreachable(format!("no route to node {}", to.id));
         Box::pin(async move { Err(error) })
     }

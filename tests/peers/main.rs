@@ -8,6 +8,7 @@ mod node;
 mod addresses;
 mod calls;
 mod doors;
+mod ducts;
 mod floods;
 mod refusals;
 mod streams;

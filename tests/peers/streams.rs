@@ -6,20 +6,53 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
+use k3s_server::peers::Peers;
+use k3s_server::raft::Member;
+use k3s_server::raft::transport::{
+    BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Opening, Refused, StreamMethod, Transport,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::node::{Cluster, SOON};
 
-#[tokio::test]
-async fn messages_come_in_order_and_are_answered_one_by_one() {
+type Open = fn(&Peers, &Member, StreamMethod, BoxStream<Bytes>) -> Opening;
+
+/// Makes two tests of each: through gRPC, and through a duct.
+macro_rules! both_ways {
+    ($($test:ident),*) => {$(
+        mod $test {
+            use super::{Peers, Transport};
+
+            #[tokio::test]
+            async fn through_grpc() {
+                super::$test(Peers::stream).await;
+            }
+
+            #[tokio::test]
+            async fn through_a_duct() {
+                super::$test(Peers::lasting_stream).await;
+            }
+        }
+    )*};
+}
+
+both_ways!(
+    messages_come_in_order_and_are_answered_one_by_one,
+    a_stream_that_is_refused_sends_nothing,
+    a_caller_that_stops_listening_is_gone_in_the_middle,
+    a_callee_that_dies_ends_the_replies_with_an_error,
+    the_largest_message_comes_whole,
+    a_callee_that_stops_ends_the_replies_properly
+);
+
+async fn messages_come_in_order_and_are_answered_one_by_one(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let (sender, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
     let mut replies =
-        one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
+        open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
     // One at a time: nothing waits for more to send.
     for number in 0..100_u32 {
         let body = Bytes::from(number.to_string());
@@ -27,30 +60,28 @@ async fn messages_come_in_order_and_are_answered_one_by_one() {
         assert_eq!(replies.next().await, Some(Ok(body)));
     }
     drop(sender);
-    assert_eq!(two.echo.ended().await, (190, Ok(())));
     assert_eq!(replies.next().await, Some(Ok("190".into())));
+    assert_eq!(two.echo.ended().await, (190, Ok(())));
     assert_eq!(replies.next().await, None);
 }
 
-#[tokio::test]
-async fn a_stream_that_is_refused_sends_nothing() {
+async fn a_stream_that_is_refused_sends_nothing(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let removed = "it was lost".to_owned();
     *two.standing.lock().unwrap() = k3s_server::peers::Standing::Removed(removed.clone());
     let requests = stream::once(async { panic!("a message was asked for") });
-    let opened = one.peers.stream(&two.member(), StreamMethod::Append, Box::pin(requests)).await;
+    let opened = open(&one.peers, &two.member(), StreamMethod::Append, Box::pin(requests)).await;
     assert_eq!(opened.err(), Some(CallError::Refused(Refused::Removed(removed))));
 }
 
-#[tokio::test]
-async fn a_caller_that_stops_listening_is_gone_in_the_middle() {
+async fn a_caller_that_stops_listening_is_gone_in_the_middle(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let (sender, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
     let mut replies =
-        one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
+        open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
     sender.send("first".into()).await.unwrap();
     replies.next().await.unwrap().unwrap();
     drop(replies);
@@ -60,17 +91,42 @@ async fn a_caller_that_stops_listening_is_gone_in_the_middle() {
     sender.closed().await;
 }
 
-#[tokio::test]
-async fn a_callee_that_dies_ends_the_replies_with_an_error() {
+async fn a_callee_that_dies_ends_the_replies_with_an_error(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let requests = Box::pin(stream::pending());
     let mut replies =
-        one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
+        open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
     two.kill().await;
     let reply = tokio::time::timeout(SOON, replies.next()).await.unwrap();
     assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
     assert_eq!(replies.next().await, None);
+}
+
+async fn the_largest_message_comes_whole(open: Open) {
+    let cluster = Cluster::new();
+    let (one, two) = (cluster.node(1).await, cluster.node(2).await);
+    let body: Bytes = (0..MESSAGE_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+    let requests = Box::pin(stream::iter([body.clone(), body.clone()]));
+    let replies = open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
+    let replies: Vec<_> = tokio::time::timeout(SOON, replies.collect()).await.unwrap();
+    let bytes = (2 * MESSAGE_BYTES_MAX).to_string();
+    assert!(replies == [Ok(body.clone()), Ok(body), Ok(bytes.into())]);
+}
+
+/// The caller is still sending then, and must get the last answer all the same.
+async fn a_callee_that_stops_ends_the_replies_properly(open: Open) {
+    let cluster = Cluster::new();
+    let (one, two) = (cluster.node(1).await, cluster.node(2).await);
+    two.echo.reads.send_replace(false);
+    let requests = Box::pin(chunks(64, 1 << 20, &Arc::default()));
+    let mut replies =
+        open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
+    assert!(tokio::time::timeout(Duration::from_millis(200), replies.next()).await.is_err());
+    two.peers.close();
+    two.echo.reads.send_replace(true);
+    let replies: Vec<_> = tokio::time::timeout(SOON, replies.collect()).await.unwrap();
+    assert_eq!(replies, [Ok("0".into())]);
 }
 
 /// Counts what is made, so that a test can compare it with what was taken.

@@ -21,7 +21,9 @@ use super::wire;
 use crate::env::BoxFuture;
 use crate::proto::node::append_reply::Result as Appended;
 use crate::proto::node::{AppendReply, VoteReply};
-use crate::raft::transport::{BoxStream, CallError, Method, Refused, StreamMethod, Transport};
+use crate::raft::transport::{
+    BoxStream, CallError, Method, Opening, Refused, StreamMethod, Transport,
+};
 use crate::raft::{Leaving, Member};
 use crate::types::NodeId;
 
@@ -96,37 +98,9 @@ fn note_appended(book: &HelloBook, node: NodeId, reply: &Bytes) {
     }
 }
 
-impl Transport for Witness {
-    fn call(
-        &self,
-        to: &Member,
-        method: Method,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let (call, node) = (self.transport.call(to, method, request, timeout), to.id);
-        let book = Arc::clone(&self.book);
-        Box::pin(async move {
-            let reply = call.await;
-            match &reply {
-                Ok(reply) => note(&book, node, method, reply),
-                Err(CallError::Refused(Refused::Removed(reason))) => {
-                    note_out(&book, node, reason, tells_of_us(method));
-                }
-                Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
-                Err(_) => {}
-            }
-            reply
-        })
-    }
-
-    fn stream(
-        &self,
-        to: &Member,
-        method: StreamMethod,
-        requests: BoxStream<Bytes>,
-    ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>> {
-        let (stream, node) = (self.transport.stream(to, method, requests), to.id);
+impl Witness {
+    /// Takes note of what `node` answers in a stream.
+    fn listen(&self, node: NodeId, method: StreamMethod, stream: Opening) -> Opening {
         let book = Arc::clone(&self.book);
         match method {
             StreamMethod::Snapshot => stream,
@@ -155,6 +129,44 @@ impl Transport for Witness {
                 Ok(replies)
             }),
         }
+    }
+}
+
+impl Transport for Witness {
+    fn call(
+        &self,
+        to: &Member,
+        method: Method,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        let (call, node) = (self.transport.call(to, method, request, timeout), to.id);
+        let book = Arc::clone(&self.book);
+        Box::pin(async move {
+            let reply = call.await;
+            match &reply {
+                Ok(reply) => note(&book, node, method, reply),
+                Err(CallError::Refused(Refused::Removed(reason))) => {
+                    note_out(&book, node, reason, tells_of_us(method));
+                }
+                Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
+                Err(_) => {}
+            }
+            reply
+        })
+    }
+
+    fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening {
+        self.listen(to.id, method, self.transport.stream(to, method, requests))
+    }
+
+    fn lasting_stream(
+        &self,
+        to: &Member,
+        method: StreamMethod,
+        requests: BoxStream<Bytes>,
+    ) -> Opening {
+        self.listen(to.id, method, self.transport.lasting_stream(to, method, requests))
     }
 
     fn greetings(&self) -> BoxStream<NodeId> {

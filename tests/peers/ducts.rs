@@ -1,0 +1,110 @@
+//! Which connection a lasting stream takes, and what ends it. `streams` has what all streams do.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use k3s_server::raft::transport::{BoxStream, CallError, Method, StreamMethod, Transport};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::node::{Cluster, Node, SOON, member};
+
+/// Two nodes. The first reaches the second only by connections that the test lets through.
+struct Pair {
+    one: Node,
+    two: Node,
+    between: TcpListener,
+    _cluster: Cluster,
+}
+
+impl Pair {
+    async fn new() -> Self {
+        let cluster = Cluster::new();
+        let (one, two) = (cluster.node(1).await, cluster.node(2).await);
+        let between = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self { one, two, between, _cluster: cluster }
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.between.local_addr().unwrap()
+    }
+
+    async fn next_connection(&self) -> TcpStream {
+        timeout(SOON, self.between.accept()).await.expect("another connection").unwrap().0
+    }
+
+    /// Lets the next connection through, until the task is aborted.
+    async fn let_through(&self) -> JoinHandle<()> {
+        let mut near = self.next_connection().await;
+        let mut far = TcpStream::connect(self.two.address).await.unwrap();
+        tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut near, &mut far).await) })
+    }
+
+    /// A lasting stream whose first message has come back.
+    async fn open(&self) -> BoxStream<Result<Bytes, CallError>> {
+        let requests = Box::pin(stream::iter(["first".into()]).chain(stream::pending()));
+        let to = member(self.two.id, &[self.address()]);
+        let opening = self.one.peers.lasting_stream(&to, StreamMethod::Append, requests);
+        let mut replies = opening.await.unwrap();
+        assert_eq!(replies.next().await, Some(Ok("first".into())));
+        replies
+    }
+
+    /// With the connection for calls, and the duct.
+    async fn open_duct(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
+        tokio::join!(self.open(), async { [self.let_through().await, self.let_through().await] })
+    }
+
+    /// Both ends hear that the stream was cut off.
+    async fn assert_interrupted(&self, mut replies: BoxStream<Result<Bytes, CallError>>) {
+        let reply = timeout(SOON, replies.next()).await.unwrap();
+        assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
+        let (_, end) = self.two.echo.ended().await;
+        assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_duct_breaks_by_itself_and_calls_go_on() {
+    let pair = Pair::new().await;
+    let (replies, [_calls, duct]) = pair.open_duct().await;
+    duct.abort();
+    pair.assert_interrupted(replies).await;
+    let to = member(pair.two.id, &[pair.address()]);
+    assert_eq!(pair.one.peers.call(&to, Method::PreVote, "x".into(), SOON).await, Ok("x".into()));
+}
+
+/// Only that connection has pings.
+#[tokio::test]
+async fn a_duct_ends_with_the_connection_for_calls() {
+    let pair = Pair::new().await;
+    let (replies, [calls, _duct]) = pair.open_duct().await;
+    calls.abort();
+    pair.assert_interrupted(replies).await;
+}
+
+#[tokio::test]
+async fn the_duct_of_a_removed_node_is_cut() {
+    let pair = Pair::new().await;
+    let (_replies, _connections) = pair.open_duct().await;
+    // Nobody polls the replies, so the caller does nothing about it.
+    pair.two.peers.forget(pair.one.id);
+    let (_, end) = pair.two.echo.ended().await;
+    assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+}
+
+#[tokio::test]
+async fn a_stream_does_without_a_duct_that_is_refused_or_not_answered() {
+    for is_refused in [true, false] {
+        let pair = Pair::new().await;
+        let connections = async {
+            let calls = pair.let_through().await;
+            (calls, Some(pair.next_connection().await).filter(|_| !is_refused))
+        };
+        let (replies, (calls, _unanswered)) = tokio::join!(pair.open(), connections);
+        calls.abort();
+        pair.assert_interrupted(replies).await;
+    }
+}
