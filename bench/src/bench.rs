@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
-use crate::limit::Limit;
+use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
 use crate::load::{Recorder, burst, kubernetes, puts, updates};
 use crate::measures::{Measures, between};
@@ -70,14 +70,16 @@ pub async fn run_group(
         for cluster in &clusters {
             cluster.wait_until_quiet().await?;
         }
-        let card = medium(group, settings, "limit", 0)?;
-        let limit = Limit::prepare(&card.path())?;
-        slow(&clusters, &card)?;
+        let card = |index| medium(group, settings, &format!("limit-{index}"), index as u64);
+        let cards = (0..group.servers).map(card).collect::<Result<Vec<_>, _>>()?;
+        let limits = cards.iter().map(|card| Limit::prepare(&card.path()));
+        let limits = limits.collect::<Result<Vec<_>, _>>()?;
+        slow(&clusters, &cards)?;
         if let Some(cores) = group.cores {
             clusters.iter_mut().try_for_each(|cluster| cluster.share(cores))?;
         }
         for work in shared {
-            done(rounds(group, work, &mut clusters, &limit, settings).await?)?;
+            done(rounds(group, work, &mut clusters, &limits, settings).await?)?;
         }
     }
     for work in fresh {
@@ -119,9 +121,9 @@ async fn start(
 }
 
 /// Preparations took no time; from now on the cards are cards.
-fn slow(clusters: &[Cluster], limit: &Medium) -> Result<(), Failure> {
+fn slow(clusters: &[Cluster], limits: &[Medium]) -> Result<(), Failure> {
     let all = clusters.iter().flat_map(|cluster| &cluster.media);
-    for medium in all.chain([limit]) {
+    for medium in all.chain(limits) {
         sys::sync_file_system(&medium.path())?;
         medium.slow(true)?;
     }
@@ -132,7 +134,7 @@ async fn rounds(
     group: &Group,
     work: Work,
     clusters: &mut [Cluster],
-    limit: &Limit,
+    limits: &[Limit],
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut case = Case { name: group.case(work), ..Case::default() };
@@ -142,7 +144,7 @@ async fn rounds(
     );
     let count = if long { settings.rounds.min(1) } else { settings.rounds };
     for round in 0..count {
-        if let Some(found) = physical(limit, work, settings)? {
+        if let Some(found) = physical(limits, work, settings)? {
             case.rounds.entry("limit".into()).or_default().push(found);
         }
         // Turn and turn about: neither is always first.
@@ -193,14 +195,18 @@ fn rhythm(work: Work) -> Option<Duration> {
     }
 }
 
-fn physical(limit: &Limit, work: Work, settings: &Settings) -> Result<Option<Measures>, Failure> {
+fn physical(
+    limits: &[Limit],
+    work: Work,
+    settings: &Settings,
+) -> Result<Option<Measures>, Failure> {
     let (clients, size) = match work {
         Work::Put { clients, size } => (clients, size),
         Work::Isolated => (1, 256),
         _ => return Ok(None),
     };
     let length = length(work, settings) / 2;
-    let found = limit.measure(clients, size, rhythm(work).unwrap_or_default(), length)?;
+    let found = limits[0].measure(clients, size, rhythm(work).unwrap_or_default(), length)?;
     let measures = [
         ("writes_s", found.writes_s),
         ("p50_ms", found.p50_ms),
@@ -208,7 +214,12 @@ fn physical(limit: &Limit, work: Work, settings: &Settings) -> Result<Option<Mea
         ("flushes_per_write", 1.0 / clients as f64),
         ("bytes_per_write", (clients * (size + 60)).next_multiple_of(4096) as f64 / clients as f64),
     ];
-    Ok(Some(measures.map(|(name, value)| (name.to_owned(), value)).into()))
+    let mut measures: Measures = measures.map(|(name, value)| (name.to_owned(), value)).into();
+    if 1 < limits.len() && rhythm(work) == Some(Duration::ZERO) {
+        let majority = limit::majority(limits, length)?;
+        measures.insert("majority_ms".into(), majority.as_secs_f64() * 1e3);
+    }
+    Ok(Some(measures))
 }
 
 /// One run of one workload on one cluster.

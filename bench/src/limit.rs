@@ -5,6 +5,8 @@
 
 use std::error::Error;
 use std::fs::File;
+use std::io;
+use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,6 +17,9 @@ use crate::sys;
 const FILE_BYTES: u64 = 64 << 20;
 /// What a log adds to a key and a value.
 const ENVELOPE_BYTES: usize = 60;
+
+/// Longer than any pause of a card.
+const SILENCE: Duration = Duration::from_secs(15);
 
 /// A file of zeros on the card.
 pub struct Limit {
@@ -77,4 +82,67 @@ impl Limit {
             p99_ms: ms(0.99),
         })
     }
+
+    /// Writes a block for each number that comes, or one for all that have come meanwhile, and
+    /// answers with the last of them. Ends at 0.
+    fn follow(&self, socket: &UdpSocket) -> io::Result<()> {
+        let (block, mut number) = ([0xa5; 4096], [0; 8]);
+        for offset in (0..FILE_BYTES).step_by(block.len()).cycle() {
+            socket.set_nonblocking(false)?;
+            socket.recv(&mut number)?;
+            socket.set_nonblocking(true)?;
+            while socket.recv(&mut number).is_ok() {}
+            if number == [0; 8] {
+                break;
+            }
+            self.file.write_all_at(&block, offset)?;
+            self.file.sync_data()?;
+            socket.send(&number)?;
+        }
+        Ok(())
+    }
+}
+
+/// The median time until a majority of these cards has a block, one block after the other: what is
+/// left of replication without a protocol, TLS, a state and a client. Each card has a thread, which
+/// a datagram on loopback wakes.
+pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
+    let bind = || {
+        let socket = UdpSocket::bind("127.0.0.1:0")?;
+        socket.set_read_timeout(Some(SILENCE)).map(|()| socket)
+    };
+    let leader = bind()?;
+    std::thread::scope(|scope| {
+        let mut followers = Vec::new();
+        for card in cards {
+            let socket = bind()?;
+            socket.connect(leader.local_addr()?)?;
+            followers.push((socket.local_addr()?, scope.spawn(move || card.follow(&socket))));
+        }
+        let tell = |number: u64| {
+            let send = |to| leader.send_to(&number.to_le_bytes(), to).map(drop);
+            followers.iter().map(|(to, _)| to).try_for_each(send)
+        };
+        let (begin, mut latencies, mut answer) = (Instant::now(), histogram(), [0; 8]);
+        while begin.elapsed() < length {
+            let (asked, number, mut have) = (Instant::now(), latencies.len() + 1, 0);
+            tell(number)?;
+            while have <= cards.len() / 2 {
+                leader.recv(&mut answer)?;
+                have += usize::from(u64::from_le_bytes(answer) == number);
+            }
+            latencies.saturating_record(asked.elapsed().as_micros() as u64);
+        }
+        // The socket of a card that pauses may be full.
+        while !followers.iter().all(|(_, follower)| follower.is_finished()) {
+            tell(0)?;
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        for (_, follower) in followers {
+            follower
+                .join()
+                .map_err(|_| io::Error::other("the thread of a card has panicked"))??;
+        }
+        Ok(Duration::from_micros(latencies.value_at_quantile(0.5)))
+    })
 }

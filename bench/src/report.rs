@@ -41,6 +41,7 @@ const MORE: &[&str] = &[
     "own_gap_ms",
     "seconds",
     "call_ms",
+    "majority_ms",
     "quiet_p99_ms",
     "young_p99_ms",
     "checkpoint_p99_ms",
