@@ -87,10 +87,15 @@ impl Cluster {
         }
     }
 
+    /// The leader's state, if its members are committed. Until then one that leaves may be needed.
+    pub(crate) fn settled(&self) -> Option<Status> {
+        Some(self.leader()?.node.status()).filter(|status| status.settled)
+    }
+
     /// Takes a machine away that was removed, or never got in. True if it did.
     pub(crate) fn discard_unless_member(&self, id: NodeId) -> bool {
-        let Some(leader) = self.leader() else { return false };
-        let member = leader.node.status().members.iter().any(|member| member.id == id);
+        let Some(status) = self.settled() else { return false };
+        let member = status.member(id).is_some();
         if !member {
             self.discard(id);
         }

@@ -726,6 +726,8 @@ impl Scene {
             sleep(Duration::from_secs(5)).await;
             self.cluster.around.network.heal();
             self.write_within(ELECTED_WITHIN).await?;
+            let settled = self.cluster.wait(ELECTED_WITHIN, || self.cluster.settled()).await;
+            settled.ok_or("the removal is neither committed nor undone")?;
             if self.cluster.discard_unless_member(id) {
                 let machine = self.cluster.add_machine();
                 machine.start();
