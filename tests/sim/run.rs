@@ -165,7 +165,14 @@ async fn recover(
     write_through_everybody(world, cluster, history).await?;
     trace!(world, "everybody writes after {:.3} s", seconds(began));
     clients.iter().for_each(JoinHandle::abort);
-    let equal = cluster.wait(EQUAL_WITHIN, || cluster.converged()).await;
+    let converged = || {
+        // A removal that has timed out during the trouble may come through only now.
+        for id in cluster.ids() {
+            cluster.discard_unless_member(id);
+        }
+        cluster.converged()
+    };
+    let equal = cluster.wait(EQUAL_WITHIN, converged).await;
     if equal.is_none() && !world.is_violated() {
         return Err(format!(
             "not equal {EQUAL_WITHIN:?} after the last trouble: {:?}",
