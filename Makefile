@@ -2,12 +2,13 @@
 #
 #   make demo     found a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
 #   make run      build, and start one server on loopback with its data under ./demo
+#   make check    after an edit: format, clippy, tidy, unit tests and a short simulation
 #   make test     get what the tests need, and run all of them
 
 .POSIX:
 PROFILE = dist
 ARCH =
-.PHONY: demo run test test-system deb release image test-image fmt lint bench bench-sd build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-sd build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 demo:
 	@.ci/setup build
@@ -16,6 +17,9 @@ demo:
 run:
 	@.ci/setup build
 	@.ci/demo
+
+check: setup
+	@.ci/test check
 
 test: setup
 	@.ci/test
@@ -57,8 +61,8 @@ fmt:
 
 lint:
 	cargo fmt --all --check
-	cargo clippy --all-targets -- -D warnings
-	cargo test --quiet --test tidy
+	cargo clippy --workspace --all-targets -- -D warnings
+	cargo test --quiet --package tidy
 
 bench:
 	cargo bench
@@ -73,8 +77,8 @@ bench:
 #   make bench-sd PROFILE=release      quicker to build than what is shipped, and a little slower
 bench-sd: setup
 	cargo build --profile $(PROFILE)
-	cargo build --release --manifest-path bench/Cargo.toml --example bench-sd
-	bench/target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
+	cargo build --release --package bench-sd --example bench-sd
+	target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
 		ours=target/$(PROFILE)/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
@@ -92,7 +96,7 @@ sim:
 
 # Founding and joining, cut at every step and every await; `make test` makes a third of the cuts.
 cuts:
-	CUT_ALL=1 cargo test --lib server::life::tests -- --nocapture
+	CUT_ALL=1 cargo test --lib server::instance::tests -- --nocapture
 
 # Every planted fault must be seen.
 sim-mutants:

@@ -14,13 +14,14 @@ use k3s_server::config::{Config, Loaded};
 use k3s_server::data_dir;
 use k3s_server::env::account::become_owner;
 use k3s_server::env::host;
+use k3s_server::identity::Identity;
 use k3s_server::import::offer::Refusal;
 use k3s_server::import::{self, CommandError};
-use k3s_server::join::named::Question;
-use k3s_server::join::{self, Identity, flags};
+use k3s_server::join::{self, flags};
 use k3s_server::k3s::{self, Places, worker};
 use k3s_server::listen::Inherited;
 use k3s_server::pki::Owner;
+use k3s_server::recovery::configured_server::Question;
 use k3s_server::server;
 use k3s_server::systemd::Notifier;
 
@@ -113,14 +114,15 @@ impl Programs for Assembly {
             }
             None => None,
         };
-        join::command::run(&host::env(), config, yes, &refusal, &confirm, out).map_err(|error| {
-            let failure = if error.is_configuration() {
-                Failure::configuration(error.to_string())
-            } else {
-                failed(&error)
-            };
-            failure.remedied(error.remedy())
-        })
+        k3s_server::recovery::command::run(&host::env(), config, yes, &refusal, &confirm, out)
+            .map_err(|error| {
+                let failure = if error.is_configuration() {
+                    Failure::configuration(error.to_string())
+                } else {
+                    failed(&error)
+                };
+                failure.remedied(error.remedy())
+            })
     }
 
     fn wal_verify(&self, arguments: &WalArguments, out: &mut dyn Write) -> Result<(), Failure> {

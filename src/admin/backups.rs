@@ -12,15 +12,15 @@ use jiff::tz::TimeZone;
 use serde_json::{Value as Json, json};
 
 use super::{AdminError, Format};
-use crate::client::Connection;
-use crate::config::S3Texts;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::cluster_client::ClusterClient;
-use crate::proto::node::admin_client::AdminClient;
-use crate::proto::node::backups_request::Operation;
-use crate::proto::node::{
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::backups_request::Operation;
+use k3s_server_base::proto::node::{
     BackupFile, BackupsReply, BackupsRequest, DeleteBackups, Nothing, PruneBackups, SaveBackup,
 };
+use k3s_server_cluster::client::Connection;
+use k3s_server_settings::config::S3Texts;
 
 /// A large datastore on a slow card takes minutes, because the log comes first.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3_600);

@@ -15,21 +15,23 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::{AdminError, rights};
-use crate::client::{self, Connection, ConnectionError};
-use crate::config::{Config, Problem, Problems, Start, TokenSource};
-use crate::critical::{CriticalFlags, FlagsError, Mismatches, matching};
-use crate::env::host;
-use crate::import::beside;
-use crate::join::enrol::{Dial, is_own};
-use crate::join::named::Named;
-use crate::join::token::{EstablishError, ObtainError, obtain};
-use crate::join::{
-    Enrolment, Identity, JoinError, Phase, Plan, PlanError, has_others, remedy_of_removal,
-    reset_flag, start_plan, token,
+use k3s_server_appliance::import::beside;
+use k3s_server_base::env::host;
+use k3s_server_base::layout::{BACKUPS, TOKEN};
+use k3s_server_base::proto::node::FlagsRequest;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_cluster::client::{self, Connection, ConnectionError};
+use k3s_server_cluster::identity::{Identity, Phase};
+use k3s_server_cluster::join::enrol::{Dial, is_own};
+use k3s_server_cluster::join::{
+    Enrolment, JoinError, Plan, PlanError, has_others, remedy_of_removal, start_plan,
 };
-use crate::layout::{BACKUPS, TOKEN};
-use crate::proto::node::FlagsRequest;
-use crate::proto::node::admin_client::AdminClient;
+use k3s_server_cluster::recovery::configured_server::Named;
+use k3s_server_cluster::recovery::reset_flag;
+use k3s_server_cluster::token;
+use k3s_server_cluster::token::{EstablishError, ObtainError, obtain};
+use k3s_server_settings::config::{Config, Problem, Problems, Start, TokenSource};
+use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
 /// What would happen at a start.
 #[derive(Debug)]
@@ -473,9 +475,9 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use super::*;
-    use crate::config::{Host, Paths, Request, resolve};
-    use crate::join::Phase;
-    use crate::types::{ClusterId, NodeId};
+    use k3s_server_base::types::{ClusterId, NodeId};
+    use k3s_server_cluster::identity::Phase;
+    use k3s_server_settings::config::{Host, Paths, Request, resolve};
 
     const DISK: Option<Identity> = Some(Identity {
         cluster: ClusterId::new(1),
@@ -495,7 +497,11 @@ mod tests {
             paths: Paths::default(),
         };
         let bytes = format!("{NOBODY}{text}").into_bytes();
-        let source = crate::config::Source { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
+        let source = k3s_server_settings::config::Source {
+            name: "config.yaml".to_owned(),
+            bytes,
+            mode: 0o600,
+        };
         resolve(&[source], Problems::default(), &request).unwrap().config
     }
 

@@ -8,11 +8,11 @@ use tonic::transport::Channel;
 
 use super::table;
 use super::{AdminError, Format, majority};
-use crate::client::Connection;
-use crate::critical::{Change, ClusterFlags, ClusterSide, Flag, day, line};
-use crate::fold::hanging;
-use crate::proto::node::admin_client::AdminClient;
-use crate::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
+use k3s_server_base::wrap::hanging;
+use k3s_server_cluster::client::Connection;
+use k3s_server_settings::critical_flags::{Change, ClusterFlags, ClusterSide, Flag, day, line};
 
 /// What a server knows of the flags.
 pub struct Known {
@@ -125,7 +125,7 @@ fn as_json(known: &Known) -> serde_json::Value {
             "cluster": side.value().text(),
             "since": side.since(),
             "set_by": side.set_by(),
-            "here": own.as_ref().map(crate::critical::Value::text),
+            "here": own.as_ref().map(k3s_server_settings::critical_flags::Value::text),
             "equal": own.as_ref() == Some(side.value()),
             "changeable": reason.is_none(),
             "reason": reason,
@@ -170,13 +170,14 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::critical::Value;
-    use crate::fold::COLUMNS;
+    use k3s_server_base::wrap::COLUMNS;
+    use k3s_server_settings::critical_flags::Value;
 
     fn known() -> Known {
         let mut record = ClusterFlags::default();
         let at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
-        let network = |text| Value::Networks(vec![crate::config::Cidr::parse(text).unwrap()]);
+        let network =
+            |text| Value::Networks(vec![k3s_server_settings::config::Cidr::parse(text).unwrap()]);
         record.set(Flag::ClusterCidr, network("10.42.0.0/16"), at, "pi-1");
         record.set(Flag::ServiceCidr, network("10.43.0.0/16"), at, "pi-1");
         let dns = Value::Addresses(vec!["10.43.0.10".parse().unwrap()]);
@@ -217,7 +218,7 @@ mod tests {
             yaml.contains("\ncluster-cidr: 10.42.0.0/16\n")
                 && yaml.contains("\ndisable: [traefik]\n")
         );
-        crate::config::parse_text("config.yaml", yaml.as_bytes()).unwrap();
+        k3s_server_settings::config::parse_text("config.yaml", yaml.as_bytes()).unwrap();
     }
 
     #[test]

@@ -15,13 +15,13 @@ use tonic::transport::Channel;
 
 use super::table;
 use super::{AdminError, Confirm, Format, majority};
-use crate::client::Connection;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::cluster_client::ClusterClient;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::node::admin_client::AdminClient;
-use crate::proto::node::{NodeRecord, NodesRequest};
-use crate::types::NodeId;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
+use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::client::Connection;
 
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);

@@ -3,9 +3,9 @@
 //!
 //! # Shape
 //!
-//! [`crate::client`] calls port 2379 with a client certificate. [`flags`], [`members`],
-//! [`backups`] and [`check`] are one command each: ask, decide what to say (pure), print. [`run`]
-//! is the way in.
+//! [`k3s_server_cluster::client`] calls port 2379 with a client certificate. [`flags`],
+//! [`members`], [`backups`] and [`check`] are one command each: ask, decide what to say (pure),
+//! print. [`run`] is the way in.
 //!
 //! # Invariants
 //!
@@ -32,9 +32,9 @@ use tonic::Response;
 use tonic::transport::Channel;
 
 use self::members::MemberError;
-use crate::client::{self, Connection, ConnectionError};
-use crate::proto::node::admin_client::AdminClient;
-use crate::proto::node::{ServerStatus, ServerStatusRequest};
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
+use k3s_server_cluster::client::{self, Connection, ConnectionError};
 
 /// What is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]

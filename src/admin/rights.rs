@@ -6,9 +6,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::{Config, Origin, Problem, Problems, TokenSource};
-use crate::env::account::{Access, Account};
-use crate::layout::TOKEN;
+use k3s_server_base::env::account::{Access, Account};
+use k3s_server_base::layout::TOKEN;
+use k3s_server_settings::config::{Config, Origin, Problem, Problems, TokenSource};
 
 /// The account that the package makes.
 const SERVICE: &str = "k3s-server";

@@ -14,21 +14,21 @@ use serde_json::{Value as Json, json};
 
 use super::members::{self, Roll};
 use super::{AdminError, Format};
-use crate::board::{self, Board, Card, Mount, Weight};
-use crate::bus::units::{self, UnitState};
-use crate::bus::{self, timedate};
-use crate::client::{self, Connection, ConnectionError};
-use crate::config::{Config, FIRST_STEPS};
-use crate::env::host;
-use crate::fold::hanging;
-use crate::join::Identity;
-use crate::k3s::program;
-use crate::k3s::units::WORKER;
-use crate::k3s::worker::is_worker;
-use crate::proto::node::admin_client::AdminClient;
-use crate::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
-use crate::systemd::phase::{DIRECTORY, Report};
-use crate::types::{ClusterId, NodeId};
+use k3s_server_appliance::dbus::units::{self, UnitState};
+use k3s_server_appliance::dbus::{self, timedate};
+use k3s_server_appliance::k3s::program;
+use k3s_server_appliance::k3s::units::WORKER;
+use k3s_server_appliance::k3s::worker::is_worker;
+use k3s_server_base::env::host;
+use k3s_server_base::hardware::{self, Board, Card, Mount, Weight};
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
+use k3s_server_base::systemd::phase::{DIRECTORY, Report};
+use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_base::wrap::hanging;
+use k3s_server_cluster::client::{self, Connection, ConnectionError};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 const NO_K3S: &str =
     "none on this board; `curl -sfL https://get.k3s.io | sh -` installs and starts it";
@@ -114,7 +114,7 @@ async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), Ad
 
 impl Page {
     async fn gather(config: &Config, connection: &Connection) -> Self {
-        let bus = bus::connect().await;
+        let bus = dbus::connect().await;
         let (unit, synchronized) = match &bus {
             Some(bus) => {
                 tokio::join!(units::look(bus, units::OWN), timedate::is_synchronized(bus))
@@ -152,7 +152,7 @@ impl Page {
             has_k3s,
             synchronized,
             disk: Disk { directory: directory.display().to_string(), identity },
-            board: board::look(Path::new("/"), directory),
+            board: hardware::look(Path::new("/"), directory),
             free_bytes: host::env().disk.free_bytes(directory).ok(),
         }
     }
@@ -557,7 +557,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::board::{Medium, Missing};
+    use k3s_server_base::hardware::{Medium, Missing};
 
     fn status() -> ServerStatus {
         ServerStatus {
@@ -632,7 +632,7 @@ mod tests {
             server,
             configured: true,
             report: Some(Report {
-                phase: crate::systemd::Phase::Failed,
+                phase: k3s_server_base::systemd::Phase::Failed,
                 detail: "1 setting differs\n  flag  here".to_owned(),
                 pid: 0,
                 exit: Some(78),

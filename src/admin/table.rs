@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 
-use crate::fold::{COLUMNS, fold};
+use k3s_server_base::wrap::{COLUMNS, fold};
 
 /// No column gets narrower than this, even if the table is too wide then.
 const NARROWEST: usize = 4;

@@ -16,11 +16,11 @@ use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, k3s, snapshot,
 };
 use crate::admin::{self, Action};
-use crate::config::Kind;
-use crate::config::keys::find;
-use crate::critical::Flag;
-use crate::import::{Request, TAKE};
-use crate::systemd::{health, phase};
+use k3s_server_appliance::import::{Request, TAKE};
+use k3s_server_base::systemd::{health, phase};
+use k3s_server_settings::config::Kind;
+use k3s_server_settings::config::keys::find;
+use k3s_server_settings::critical_flags::Flag;
 
 const NAME: &str = "k3s-server";
 

@@ -9,14 +9,14 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{given, with_keys};
 use super::{Exit, Failure, World};
-use crate::client::{self, Connection};
-use crate::config::{Config, Given};
-use crate::env::host;
-use crate::k3s::handover::{Handover, Outcome};
-use crate::k3s::rotate::{self, RotateError};
-use crate::k3s::store::Tokens as _;
-use crate::k3s::{Places, adopt, kubeconfig, program, units};
 use crate::server;
+use k3s_server_appliance::k3s::handover::{Handover, Outcome};
+use k3s_server_appliance::k3s::rotate::{self, RotateError};
+use k3s_server_appliance::k3s::store::Tokens as _;
+use k3s_server_appliance::k3s::{Places, adopt, kubeconfig, program, units};
+use k3s_server_base::env::host;
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_settings::config::{Config, Given};
 
 /// What is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use std::path::Path;
 use clap_mangen::Man;
 
 use super::arguments::parser;
-use crate::bus::server1::{NAME, PATH, introspection};
-use crate::config::keys::{DEFAULT_FILE, KEYS};
-use crate::config::{Group, Key, Role};
+use k3s_server_appliance::dbus::server1::{NAME, PATH, introspection};
+use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
+use k3s_server_settings::config::{Group, Key, Role};
 
 /// Name of the file, and its text.
 type Page = (String, String);

@@ -30,18 +30,18 @@ use std::time::Duration;
 
 use crate::admin::check::Verdict;
 use crate::admin::{self, Action};
-use crate::client::{self, Connection};
-use crate::config::{self, Config, Given, Loaded, Request, S3Texts};
-use crate::env::host;
-use crate::import;
-use crate::join::Identity;
-use crate::k3s::worker;
-use crate::layout::TOKEN;
-use crate::pki::Paths;
-use crate::systemd::health::Health;
-use crate::systemd::{self, Phases};
+use k3s_server_appliance::import;
+use k3s_server_appliance::k3s::worker;
+use k3s_server_base::env::host;
+use k3s_server_base::layout::TOKEN;
+use k3s_server_base::systemd::health::Health;
+use k3s_server_base::systemd::{self, Phases};
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::pki::Paths;
+use k3s_server_settings::config::{self, Config, Given, Loaded, Request, S3Texts};
 
-pub use crate::systemd::Exit;
+pub use k3s_server_base::systemd::Exit;
 pub use world::World;
 
 /// What was asked for.

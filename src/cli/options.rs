@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches};
 
-use crate::config::keys::KEYS;
-use crate::config::{Given, Key, Kind, Repeat};
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{Given, Key, Kind, Repeat};
 
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 done, 1 failed, 64 wrong usage, 78 wrong configuration.";

@@ -4,15 +4,15 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use crate::config::keys::KEYS;
-use crate::config::{
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{
     Config, FIRST_STEPS, Key, Kind, Loaded, Origin, Problem, Problems, REDACTED, Role, Severity,
 };
 
 use super::{Format, Show};
 use crate::admin::check::{Compared, Verdict};
-use crate::critical::{FlagsError, Mismatch};
-use crate::join::Plan;
+use k3s_server_cluster::join::Plan;
+use k3s_server_settings::critical_flags::{FlagsError, Mismatch};
 
 /// The result of a check.
 pub fn check(

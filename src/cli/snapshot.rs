@@ -6,8 +6,8 @@ use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{AFTER_HELP, formats, on_server, with_keys};
 use crate::admin::backups::{Order, Task};
-use crate::config::keys::KEYS;
-use crate::config::{S3Texts, kinds};
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{S3Texts, kinds};
 
 /// K3s' name for the server to ask.
 pub(super) const SERVER: &str = "etcd-server";

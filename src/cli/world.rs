@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
-use crate::config::keys::KEYS;
-use crate::config::{Host, Paths, Variables};
 use crate::server;
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{Host, Paths, Variables};
 
 /// Everything the command line's meaning depends on. Not `Debug`: it may hold secrets.
 #[derive(Clone)]

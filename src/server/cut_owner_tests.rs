@@ -9,10 +9,10 @@ use std::thread;
 use std::time::Instant;
 
 use super::*;
-use crate::join::depart;
-use crate::raft::stored;
-use crate::server::lives::Lives;
-use crate::systemd::StopReason;
+use crate::server::restart_loop::RestartLoop;
+use k3s_server_base::systemd::StopReason;
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::recovery::depart;
 
 /// How many steps of each row are cut; `$CUT_ALL` cuts all.
 const CUTS: usize = 4;
@@ -67,7 +67,7 @@ struct Cards {
 
 /// A process, on a thread of its own.
 struct Process {
-    stage: Arc<Stage>,
+    context: Arc<ProcessContext>,
     killed: watch::Sender<bool>,
     thread: thread::JoinHandle<Option<Result<(), RunError>>>,
 }
@@ -77,14 +77,15 @@ impl Process {
         let env = server.env();
         let (notifier, phases) = (Notifier::silent(), Phases::new(None));
         let repeats = Repeats::new(Arc::clone(&env.clock));
-        let stage = Arc::new(Stage::new(&server.loaded, env, notifier, phases, repeats).unwrap());
-        let (lived, config) = (Arc::clone(&stage), server.loaded.config.clone());
+        let context =
+            Arc::new(ProcessContext::new(&server.loaded, env, notifier, phases, repeats).unwrap());
+        let (lived, config) = (Arc::clone(&context), server.loaded.config.clone());
         let (killed, mut kill) = watch::channel(false);
         let thread = thread::spawn(move || {
             let runtime = runtime();
             let ended = runtime.block_on(async {
                 tokio::select! {
-                    ended = Lives::new(&config, &lived).run() => Some(ended),
+                    ended = RestartLoop::new(&config, &lived).run() => Some(ended),
                     _killed = kill.wait_for(|kill| *kill) => None,
                 }
             });
@@ -92,11 +93,11 @@ impl Process {
             runtime.shutdown_timeout(SETTLED_WITHIN);
             ended
         });
-        Self { stage, killed, thread }
+        Self { context, killed, thread }
     }
 
     fn node(&self) -> Option<Node> {
-        self.stage.cockpit.node()
+        self.context.dbus_state.node()
     }
 
     /// The voters that it knows, if nobody is on the way in. Until then those from before have to
@@ -129,7 +130,7 @@ impl Process {
 
 fn stop_all(processes: Vec<Process>) {
     for process in &processes {
-        process.stage.shutdown.begin(StopReason::Requested("the test is over"));
+        process.context.shutdown.begin(StopReason::Requested("the test is over"));
     }
     for process in processes {
         process.ended().unwrap();

@@ -25,18 +25,19 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;
-use crate::apply;
-use crate::command::Command;
-use crate::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
-use crate::env::{BoxFuture, Disk, DiskFile, Open, host};
-use crate::join::{AuthorityHash, Identity, token};
-use crate::layout::TOKEN;
-use crate::listen::ListenError;
-use crate::observe::repeat::Repeats;
-use crate::proto::etcdserverpb as pb;
-use crate::systemd::Phases;
-use crate::testkit::disk::{Fate, Fault, Operation, random};
-use crate::testkit::{FaultDisk, Random, SeededEntropy};
+use k3s_server_appliance::telemetry::repeat::Repeats;
+use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Open, host};
+use k3s_server_base::layout::TOKEN;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::systemd::Phases;
+use k3s_server_base::testkit::disk::{Fate, Fault, Operation, random};
+use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::listen::ListenError;
+use k3s_server_cluster::token::{self, AuthorityHash};
+use k3s_server_settings::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
+use k3s_server_store::apply;
+use k3s_server_store::command::Command;
 
 const DIR: &str = "/db";
 
@@ -279,8 +280,9 @@ impl Server {
         loop {
             let (notifier, phases) = (Notifier::silent(), Phases::new(None));
             let repeats = Repeats::new(Arc::clone(&env.clock));
-            let stage = Stage::new(&self.loaded, env.clone(), notifier, phases, repeats)?;
-            let begun = begin(&self.loaded.config, &stage, Duration::ZERO).await;
+            let context =
+                ProcessContext::new(&self.loaded, env.clone(), notifier, phases, repeats)?;
+            let begun = begin(&self.loaded.config, &context, Duration::ZERO).await;
             let lived = match begun {
                 Ok(ControlFlow::Continue((running, unsettled))) => {
                     let settled = unsettled.settling.settle().await;
@@ -365,7 +367,8 @@ impl Server {
 
     /// Whether it has arrived in a cluster, as its card says.
     fn is_member(&self) -> bool {
-        self.identity().is_some_and(|identity| identity.phase == join::Phase::Member)
+        self.identity()
+            .is_some_and(|identity| identity.phase == k3s_server_cluster::identity::Phase::Member)
     }
 
     /// Nothing of the way here is left, and what is there belongs together.
@@ -379,7 +382,7 @@ impl Server {
             assert!(!left, "{} is left", path.display());
         }
         let identity = self.identity().unwrap();
-        assert_eq!(identity.phase, join::Phase::Member);
+        assert_eq!(identity.phase, k3s_server_cluster::identity::Phase::Member);
         let authority = self.card.disk.content(&Path::new(DIR).join("tls/ca.crt")).unwrap();
         let kept = token::load(&env, Path::new(DIR)).unwrap().unwrap();
         assert_eq!(kept.authority, Some(AuthorityHash::of(&authority)));

@@ -5,23 +5,25 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-use crate::announce;
-use crate::backup::s3::BucketError;
-use crate::critical::FlagsError;
-use crate::data_dir::DataDirError;
-use crate::etcd::ServeError;
-use crate::events::{EventId, fields};
-use crate::import::ImportError;
-use crate::import::offer::Refusal;
-use crate::join::reset_flag::ResetRefused;
-use crate::join::token::{EstablishError, FoundingToken, ObtainError};
-use crate::join::{AdoptError, IdentityError, JoinError, PlanError, flags, remedy_of_removal};
-use crate::listen::ListenError;
-use crate::mvcc::StoreError;
-use crate::observe::logging::{self, Logging, LoggingError, Output};
-use crate::pki::{NamesError, PkiError};
-use crate::raft::reset::ResetError;
-use crate::raft::{StartError, StopError};
+use k3s_server_api::etcd::ServeError;
+use k3s_server_appliance::backup::s3::BucketError;
+use k3s_server_appliance::data_dir::DataDirError;
+use k3s_server_appliance::healing::ending::HealError;
+use k3s_server_appliance::import::ImportError;
+use k3s_server_appliance::import::offer::Refusal;
+use k3s_server_appliance::telemetry::logging::{self, Logging, LoggingError, Output};
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_cluster::identity::IdentityError;
+use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_of_removal};
+use k3s_server_cluster::listen::ListenError;
+use k3s_server_cluster::pki::{NamesError, PkiError};
+use k3s_server_cluster::raft::reset::ResetError;
+use k3s_server_cluster::raft::{StartError, StopError};
+use k3s_server_cluster::recovery::reset_flag::ResetRefused;
+use k3s_server_cluster::token::{EstablishError, FoundingToken, ObtainError};
+use k3s_server_settings::critical_flags::FlagsError;
+use k3s_server_store::mvcc::StoreError;
 
 /// Why the server did not run, or did not end well.
 #[derive(Debug, Error)]
@@ -142,6 +144,18 @@ pub enum RunError {
 impl From<IdentityError> for RunError {
     fn from(error: IdentityError) -> Self {
         Self::DataDir(error.into())
+    }
+}
+
+impl From<HealError> for RunError {
+    fn from(error: HealError) -> Self {
+        match error {
+            HealError::DataDir(error) => Self::DataDir(error),
+            HealError::Adopt(error) => Self::Adopt(error),
+            HealError::Retired(reason) => Self::Retired(reason),
+            HealError::Duplicate(text) => Self::Duplicate(text),
+            HealError::Failed(text) => Self::Failed(text),
+        }
     }
 }
 

@@ -22,15 +22,13 @@
 //! How log, store, Raft and the API do their work: that is decided in the modules that are put
 //! together here.
 
-mod backups;
-mod ending;
+mod context;
 mod error;
-mod life;
-mod lives;
-mod lookout;
+mod instance;
+mod metrics_server;
 mod names;
 mod process;
-mod stage;
+mod restart_loop;
 
 mod host;
 mod start;
@@ -39,8 +37,8 @@ mod wiring;
 
 use std::path::Path;
 
-use crate::client;
-use crate::config::Config;
+use k3s_server_cluster::client;
+use k3s_server_settings::config::Config;
 
 pub use error::{Ended, RunError, refuse};
 pub use host::address::of_default_route as address_of_default_route;
@@ -48,6 +46,6 @@ pub use process::run;
 
 /// Reads all of a backup, and says whether it can be restored with this configuration.
 pub fn verify_backup(config: &Config, backup: &Path) -> Result<String, RunError> {
-    let env = crate::env::host::env();
+    let env = k3s_server_base::env::host::env();
     client::block_on(start::restore::verify(config, &env, backup))?
 }

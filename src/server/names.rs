@@ -1,8 +1,8 @@
 //! The names in this server's certificates.
 
 use super::error::RunError;
-use crate::config::Config;
-use crate::pki::Names;
+use k3s_server_cluster::pki::Names;
+use k3s_server_settings::config::Config;
 
 /// As the configuration has them, and loopback.
 pub(super) fn names(config: &Config) -> Result<Names, RunError> {

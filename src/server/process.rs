@@ -3,18 +3,18 @@
 
 use std::sync::Arc;
 
+use super::context::ProcessContext;
 use super::error::{Ended, RunError, tell};
-use super::lives::Lives;
-use super::stage::Stage;
+use super::restart_loop::RestartLoop;
 use super::upkeep::pulse;
-use crate::announce;
-use crate::config::{Loaded, Severity};
-use crate::env::{Env, host, threads};
-use crate::events::{EventId, fields};
-use crate::listen::Inherited;
-use crate::observe::logging::{self, Logging, Logs, Output};
-use crate::observe::repeat::Repeats;
-use crate::systemd::{Exit, Notifier, Phase, Phases};
+use k3s_server_appliance::telemetry::logging::{self, Logging, Logs, Output};
+use k3s_server_appliance::telemetry::repeat::Repeats;
+use k3s_server_base::announce;
+use k3s_server_base::env::{Env, host, threads};
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
+use k3s_server_cluster::listen::Inherited;
+use k3s_server_settings::config::{Loaded, Severity};
 
 /// Runs a server until it is told to stop or cannot go on.
 pub fn run(loaded: &Loaded) -> Result<(), Ended> {
@@ -43,8 +43,9 @@ async fn serve(
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
     // Whoever fails to start shall not leave a port behind that nobody answers.
     notifier.has_taken_over();
-    let stage = Stage::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
-    let signals = stage.shutdown.on_signals()?;
+    let context =
+        ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
+    let signals = context.shutdown.on_signals()?;
     announce!(
         EventId::Starting,
         { fields::NODE } = config.node_name.as_str(),
@@ -53,15 +54,16 @@ async fn serve(
         env!("CARGO_PKG_VERSION"),
         config.db_dir.display()
     );
-    stage.phases.set(Phase::Opening, "opening its log and state");
-    pulse::keep(&stage)?;
-    let on_host = tokio::spawn(super::host::run(Arc::clone(&stage.cockpit), stage.env.clone()));
-    let ended = Lives::new(config, &stage).run().await;
+    context.phases.set(Phase::Opening, "opening its log and state");
+    pulse::keep(&context)?;
+    let on_host =
+        tokio::spawn(super::host::run(Arc::clone(&context.dbus_state), context.env.clone()));
+    let ended = RestartLoop::new(config, &context).run().await;
     match &ended {
-        Ok(()) => stage.phases.set(Phase::Stopping, "stopped"),
+        Ok(()) => context.phases.set(Phase::Stopping, "stopped"),
         Err(error) => {
             let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-            stage.phases.failed(exit.status(), error.to_string());
+            context.phases.failed(exit.status(), error.to_string());
         }
     }
     on_host.abort();
@@ -70,7 +72,7 @@ async fn serve(
 }
 
 /// Says what was wrong with the configuration without being an error.
-fn announce_warnings(problems: &crate::config::Problems) {
+fn announce_warnings(problems: &k3s_server_settings::config::Problems) {
     for problem in problems.iter().filter(|problem| problem.severity == Severity::Warning) {
         announce!(
             EventId::ConfigurationWarning,

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use zbus::object_server::SignalEmitter;
 use zbus::{OwnedFd, OwnedObjectPath, fdo, interface};
 
-use k3s_server::bus::MemberRow;
+use k3s_server::dbus::MemberRow;
 
 use crate::bus::Bus;
 use crate::server::{PATIENCE, Server};

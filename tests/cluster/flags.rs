@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use k3s_server::critical::Flag;
+use k3s_server::critical_flags::Flag;
 
 use crate::cluster::{Cluster, members};
 use crate::joining::assert_untouched;

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use k3s_server::backup::bolt::{Reader, WriteError};
-use k3s_server::backup::etcd_file::{EtcdFile, RevisionRow, Revisions};
-use k3s_server::backup::origin::Origin;
 use k3s_server::env::{DiskFile, Open, host};
+use k3s_server::etcd_file::bolt::{Reader, WriteError};
+use k3s_server::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use k3s_server::etcd_file::origin::Origin;
 use k3s_server::mvcc::LeaseRecord;
 use k3s_server::proto::etcdserverpb as pb;
 use k3s_server::proto::mvccpb::KeyValue;

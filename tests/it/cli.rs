@@ -19,7 +19,7 @@ use k3s_server::cli::{
 use k3s_server::client::Connection;
 use k3s_server::config::keys::KEYS;
 use k3s_server::config::{Config, Host, Loaded, Paths, Problems};
-use k3s_server::critical::{CriticalFlags, FlagsError};
+use k3s_server::critical_flags::{CriticalFlags, FlagsError};
 use k3s_server::import;
 use k3s_server::join::{Plan, start_plan};
 use tempfile::TempDir;

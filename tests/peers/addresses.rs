@@ -53,7 +53,7 @@ async fn each_run_of_a_node_is_told_from_the_other() {
     let (one, first, second) =
         (cluster.node(1).await, cluster.node(2).await, cluster.node(2).await);
     let (first_run, second_run) =
-        (first.peers.passport().incarnation, second.peers.passport().incarnation);
+        (first.peers.call_metadata().incarnation, second.peers.call_metadata().incarnation);
     one.peers.call(&second.member(), Method::Vote, Bytes::new(), SOON).await.unwrap();
     assert!(one.peers.runs(&first.member(), first_run).await);
     assert!(one.peers.runs(&second.member(), second_run).await);

@@ -22,7 +22,7 @@ async fn a_call_arrives_with_the_callers_proven_id_and_is_answered() {
     assert_eq!(calls, [(id(1), Method::Vote, Bytes::from("question"))]);
     let visitor = two.echo.visitors.lock().unwrap().last().unwrap().clone();
     assert_eq!(visitor.node, id(1));
-    assert_eq!(visitor.passport, one.peers.passport());
+    assert_eq!(visitor.call_metadata, one.peers.call_metadata());
     assert!(one.peers.is_connected(id(2)));
 }
 

@@ -205,7 +205,7 @@ async fn at_the_nodes_door_only_a_nodes_certificate_helps() {
         ("another cluster's", Some(theirs.paths(Role::Peer))),
     ];
     for (name, paths) in certificates {
-        for protocols in [vec![b"h2".to_vec()], vec![pki::ALPN_DUCT.to_vec()], vec![]] {
+        for protocols in [vec![b"h2".to_vec()], vec![pki::ALPN_RAW_STREAM.to_vec()], vec![]] {
             let refused = is_refused(&node, config(paths.as_ref(), protocols)).await;
             assert!(refused, "certificate: {name}");
         }

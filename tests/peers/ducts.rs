@@ -53,7 +53,7 @@ impl Pair {
     }
 
     /// With the connection for calls, and the duct.
-    async fn open_duct(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
+    async fn open_raw_stream(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
         tokio::join!(self.open(), async { [self.let_through().await, self.let_through().await] })
     }
 
@@ -69,8 +69,8 @@ impl Pair {
 #[tokio::test]
 async fn a_duct_breaks_by_itself_and_calls_go_on() {
     let pair = Pair::new().await;
-    let (replies, [_calls, duct]) = pair.open_duct().await;
-    duct.abort();
+    let (replies, [_calls, raw_stream]) = pair.open_raw_stream().await;
+    raw_stream.abort();
     pair.assert_interrupted(replies).await;
     let to = member(pair.two.id, &[pair.address()]);
     assert_eq!(pair.one.peers.call(&to, Method::PreVote, "x".into(), SOON).await, Ok("x".into()));
@@ -80,7 +80,7 @@ async fn a_duct_breaks_by_itself_and_calls_go_on() {
 #[tokio::test]
 async fn a_duct_ends_with_the_connection_for_calls() {
     let pair = Pair::new().await;
-    let (replies, [calls, _duct]) = pair.open_duct().await;
+    let (replies, [calls, _raw_stream]) = pair.open_raw_stream().await;
     calls.abort();
     pair.assert_interrupted(replies).await;
 }
@@ -88,7 +88,7 @@ async fn a_duct_ends_with_the_connection_for_calls() {
 #[tokio::test]
 async fn the_duct_of_a_removed_node_is_cut() {
     let pair = Pair::new().await;
-    let (_replies, _connections) = pair.open_duct().await;
+    let (_replies, _connections) = pair.open_raw_stream().await;
     // Nobody polls the replies, so the caller does nothing about it.
     pair.two.peers.forget(pair.one.id);
     let (_, end) = pair.two.echo.ended().await;

@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use k3s_server::env::{BoxFuture, Env, host};
-use k3s_server::listen::{Listeners, PeerDoors, Security};
+use k3s_server::listen::{InboundPeers, Listeners, Security};
 use k3s_server::metrics::{Metrics, Versions};
-use k3s_server::peers::{self, Passport, Peers, Standing, Standings, Visitor};
+use k3s_server::peers::{self, CallMetadata, Peers, Standing, Standings, Visitor};
 use k3s_server::pki::{Names, Owner, Pki, Port};
 use k3s_server::raft::Member;
 use k3s_server::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
@@ -85,22 +85,27 @@ pub struct Node {
 
 impl Node {
     pub async fn start(pki: Pki, env: &Env, address: SocketAddr) -> Self {
-        let passport = Passport::new(CLUSTER, 1, &*env.entropy);
-        Self::start_as(pki, env, address, passport).await
+        let call_metadata = CallMetadata::new(CLUSTER, 1, &*env.entropy);
+        Self::start_as(pki, env, address, call_metadata).await
     }
 
-    pub async fn start_as(pki: Pki, env: &Env, address: SocketAddr, passport: Passport) -> Self {
+    pub async fn start_as(
+        pki: Pki,
+        env: &Env,
+        address: SocketAddr,
+        call_metadata: CallMetadata,
+    ) -> Self {
         let id = pki.identity(k3s_server::pki::Role::Peer).node;
         let listeners = Listeners::bind(&[address], Security::ClosedUntilTls, "peers");
         let listeners = listeners.unwrap();
         let address = listeners.addresses().unwrap()[0];
         let member = member(id, &[address]);
-        let peers = Peers::new(pki.clone(), passport, &member, Arc::clone(&env.entropy));
+        let peers = Peers::new(pki.clone(), call_metadata, &member, Arc::clone(&env.entropy));
         let echo = Arc::new(Echo::default());
         let standing = Arc::new(Mutex::new(Standing::Member));
         let versions = Versions { server: "3.6.5", cluster: "3.6", daemon: "0.1.0" };
         let metrics = Metrics::new(versions, SystemTime::UNIX_EPOCH);
-        let doors = PeerDoors {
+        let doors = InboundPeers {
             nodes: pki.accept(Port::Peers).unwrap(),
             newcomers: pki.accept(Port::Join).unwrap(),
         };

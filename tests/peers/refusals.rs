@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use k3s_server::env::Env;
-use k3s_server::peers::{Passport, Standing};
+use k3s_server::peers::{CallMetadata, Standing};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
 use k3s_server::testkit::ManualClock;
@@ -64,13 +64,13 @@ async fn a_clock_in_1970_keeps_nobody_out() {
 async fn an_incompatible_release_is_refused_by_name_before_anything_is_said() {
     let cluster = Cluster::new();
     let one = cluster.node(1).await;
-    let passport = Passport {
+    let call_metadata = CallMetadata {
         wire: 7..=9,
         release: "9.0.0".to_owned(),
-        ..Passport::new(CLUSTER, 1, &*cluster.env.entropy)
+        ..CallMetadata::new(CLUSTER, 1, &*cluster.env.entropy)
     };
     let pki = cluster.pki(2).await;
-    let two = Node::start_as(pki, &cluster.env, LOOPBACK.parse().unwrap(), passport).await;
+    let two = Node::start_as(pki, &cluster.env, LOOPBACK.parse().unwrap(), call_metadata).await;
     let ours = env!("CARGO_PKG_VERSION");
     for (from, to) in [(&one, &two), (&two, &one)] {
         let error = from.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
@@ -124,7 +124,7 @@ async fn a_second_process_with_the_same_id_can_be_told_apart() {
     }
     let visitors = two.echo.visitors.lock().unwrap().clone();
     let incarnations: std::collections::HashSet<u64> =
-        visitors.iter().map(|visitor| visitor.passport.incarnation).collect();
+        visitors.iter().map(|visitor| visitor.call_metadata.incarnation).collect();
     assert!(visitors.iter().all(|visitor| visitor.node == id(1)));
     assert_eq!(incarnations.len(), 2);
 

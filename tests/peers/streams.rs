@@ -30,7 +30,7 @@ macro_rules! both_ways {
             }
 
             #[tokio::test]
-            async fn through_a_duct() {
+            async fn through_a_raw_stream() {
                 super::$test(Peers::lasting_stream).await;
             }
         }

@@ -10,8 +10,7 @@ use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use k3s_server::env::host;
 use k3s_server::join::pake;
-use k3s_server::join::{AuthorityHash, Token};
-use k3s_server::listen::{Listeners, PeerDoors, Security};
+use k3s_server::listen::{InboundPeers, Listeners, Security};
 use k3s_server::metrics::{Metrics, Versions};
 use k3s_server::peers;
 use k3s_server::pki::{self, ChannelBinding, Names, Owner, Pki, Port};
@@ -20,6 +19,7 @@ use k3s_server::proto::node::join_server::{Join, JoinServer};
 use k3s_server::proto::node::{
     BeginReply, BeginRequest, FinishReply, FinishRequest, IntroduceReply, IntroduceRequest,
 };
+use k3s_server::token::{AuthorityHash, Token};
 use k3s_server::types::{ClusterId, NodeId};
 use prost::Message;
 use rustls::pki_types::ServerName;
@@ -78,7 +78,7 @@ impl Middle {
                 let listeners = Listeners::bind(&[address], Security::ClosedUntilTls, "the middle");
                 let versions = Versions { server: "", cluster: "", daemon: "" };
                 let metrics = Metrics::new(versions, std::time::SystemTime::UNIX_EPOCH);
-                let doors = PeerDoors {
+                let doors = InboundPeers {
                     nodes: pki.accept(Port::Peers).unwrap(),
                     newcomers: pki.accept(Port::Join).unwrap(),
                 };

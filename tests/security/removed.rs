@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use k3s_server::env::host;
-use k3s_server::peers::{Passport, Peers};
+use k3s_server::peers::{CallMetadata, Peers};
 use k3s_server::pki::{Identity, Names, Owner, Pki};
 use k3s_server::proto::node::{HelloReply, HelloRequest, Member as WireMember};
 use k3s_server::raft::Member;
@@ -41,8 +41,8 @@ async fn voice_of(server: &Server) -> Peers {
     let owner = Owner { cluster, node };
     let names = Names::loopback();
     let (pki, _) = Pki::establish(&env, &server.tls_dir(), owner, &names).await.unwrap();
-    let passport = Passport::new(cluster, 1_000, &*env.entropy);
-    Peers::new(pki, passport, &member(server), env.entropy)
+    let call_metadata = CallMetadata::new(cluster, 1_000, &*env.entropy);
+    Peers::new(pki, call_metadata, &member(server), env.entropy)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,21 +21,21 @@ use bytes::Bytes;
 use k3s_server::apply::Reply;
 use k3s_server::command::Command;
 use k3s_server::env::{BoxFuture, Env};
-use k3s_server::join::hello::verdict::Own;
-use k3s_server::join::hello::{
-    self, Answerer, Asked, Hello, HelloBook, Inquirer, Verdict, Witness,
-};
-use k3s_server::join::identity::{Identity, Phase};
+use k3s_server::identity::{Identity, Phase};
 use k3s_server::limits;
 use k3s_server::mutants::{Mutant, is_planted};
 use k3s_server::mvcc::{self, DrainOn, Store};
 use k3s_server::proto::node::cluster_change::Change;
 use k3s_server::proto::node::{Boot, ClusterChange, StoredMembership};
-use k3s_server::raft::checkpoint::Policy;
+use k3s_server::raft::storage::checkpoint::Policy;
 use k3s_server::raft::transport::{
     Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
 };
 use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, Options, Parts, Status};
+use k3s_server::start_check::verdict::Own;
+use k3s_server::start_check::{
+    self, Answerer, Asked, Hello, HelloBook, Inquirer, Verdict, Witness,
+};
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
 use k3s_server::types::{ByteCount, ClusterId, NodeId, Revision, Term, Vote};
 use k3s_server::wal::{self, Record, Urgency, Wal};
@@ -605,7 +605,7 @@ impl Ties {
     ) -> Result<Self, String> {
         let (book, incarnation) = (Arc::new(HelloBook::default()), env.entropy.next_u64());
         let transport: Arc<dyn Transport> = Arc::new(Witness::new(wire, Arc::clone(&book)));
-        let answerer = Answerer::new(hello::answer::Parts {
+        let answerer = Answerer::new(start_check::answer::Parts {
             cluster: identity.cluster,
             node: identity.node,
             incarnation,

@@ -11,9 +11,6 @@ use std::path::Path;
 const HANDLES: &[(&str, &[&str])] =
     &[("raft/node.rs", &["Node", "Shared"]), ("wal/handle.rs", &["Shared", "Batch", "Next"])];
 
-/// Modules whose circles are yet to be undone.
-const UNDONE: &[&str] = &["config/", "critical/", "etcd/", "mvcc/"];
-
 /// A path as it is written, in segments; and the name by which the file knows what it leads to.
 struct Import {
     name: String,
@@ -43,7 +40,7 @@ impl Modules {
         self.0.insert(path, (file.display().to_string(), Module { imports, code }));
     }
 
-    /// One line for each circle that is not known.
+    /// One line for each circle.
     pub fn circles(&self) -> Vec<String> {
         let needs: BTreeMap<&str, BTreeMap<&str, BTreeSet<String>>> = self
             .0
@@ -66,12 +63,8 @@ impl Modules {
                 seen.iter().filter(|other| reached[**other].contains(file)).copied().collect()
             })
             .collect();
-        let undone = |circle: &&Vec<&str>| {
-            circle.iter().all(|file| UNDONE.iter().any(|module| file.starts_with(module)))
-        };
         circles
             .iter()
-            .filter(|circle| !undone(circle))
             .map(|circle| {
                 let mut text = format!("{} need each other:", circle.join(", "));
                 for file in circle {

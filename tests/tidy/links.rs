@@ -58,24 +58,22 @@ fn is_broken(page: &Path, target: &str) -> bool {
     !prose(&text).any(|line| line.starts_with('#') && anchor(line) == heading)
 }
 
-/// `wal::batch` is `src/wal/batch.rs`. Types and functions are left to the compiler's own documentation.
+/// `wal::batch` is `src/store/wal/batch.rs`. Types and functions are left to the compiler's own documentation.
 fn is_missing(name: &str) -> bool {
     let is_module = |part: &str| part.chars().all(|c| c.is_ascii_lowercase() || c == '_');
     let parts: Vec<&str> = name.split("::").collect();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    if parts.len() < 2
-        || !parts.iter().all(|part| is_module(part))
-        || !source.join(parts[0]).is_dir()
-    {
+    if parts.len() < 2 || !parts.iter().all(|part| is_module(part)) {
         return false;
     }
-    let path = source.join(parts.join("/"));
+    let has_module = |package: &PathBuf| package.join(parts[0]).join("mod.rs").is_file();
+    let Some(package) = crate::packages().into_iter().find(has_module) else { return false };
+    let path = package.join(parts.join("/"));
     !path.is_dir() && !path.with_extension("rs").is_file()
 }
 
 #[test]
 fn links_and_module_names_of_the_pages_are_right() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = crate::root();
     let mut all = Vec::new();
     pages(root, &mut all);
     assert!(all.len() > 10, "{all:?}");

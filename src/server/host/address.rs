@@ -26,11 +26,11 @@ use std::time::{Duration, Instant};
 use nix::ifaddrs::getifaddrs;
 use tokio::sync::watch;
 
-use crate::announce;
-use crate::config::Config;
-use crate::env::Clock;
-use crate::events::{EventId, fields};
-use crate::server::ending::{Next, stopped};
+use k3s_server_appliance::healing::ending::{Next, stopped};
+use k3s_server_base::announce;
+use k3s_server_base::env::Clock;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_settings::config::Config;
 
 /// How often the host is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

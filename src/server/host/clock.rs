@@ -1,8 +1,8 @@
 //! Follows the wall clock until it can be believed, and tells.
 //!
 //! Nothing waits for it: timers and leases are monotonic, and certificates are checked as
-//! [`crate::pki`] explains. But times in the journal are wrong until then, and a certificate that
-//! was made on the wrong day is looked at again as soon as the day is known.
+//! [`k3s_server_cluster::pki`] explains. But times in the journal are wrong until then, and a
+//! certificate that was made on the wrong day is looked at again as soon as the day is known.
 //!
 //! | state | how it is known |
 //! |---|---|
@@ -14,11 +14,11 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 
-use crate::announce;
-use crate::bus::{Connection, timedate};
-use crate::env::Clock;
-use crate::events::{EventId, fields};
-use crate::pki::{Names, clock_is_unset};
+use k3s_server_appliance::dbus::{Connection, timedate};
+use k3s_server_base::announce;
+use k3s_server_base::env::Clock;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_cluster::pki::{Names, clock_is_unset};
 
 /// Between two looks.
 const LOOK_FIRST: Duration = Duration::from_secs(5);

@@ -11,25 +11,25 @@ use tokio::sync::watch;
 
 use super::clock::ClockState;
 use super::reload::{self, Reload};
-use crate::announce;
-use crate::bus::{MemberRow, Reading, Server};
-use crate::config::{Config, Loaded, Request};
-use crate::env::{BoxFuture, Env};
-use crate::events::{EventId, trouble};
-use crate::pki::Names;
-use crate::raft::{Member, Node, Role, Status};
-use crate::server::backups::Keeper;
 use crate::server::error::RunError;
 use crate::server::names::names;
-use crate::systemd::{Phase, Phases};
-use crate::types::NodeId;
-use crate::vitals::{Vitals, Writes, written_today};
+use k3s_server_appliance::backup::BackupService;
+use k3s_server_appliance::dbus::{MemberRow, Reading, Server};
+use k3s_server_base::announce;
+use k3s_server_base::env::{BoxFuture, Env};
+use k3s_server_base::events::{EventId, trouble};
+use k3s_server_base::systemd::{Phase, Phases};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::pki::Names;
+use k3s_server_cluster::raft::{Member, Node, Role, Status};
+use k3s_server_cluster::status::{NodeStatus, Writes, written_today};
+use k3s_server_settings::config::{Config, Loaded, Request};
 
 /// How long a transfer of leadership may take.
 const TRANSFER: Duration = Duration::from_secs(10);
 
 /// See the module documentation.
-pub(crate) struct Cockpit {
+pub(crate) struct DbusState {
     env: Env,
     phases: Phases,
     /// The clock, as far as it can be believed.
@@ -40,10 +40,10 @@ pub(crate) struct Cockpit {
     request: Request,
     config: Mutex<Config>,
     /// The node, if it takes part, with its backups.
-    keeper: Mutex<Option<Keeper>>,
+    service: Mutex<Option<BackupService>>,
 }
 
-impl Cockpit {
+impl DbusState {
     pub(crate) fn new(loaded: &Loaded, env: &Env, phases: &Phases) -> Result<Self, RunError> {
         let config = loaded.config.clone();
         Ok(Self {
@@ -54,26 +54,26 @@ impl Cockpit {
             db_dir: config.db_dir.clone(),
             request: loaded.request.clone(),
             config: Mutex::new(config),
-            keeper: Mutex::default(),
+            service: Mutex::default(),
         })
     }
 
     /// This node takes part now, or nobody does any more.
-    pub(crate) fn show(&self, keeper: Option<Keeper>) {
-        *self.keeper.lock().unwrap_or_else(PoisonError::into_inner) = keeper;
+    pub(crate) fn show(&self, service: Option<BackupService>) {
+        *self.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
     }
 
-    fn keeper(&self) -> Option<Keeper> {
-        self.keeper.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn service(&self) -> Option<BackupService> {
+        self.service.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The node that takes part now.
     pub(crate) fn node(&self) -> Option<Node> {
-        self.keeper().map(|keeper| keeper.node().clone())
+        self.service().map(|service| service.node().clone())
     }
 
-    fn taking_part(&self) -> Result<Keeper, String> {
-        self.keeper().ok_or_else(|| "this server does not take part yet".to_owned())
+    fn taking_part(&self) -> Result<BackupService, String> {
+        self.service().ok_or_else(|| "this server does not take part yet".to_owned())
     }
 
     fn config(&self) -> MutexGuard<'_, Config> {
@@ -154,7 +154,7 @@ fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
     named.or_else(|| status.members.iter().find(|member| member.id.to_string() == wanted))
 }
 
-impl Server for Cockpit {
+impl Server for DbusState {
     fn reading(&self) -> Reading {
         let report = self.phases.watch().borrow().clone();
         let mut reading = Reading {
@@ -167,14 +167,14 @@ impl Server for Cockpit {
             ..Reading::default()
         };
         let Some(node) = self.node() else { return reading };
-        let (vitals, stored) = Vitals::with_store(&node);
-        if report.phase == Phase::Ready && vitals.writes() == Writes::Wait {
+        let (node_status, stored) = NodeStatus::with_store(&node);
+        if report.phase == Phase::Ready && node_status.writes() == Writes::Wait {
             "no-leader".clone_into(&mut reading.state);
-            if let Some(outage) = &vitals.outage {
+            if let Some(outage) = &node_status.outage {
                 reading.state_detail = outage.sentence(&*self.env.clock);
             }
         }
-        let status = &vitals.status;
+        let status = &node_status.status;
         status.role.word().clone_into(&mut reading.role);
         reading.node_id = status.node.to_string();
         reading.cluster_id = status.cluster.to_string();
@@ -185,10 +185,11 @@ impl Server for Cockpit {
         reading.applied_index = status.applied.get();
         reading.revision = stored.map_or(0, |stored| stored.revision.get());
         reading.members = status.members.iter().map(|one| row(one, status.leader)).collect();
-        reading.barrier_p50 = vitals.barrier_seconds(0.5);
-        reading.barrier_p99 = vitals.barrier_seconds(0.99);
-        reading.last_backup = vitals.backups.newest.map(|newest| newest.name).unwrap_or_default();
-        reading.backup_trouble = vitals.backups.trouble.unwrap_or_default();
+        reading.barrier_p50 = node_status.barrier_seconds(0.5);
+        reading.barrier_p99 = node_status.barrier_seconds(0.99);
+        reading.last_backup =
+            node_status.backups.newest.map(|newest| newest.name).unwrap_or_default();
+        reading.backup_trouble = node_status.backups.trouble.unwrap_or_default();
         reading
     }
 

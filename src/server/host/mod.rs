@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::dbus::Cockpit;
-use crate::announce;
-use crate::board::{self, Weight};
-use crate::bus::logind::Prepared;
-use crate::bus::{self, Connection, logind, server1};
-use crate::env::Env;
-use crate::events::{EventId, fields};
+use self::dbus::DbusState;
+use k3s_server_appliance::dbus::logind::Prepared;
+use k3s_server_appliance::dbus::{Connection, connect, logind, server1};
+use k3s_server_base::announce;
+use k3s_server_base::env::Env;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::hardware::{self, Weight};
 
 pub(super) mod address;
 pub(super) mod clock;
@@ -29,18 +29,18 @@ pub(super) mod upstream;
 const AGAIN: Duration = Duration::from_secs(30);
 
 /// Runs until it is dropped.
-pub(crate) async fn run(cockpit: Arc<Cockpit>, env: Env) {
+pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
     tokio::join!(
-        reload_on_hangup(&cockpit),
-        stay_on_the_bus(&cockpit, &env),
-        look_at_the_board(&cockpit)
+        reload_on_hangup(&dbus_state),
+        stay_on_the_bus(&dbus_state, &env),
+        look_at_the_board(&dbus_state)
     );
 }
 
 /// Says what the kernel lacks, once: what K3s needs as a warning, what spares the card as a note.
-async fn look_at_the_board(cockpit: &Cockpit) {
-    let directory = cockpit.db_dir.clone();
-    let looked = tokio::task::spawn_blocking(move || board::look(Path::new("/"), &directory));
+async fn look_at_the_board(dbus_state: &DbusState) {
+    let directory = dbus_state.db_dir.clone();
+    let looked = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
     for missing in looked.await.unwrap_or_default().missing {
         let (what, fix) = (missing.what, missing.fix);
         match missing.weight {
@@ -54,22 +54,22 @@ async fn look_at_the_board(cockpit: &Cockpit) {
     }
 }
 
-async fn reload_on_hangup(cockpit: &Cockpit) {
+async fn reload_on_hangup(dbus_state: &DbusState) {
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     while hangups.recv().await.is_some() {
-        if let Err(problems) = cockpit.read_again() {
+        if let Err(problems) = dbus_state.read_again() {
             tracing::error!("nothing was reloaded, the configuration has errors: {problems}");
         }
     }
 }
 
-async fn stay_on_the_bus(cockpit: &Arc<Cockpit>, env: &Env) {
-    while let Some(bus) = bus::connect().await {
+async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
+    while let Some(bus) = connect().await {
         let all = async {
             tokio::join!(
-                answer(&bus, cockpit),
-                guard(&bus, cockpit),
-                clock::follow(&cockpit.clock, &cockpit.names, &*env.clock, Some(&bus)),
+                answer(&bus, dbus_state),
+                guard(&bus, dbus_state),
+                clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock, Some(&bus)),
             );
             // Nothing is left to do on a bus that let us do nothing.
             std::future::pending::<()>().await;
@@ -81,20 +81,20 @@ async fn stay_on_the_bus(cockpit: &Arc<Cockpit>, env: &Env) {
         tracing::debug!("the system bus is gone");
         env.clock.sleep(AGAIN).await;
     }
-    clock::follow(&cockpit.clock, &cockpit.names, &*env.clock, None).await;
+    clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock, None).await;
 }
 
-async fn answer(bus: &Connection, cockpit: &Arc<Cockpit>) {
-    let error = server1::serve(bus, Arc::<Cockpit>::clone(cockpit)).await;
+async fn answer(bus: &Connection, dbus_state: &Arc<DbusState>) {
+    let error = server1::serve(bus, Arc::<DbusState>::clone(dbus_state)).await;
     if !bus.is_closed() {
         tracing::info!("not on D-Bus as {}: {error}", server1::NAME);
     }
 }
 
-async fn guard(bus: &Connection, cockpit: &Arc<Cockpit>) {
-    let work = || -> crate::env::BoxFuture<'static, ()> {
-        let cockpit = Arc::clone(cockpit);
-        Box::pin(async move { cockpit.prepare_for_shutdown().await })
+async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) {
+    let work = || -> k3s_server_base::env::BoxFuture<'static, ()> {
+        let dbus_state = Arc::clone(dbus_state);
+        Box::pin(async move { dbus_state.prepare_for_shutdown().await })
     };
     let done = |prepared| {
         if prepared == Prepared::OutOfTime {
@@ -103,7 +103,7 @@ async fn guard(bus: &Connection, cockpit: &Arc<Cockpit>) {
             );
         }
     };
-    let error = logind::guard(bus, work, done, || cockpit.shutdown_cancelled()).await;
+    let error = logind::guard(bus, work, done, || dbus_state.shutdown_cancelled()).await;
     if !bus.is_closed() {
         tracing::info!(
             "no delay lock from logind ({error}); leadership is handed over when the service stops"

@@ -4,11 +4,11 @@
 //! anew, holds at once: the names in its certificates. Everything else waits for the next start,
 //! which checks it against the cluster; it is named, so that nobody believes it in force.
 
-use crate::config::keys::KEYS;
-use crate::config::{self, Config, Request};
-use crate::env::threads::blocking;
-use crate::pki::Names;
 use crate::server::names::names;
+use k3s_server_base::env::threads::blocking;
+use k3s_server_cluster::pki::Names;
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{self, Config, Request};
 
 /// Keys that only name this server in its certificates.
 const AT_ONCE: [&str; 2] = ["tls-san", "node-external-ip"];

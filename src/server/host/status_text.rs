@@ -4,28 +4,28 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::announce;
-use crate::env::{Clock, Env};
-use crate::events::{EventId, fields};
-use crate::observe::repeat::Repeats;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::raft::{Node, Status};
-use crate::systemd::Notifier;
-use crate::types::NodeId;
-use crate::vitals::{self, Outage, Vitals, Writes, written_today};
+use k3s_server_appliance::telemetry::repeat::Repeats;
+use k3s_server_base::announce;
+use k3s_server_base::env::{Clock, Env};
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::systemd::Notifier;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::{Node, Status};
+use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today};
 
 /// How often numbers in the sentence are renewed.
 const RENEW: Duration = Duration::from_secs(10);
 
 /// `systemctl status`: who this node is at the moment, and how its card does.
-fn sentence(vitals: &Vitals, clock: &dyn Clock) -> String {
-    let status = &vitals.status;
+fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
+    let status = &node_status.status;
     let voters = status.voters();
     let servers = if voters == 1 { "server" } else { "servers" };
     let mut said = format!("{} of {voters} {servers}", status.role.word());
-    if let Some(outage) = &vitals.outage {
+    if let Some(outage) = &node_status.outage {
         said.push_str(&format!(", {}", outage.sentence(clock)));
-    } else if vitals.writes() == Writes::Wait {
+    } else if node_status.writes() == Writes::Wait {
         said.push_str(", no leader: writes wait");
     } else if status.leader != Some(status.node) {
         let leader = status.leader_name().unwrap_or_default();
@@ -37,11 +37,11 @@ fn sentence(vitals: &Vitals, clock: &dyn Clock) -> String {
         let entries = if lag == 1 { "entry" } else { "entries" };
         said.push_str(&format!(", {lag} {entries} behind"));
     }
-    if 0 < vitals.log.barrier_micros.count {
-        let millis = vitals.barrier_seconds(0.99) * 1e3;
+    if 0 < node_status.log.barrier_micros.count {
+        let millis = node_status.barrier_seconds(0.99) * 1e3;
         said.push_str(&format!(", card p99 {millis:.0} ms"));
     }
-    if let Some(notice) = &vitals.notice {
+    if let Some(notice) = &node_status.notice {
         said.push_str(&format!("; {notice}"));
     }
     said
@@ -54,8 +54,8 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
     loop {
         silence.borrow_and_update();
         status.borrow_and_update();
-        let (now, vitals) = (node.status(), Vitals::of(&node));
-        let text = sentence(&vitals, &*node.env().clock);
+        let (now, node_status) = (node.status(), NodeStatus::of(&node));
+        let text = sentence(&node_status, &*node.env().clock);
         if said != text {
             notifier.status(&text);
             said = text;
@@ -64,8 +64,8 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
             announce_leader(&now, told.is_some());
             told = Some(now.leader);
         }
-        announce_outage(&node, missed.as_ref(), vitals.outage.as_ref());
-        missed = vitals.outage;
+        announce_outage(&node, missed.as_ref(), node_status.outage.as_ref());
+        missed = node_status.outage;
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = silence.changed() => if changed.is_err() { return },
@@ -99,7 +99,7 @@ fn announce_leader(status: &Status, had_one: bool) {
 fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
     match (before, now) {
         (None, None) => {}
-        (Some(_), None) if vitals::status(node).leader.is_some() => {
+        (Some(_), None) if status::status(node).leader.is_some() => {
             tracing::info!("a majority of the servers answers again: writes go on");
         }
         (Some(_), None) => {}
@@ -167,11 +167,11 @@ pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{Histogram, MICROS};
-    use crate::raft::{Member, Role};
-    use crate::testkit::ManualClock;
-    use crate::types::{LogIndex, Term};
-    use crate::wal;
+    use k3s_server_base::metrics::{Histogram, MICROS};
+    use k3s_server_base::testkit::ManualClock;
+    use k3s_server_base::types::{LogIndex, Term};
+    use k3s_server_cluster::raft::{Member, Role};
+    use k3s_server_store::wal;
 
     fn member(id: u64, name: &str) -> Member {
         Member { id: NodeId::new(id), name: name.to_owned(), ..Member::default() }
@@ -229,8 +229,8 @@ mod tests {
             ),
         ] {
             let log = wal::Stats { barrier_micros: barriers.clone(), ..wal::Stats::default() };
-            let vitals = Vitals { status, log, ..Vitals::default() };
-            assert_eq!(sentence(&vitals, &ManualClock::new()), expected);
+            let node_status = NodeStatus { status, log, ..NodeStatus::default() };
+            assert_eq!(sentence(&node_status, &ManualClock::new()), expected);
         }
     }
 }

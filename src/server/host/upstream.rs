@@ -1,13 +1,13 @@
 //! Tells a port that upstream k3s holds with its embedded etcd from one that anybody else holds.
 
-use crate::bus;
-use crate::bus::units::{self, Datastore, UnitState};
-use crate::listen::ListenError;
 use crate::server::error::RunError;
+use k3s_server_appliance::dbus;
+use k3s_server_appliance::dbus::units::{self, Datastore, UnitState};
+use k3s_server_cluster::listen::ListenError;
 
 /// The better error, if upstream k3s is behind this one: then starting again is of no use.
 pub(crate) async fn explain(error: ListenError) -> RunError {
-    let Some(bus) = bus::connect().await else { return error.into() };
+    let Some(bus) = dbus::connect().await else { return error.into() };
     match units::look(&bus, units::UPSTREAM).await.and_then(|unit| conflict(&unit)) {
         Some(unit) => RunError::Upstream { unit, source: error },
         None => error.into(),

@@ -14,12 +14,12 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::client::Connection;
-use crate::config::Config;
-use crate::critical::{CriticalFlags, FlagsError, matching};
-use crate::data_dir;
-use crate::env::Env;
-use crate::join::flags::seen;
+use k3s_server_appliance::data_dir;
+use k3s_server_base::env::Env;
+use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::join::flags::seen;
+use k3s_server_settings::config::Config;
+use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// Refuses if the start is sure to be refused. Reads only.
 pub(crate) async fn refuse_early(

@@ -20,47 +20,55 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use super::missed::Missed;
-use super::rejoin::Rejoin;
-use super::{damaged, early, founding, member, restore};
-use crate::announce;
-use crate::config::{Config, ServerUrl, Start, TokenSource};
-use crate::critical::{CriticalFlags, FlagsError, matching};
-use crate::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
-use crate::env::Env;
-use crate::events::EventId;
-use crate::join::credentials::OwnCredentials;
-use crate::join::dial::Network;
-use crate::join::hello::verdict::Own;
-use crate::join::hello::{self, Answerer, Asked, Finder, Hello, HelloBook, Verdict, Witness};
-use crate::join::rotation::Current;
-use crate::join::token::EstablishError;
-use crate::join::{
-    self, AuthorityHash, Bearer, Door, Enrolment, House, Identity, JoinError, Plan, Token, depart,
-    enrol, former, has_others, quarantine, start_plan, token,
-};
-use crate::layout::{TLS, TOKEN};
-use crate::limits;
-use crate::listen::{Listeners, PeerDoors, PeersIncoming, Presence, Security};
-use crate::peers::address::Location;
-use crate::peers::{self, Passport, Peers};
-use crate::pki::{Owner, Pki, Port};
-use crate::proto::node::StoredMembership;
-use crate::raft::transport::Transport;
-use crate::raft::{Member, reset, stored};
-use crate::server::ending::{Next, stopped};
+use super::{early, founding, member, restore};
+use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
 use crate::server::host::address::{self, Follower};
 use crate::server::names::names;
-use crate::server::stage::Stage;
 use crate::server::upkeep::certificates;
-use crate::server::upkeep::named_server::{self, Placed};
 use crate::server::wiring::dispatch::{Dispatch, Doorman};
-use crate::systemd::Phase;
+use k3s_server_appliance::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
+use k3s_server_appliance::healing::damaged;
+use k3s_server_appliance::healing::ending::{Next, stopped};
+use k3s_server_appliance::healing::named_server::{self, Placed};
+use k3s_server_appliance::healing::rejoin::Rejoin;
+use k3s_server_base::announce;
+use k3s_server_base::env::Env;
+use k3s_server_base::events::EventId;
+use k3s_server_base::layout::{TLS, TOKEN};
+use k3s_server_base::limits;
+use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_base::systemd::Phase;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::identity::hardware_id::HardwareId;
+use k3s_server_cluster::join::credentials::OwnCredentials;
+use k3s_server_cluster::join::dial::Network;
+use k3s_server_cluster::join::{
+    self, Door, Enrolment, House, JoinError, Plan, enrol, has_others, start_plan,
+};
+use k3s_server_cluster::listen::{InboundPeers, Listeners, PeersIncoming, Presence, Security};
+use k3s_server_cluster::peers::address::Location;
+use k3s_server_cluster::peers::{self, CallMetadata, Peers};
+use k3s_server_cluster::pki::{Owner, Pki, Port};
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::raft::transport::Transport;
+use k3s_server_cluster::raft::{Member, reset};
+use k3s_server_cluster::recovery::{depart, former_cluster, quarantine};
+use k3s_server_cluster::start_check::verdict::Own;
+use k3s_server_cluster::start_check::{
+    self, Answerer, Asked, Finder, Hello, HelloBook, Verdict, Witness,
+};
+use k3s_server_cluster::token::EstablishError;
+use k3s_server_cluster::token::rotation::Current;
+use k3s_server_cluster::token::{self, AuthorityHash, Token};
+use k3s_server_settings::config::{Config, ServerUrl, Start, TokenSource};
+use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// A node that may take part, and everything it holds.
 pub(crate) struct Entered {
@@ -101,17 +109,17 @@ struct Ports {
 }
 
 impl Ports {
-    fn bind(config: &Config, stage: &Stage) -> Result<Self, RunError> {
+    fn bind(config: &Config, context: &ProcessContext) -> Result<Self, RunError> {
         // One that is found on the host is there; one that is written may come later, as when a
         // router starts slower than the boards.
         let presence = if address::is_found(config) { Presence::Now } else { Presence::Later };
         let addresses = config.client_listen.addresses(&config.node_ips);
         let security =
             if config.insecure_http { Security::PlainLoopback } else { Security::ClosedUntilTls };
-        let inherited = &stage.inherited;
+        let inherited = &context.inherited;
         let clients =
             Listeners::bind_at(&addresses, inherited, presence, security, "the etcd API")?;
-        stage.sockets.hold(clients.duplicates()?);
+        context.sockets.hold(clients.duplicates()?);
         let addresses = config.peer_listen.addresses(&config.node_ips);
         let security = Security::ClosedUntilTls;
         let peers = Listeners::bind_at(&addresses, inherited, presence, security, "other servers")?;
@@ -123,16 +131,16 @@ impl Ports {
 /// See the module documentation. Breaks off where another life has to follow, or none.
 pub(crate) async fn enter(
     config: &Config,
-    stage: &Stage,
+    context: &ProcessContext,
     follower: &Follower,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
-    let env = &stage.env;
+    let env = &context.env;
     // Before the ports: they may be those of a K3s whose data is to be imported.
     founding::wait_for_k3s(config, env)?;
     let flags = Arc::new(CriticalFlags::of(config));
-    let ports = Ports::bind(config, stage)?;
+    let ports = Ports::bind(config, context)?;
     let locked = Locked::take(env, &config.db_dir)?;
-    let identity = match identify(config, stage, follower, &locked, &flags).await? {
+    let identity = match identify(config, context, follower, &locked, &flags).await? {
         ControlFlow::Continue(identity) => identity,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
@@ -146,16 +154,16 @@ pub(crate) async fn enter(
             return Ok(ControlFlow::Break(Next::BeginAnew));
         }
         Err(error) => {
-            return damaged::refill(env, &path, identity, error).await.map(ControlFlow::Break);
+            return Ok(ControlFlow::Break(damaged::refill(env, &path, identity, error).await?));
         }
     };
     dir.announce();
-    let bearer = Bearer::of(Path::new("/"), &path);
-    bearer.tell(env, &path);
+    let hardware_id = HardwareId::of(Path::new("/"), &path);
+    hardware_id.tell(env, &path);
     let store = dir.store.clone();
-    match meet(config, stage, follower, ports, dir, flags, tuning).await {
+    match meet(config, context, follower, ports, dir, flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
-            bearer.keep(env, &path).await;
+            hardware_id.keep(env, &path).await;
             Ok(ControlFlow::Continue(entered))
         }
         Ok(next @ ControlFlow::Break(_)) => Ok(next),
@@ -169,14 +177,14 @@ pub(crate) async fn enter(
 /// With everything of its own in order: certificates, the port for the others, and their word.
 async fn meet(
     config: &Config,
-    stage: &Stage,
+    context: &ProcessContext,
     follower: &Follower,
     ports: Ports,
     dir: DataDir,
     flags: Arc<CriticalFlags>,
     tuning: Tuning,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
-    let (env, identity) = (&stage.env, dir.identity);
+    let (env, identity) = (&context.env, dir.identity);
     let alone = match compare_alone(&dir, &flags) {
         // Those of the backup count.
         Err(_) if restore::is_wanted(config) => true,
@@ -199,18 +207,18 @@ async fn meet(
         };
         return next.map(ControlFlow::Break);
     }
-    let doors = PeerDoors { nodes: pki.accept(Port::Peers)?, newcomers: pki.accept(Port::Join)? };
-    let incoming = ports.peers.accept_peers(doors, stage.lookout.metrics.connections.clone());
+    let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, newcomers: pki.accept(Port::Join)? };
+    let incoming =
+        ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
     let mut serving = ties.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
     let placed = Placed::of(config, env, &dir, alone);
-    serving.spawn(named_server::watch(placed, follower.stopping.clone()));
-    stage.lookout.meets(&ties.peers);
-    stage
-        .phases
-        .set(Phase::Meeting, "asking the other servers whether this one has forgotten anything");
-    let greeted = ties.greet(stage, follower, &dir, &member, contacts.clone()).await?;
-    let own = match ties.unless_former(config, stage, &dir.path, greeted).await? {
+    serving.spawn(named_server::watch(placed, follower.stopping.clone()).err_into());
+    context.metrics_server.meets(&ties.peers);
+    let doing = "asking the other servers whether this one has forgotten anything";
+    context.phases.set(Phase::Meeting, doing);
+    let greeted = ties.greet(context, follower, &dir, &member, contacts.clone()).await?;
+    let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
             // The next life opens the same files.
@@ -229,7 +237,7 @@ async fn meet(
         transport,
         book,
         dispatch,
-        contacts: contacts.map(|told| hello::others(&told, member.id)).unwrap_or_default(),
+        contacts: contacts.map(|told| start_check::others(&told, member.id)).unwrap_or_default(),
         member,
         flags,
         clients,
@@ -268,7 +276,7 @@ fn founds_with_a_known_token(config: &Config, own: &Own) -> bool {
 /// If this card takes the place of a founder's, its cluster lives, and this server joins it
 /// instead.
 async fn join_former(env: &Env, path: &Path, book: &HelloBook) -> Result<Option<Next>, RunError> {
-    let Some(former) = former::listen(book, &*env.clock).await else { return Ok(None) };
+    let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
     let Some(server) = former.server() else { return Ok(None) };
     announce!(
         EventId::Joining,
@@ -301,16 +309,16 @@ fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError>
 /// Who this node is, this start counted.
 async fn identify(
     config: &Config,
-    stage: &Stage,
+    context: &ProcessContext,
     follower: &Follower,
     locked: &Locked,
     flags: &CriticalFlags,
 ) -> Result<ControlFlow<Next, Identity>, RunError> {
-    let (Stage { env, phases, .. }, path) = (stage, &locked.path);
+    let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
     if matches!(config.start, Start::Reset { .. }) {
-        join::reset_flag::check(env, path)?;
+        k3s_server_cluster::recovery::reset_flag::check(env, path)?;
     } else {
-        join::reset_flag::forget(env, path)?;
+        k3s_server_cluster::recovery::reset_flag::forget(env, path)?;
     }
     if join::undo_unfinished(env, path).await? {
         tracing::info!("undid a join that was interrupted");
@@ -331,7 +339,7 @@ async fn identify(
         (Some(identity), _) => identity,
         (None, Plan::Join(server)) => {
             phases.set(Phase::Joining, format!("asking {server} to be let in"));
-            let joined = enrol_and_adopt(config, stage, follower, locked, flags, server).await?;
+            let joined = enrol_and_adopt(config, context, follower, locked, flags, server).await?;
             let ControlFlow::Continue(identity) = joined else { return Ok(joined) };
             phases.set(Phase::Opening, "opening its log and state");
             identity
@@ -366,7 +374,7 @@ async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> 
 
 async fn enrol_and_adopt(
     config: &Config,
-    Stage { env, phases, .. }: &Stage,
+    ProcessContext { env, phases, .. }: &ProcessContext,
     follower: &Follower,
     locked: &Locked,
     flags: &CriticalFlags,
@@ -431,7 +439,8 @@ async fn establish_token(
 /// Places where members were heard before the cluster could agree on them (`upkeep::contacts`).
 fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec<Location> {
     let urls: BTreeSet<&String> = known.iter().flat_map(|member| &member.peer_urls).collect();
-    let heard = contacts.filter(|_| !known.is_empty()).map(hello::members).unwrap_or_default();
+    let heard =
+        contacts.filter(|_| !known.is_empty()).map(start_check::members).unwrap_or_default();
     let heard = heard.iter().flat_map(|member| &member.peer_urls);
     heard.filter(|url| !urls.contains(url)).filter_map(|url| Location::of_url(url)).collect()
 }
@@ -455,20 +464,20 @@ impl Ties {
         contacts: Option<&StoredMembership>,
     ) -> Result<Self, RunError> {
         let Identity { cluster, node, epoch, .. } = dir.identity;
-        let passport = Passport::new(cluster, epoch, &*env.entropy);
-        let incarnation = passport.incarnation;
-        let peers = Peers::new(pki.clone(), passport, member, Arc::clone(&env.entropy));
+        let call_metadata = CallMetadata::new(cluster, epoch, &*env.entropy);
+        let incarnation = call_metadata.incarnation;
+        let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
         let named = match &config.start {
             Start::Join(server) => Location::new(server.host(), server.join_port()),
             Start::Standalone | Start::Found | Start::Reset { .. } => None,
         };
         let known = stored::membership(&dir.store.read()?).map_err(RunError::Hello)?;
-        let heard = heard_elsewhere(&hello::members(&known), contacts);
+        let heard = heard_elsewhere(&start_check::members(&known), contacts);
         peers.hint(named.into_iter().chain(heard).collect());
         let book = Arc::new(HelloBook::default());
         let transport: Arc<dyn Transport> =
             Arc::new(Witness::new(Arc::new(peers.clone()), Arc::clone(&book)));
-        let answerer = Answerer::new(hello::answer::Parts {
+        let answerer = Answerer::new(start_check::answer::Parts {
             cluster,
             node,
             incarnation,
@@ -524,22 +533,26 @@ impl Ties {
     /// A reset is for a server whose others are lost.
     async fn refuse_needless_reset(&self, dir: &DataDir) -> Result<(), RunError> {
         let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
-        let members = hello::members(&tail.membership);
+        let members = start_check::members(&tail.membership);
         let finder = Finder {
             cluster: dir.identity.cluster,
             node: dir.identity.node,
-            incarnation: self.peers.passport().incarnation,
+            incarnation: self.peers.call_metadata().incarnation,
             transport: Arc::clone(&self.transport),
         };
         let there = finder.answering(&members).await;
-        Ok(join::reset_flag::check_others(dir.identity.node, &members, &there)?)
+        Ok(k3s_server_cluster::recovery::reset_flag::check_others(
+            dir.identity.node,
+            &members,
+            &there,
+        )?)
     }
 
     /// A card in the place of a founder's founds nothing while its cluster looks for it.
     async fn unless_former(
         &self,
         config: &Config,
-        stage: &Stage,
+        context: &ProcessContext,
         path: &Path,
         greeted: ControlFlow<Next, Own>,
     ) -> Result<ControlFlow<Next, Own>, RunError> {
@@ -547,28 +560,28 @@ impl Ties {
         if !founds_with_a_known_token(config, own) {
             return Ok(greeted);
         }
-        stage.phases.set(Phase::Meeting, "listening whether a cluster looks for this server");
-        let joins = join_former(&stage.env, path, &self.book).await?;
+        context.phases.set(Phase::Meeting, "listening whether a cluster looks for this server");
+        let joins = join_former(&context.env, path, &self.book).await?;
         Ok(joins.map_or(greeted, ControlFlow::Break))
     }
 
     /// Asks the others whether this still is the node they remember.
     async fn greet(
         &self,
-        stage: &Stage,
+        context: &ProcessContext,
         follower: &Follower,
         dir: &DataDir,
         member: &Member,
         contacts: Option<StoredMembership>,
     ) -> Result<ControlFlow<Next, Own>, RunError> {
-        let env = &stage.env;
+        let env = &context.env;
         let missed = Missed::of(dir, &self.peers);
         let asked = Asked {
             env,
             transport: Arc::clone(&self.transport),
             book: Arc::clone(&self.book),
             identity: dir.identity,
-            incarnation: self.peers.passport().incarnation,
+            incarnation: self.peers.call_metadata().incarnation,
             member,
             store: &dir.store,
             wal: &dir.wal,
@@ -582,7 +595,7 @@ impl Ties {
         let waits = async {
             tokio::select! {
                 verdict = hello.run() => verdict,
-                never = missed.tell(stage) => match never {},
+                never = missed.tell(context) => match never {},
             }
         };
         let verdict = match follower.unless_moved(waits).await {
@@ -598,10 +611,10 @@ impl Ties {
                     Some(others) => rejoin.begin_among(others).await,
                     None => rejoin.begin().await,
                 };
-                next.map(ControlFlow::Break)
+                Ok(ControlFlow::Break(next?))
             }
             Verdict::Retired { reason, .. } => {
-                Rejoin::of(env, dir).retired(reason).await.map(ControlFlow::Break)
+                Ok(ControlFlow::Break(Rejoin::of(env, dir).retired(reason).await?))
             }
             Verdict::Duplicate { found, .. } => Err(RunError::Duplicate(found)),
             Verdict::Incompatible { found, .. } => Err(RunError::Incompatible(found)),
@@ -613,6 +626,6 @@ impl Ties {
 /// `cluster-reset`. The process ends either way, as in K3s.
 async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunError> {
     let left = reset::only_member(&dir.wal, &dir.store, member).await.map_err(RunError::Reset)?;
-    join::reset_flag::done(env, &dir.path).await?;
-    Ok(Next::Done(join::reset_flag::guidance(&left, &dir.path)))
+    k3s_server_cluster::recovery::reset_flag::done(env, &dir.path).await?;
+    Ok(Next::Done(k3s_server_cluster::recovery::reset_flag::guidance(&left, &dir.path)))
 }

@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use super::restore;
-use crate::config::Config;
-use crate::env::Env;
-use crate::import::beside;
-use crate::import::stage::{self, Converted, Stage};
-use crate::join::depart::Successor;
-use crate::join::{Identity, Plan, start_plan, token};
 use crate::server::error::RunError;
+use k3s_server_appliance::import::beside;
+use k3s_server_appliance::import::stage::{self, Converted, Stage};
+use k3s_server_base::env::Env;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::{Plan, start_plan};
+use k3s_server_cluster::recovery::depart::Successor;
+use k3s_server_cluster::token;
+use k3s_server_settings::config::Config;
 
 /// Refuses to found a cluster with a token that cannot, or an empty one beside a datastore of K3s.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {

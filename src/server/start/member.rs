@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::config::Config;
-use crate::join::Identity;
-use crate::raft::Member;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::raft::Member;
+use k3s_server_settings::config::Config;
 
 /// What the cluster records of this node, given where it listens.
 pub(crate) fn of(

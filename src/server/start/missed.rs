@@ -8,16 +8,17 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::announce;
-use crate::data_dir::DataDir;
-use crate::events::EventId;
-use crate::join::hello;
-use crate::peers::Peers;
-use crate::raft::{Member, stored};
-use crate::server::stage::Stage;
-use crate::systemd::Phase;
-use crate::types::NodeId;
-use crate::vitals::Outage;
+use crate::server::context::ProcessContext;
+use k3s_server_appliance::data_dir::DataDir;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::systemd::Phase;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::peers::Peers;
+use k3s_server_cluster::raft::Member;
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::start_check;
+use k3s_server_cluster::status::Outage;
 
 /// Servers that boot together find each other within this.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -38,15 +39,15 @@ impl Missed {
     pub(crate) fn of(dir: &DataDir, peers: &Peers) -> Self {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();
-        let mut voters = hello::members(&tail.membership);
+        let mut voters = start_check::members(&tail.membership);
         voters.retain(|member| !member.learner && !dir.identity.phase.joins());
         Self { voters, own: dir.identity.node, peers: peers.clone() }
     }
 
     /// Tells the journal, systemd's status line, `status` and the health port, for as long as it is
     /// polled.
-    pub(crate) async fn tell(&self, stage: &Stage) -> Infallible {
-        let clock = &stage.env.clock;
+    pub(crate) async fn tell(&self, context: &ProcessContext) -> Infallible {
+        let clock = &context.env.clock;
         let since = clock.now();
         let (mut said, mut missed) = (String::new(), None);
         loop {
@@ -60,8 +61,8 @@ impl Missed {
             let outage = Outage::among(&self.voters, since, &silent);
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
             if said != sentence {
-                stage.notifier.status(&sentence);
-                stage.phases.set(Phase::Meeting, format!("{sentence}; {remedy}"));
+                context.notifier.status(&sentence);
+                context.phases.set(Phase::Meeting, format!("{sentence}; {remedy}"));
                 said.clone_from(&sentence);
             }
             if missed.as_ref() != Some(&silent) {

@@ -8,11 +8,9 @@
 
 pub(super) mod enter;
 pub(super) mod ready;
-pub(super) mod rejoin;
 pub(super) mod restore;
 pub(super) mod settle;
 
-mod damaged;
 mod early;
 mod founding;
 mod member;

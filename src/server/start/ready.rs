@@ -1,9 +1,9 @@
 //! The last step of a start: telling systemd and the journal that clients are served.
 
-use crate::announce;
-use crate::events::EventId;
-use crate::raft::Node;
-use crate::systemd::{Notifier, Phase, Phases, Readiness};
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::systemd::{Notifier, Phase, Phases, Readiness};
+use k3s_server_cluster::raft::Node;
 
 /// READY=1 once every part has reported in and there is a leader.
 pub(crate) async fn announce_ready(

@@ -3,23 +3,25 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::backup::database::Database;
-use crate::config::{Config, Start, TokenSource};
-use crate::critical::{CriticalFlags, FlagsError, matching};
-use crate::data_dir::DataDir;
-use crate::env::Env;
-use crate::import::restore::{self, Contents, Former, Restored};
-use crate::import::stage::Credentials;
-use crate::join::{self, Password, hello, token};
-use crate::layout::FORMER;
-use crate::mvcc::DrainOn;
-use crate::pki::Pki;
-use crate::proto::node as wire;
-use crate::raft::{Member, stored};
-use crate::server::backups;
-use crate::server::ending::Next;
 use crate::server::error::RunError;
-use crate::types::Term;
+use k3s_server_appliance::backup;
+use k3s_server_appliance::data_dir::DataDir;
+use k3s_server_appliance::etcd_file::database::Database;
+use k3s_server_appliance::healing::ending::Next;
+use k3s_server_appliance::import::restore::{self, Contents, Former, Restored};
+use k3s_server_appliance::import::stage::Credentials;
+use k3s_server_base::env::Env;
+use k3s_server_base::layout::FORMER;
+use k3s_server_base::proto::node as wire;
+use k3s_server_base::types::Term;
+use k3s_server_cluster::pki::Pki;
+use k3s_server_cluster::raft::Member;
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::start_check;
+use k3s_server_cluster::token::{self, Password};
+use k3s_server_settings::config::{Config, Start, TokenSource};
+use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
+use k3s_server_store::mvcc::DrainOn;
 
 /// Whether this start is to do it.
 pub(super) fn is_wanted(config: &Config) -> bool {
@@ -35,7 +37,7 @@ pub(super) async fn restore(
     (pki, own): (&Pki, &Password),
     backup: &Path,
 ) -> Result<Next, RunError> {
-    let backup = find(config, env, backup, &backups::directory(config)).await?;
+    let backup = find(config, env, backup, &backup::directory(config)).await?;
     let opened = restore::begin(env, &dir.path, &backup)?;
     if let Err(error) = compare(config, &opened) {
         restore::forget(env, &dir.path)?;
@@ -61,14 +63,14 @@ pub(super) async fn restore(
     let Restored { summary, left } =
         restore::prepare(env, path, DrainOn::Thread, (&backup, opened), former, told).await?;
     let aside = restore::replace(env, path).await?;
-    join::reset_flag::done(env, path).await?;
+    k3s_server_cluster::recovery::reset_flag::done(env, path).await?;
     Ok(Next::Done(format!(
         "{} keys are back from {}, at revision {}; what was here is in {}. {}",
         summary.keys,
         backup.display(),
         summary.revision,
         aside.display(),
-        join::reset_flag::guidance(&left, path)
+        k3s_server_cluster::recovery::reset_flag::guidance(&left, path)
     )))
 }
 
@@ -114,18 +116,18 @@ async fn verify_in(
 /// A file, the name of a backup where this server keeps them, or of one in S3, which comes to
 /// `into`.
 async fn find(config: &Config, env: &Env, named: &Path, into: &Path) -> Result<PathBuf, RunError> {
-    let kept = backups::directory(config).join(named);
+    let kept = backup::directory(config).join(named);
     let is_there = |path: &Path| env.disk.exists(path).unwrap_or(false);
     if let Some(path) = [named.to_owned(), kept].into_iter().find(|path| is_there(path)) {
         return Ok(path);
     }
     let name = named.to_str().filter(|name| !name.contains('/'));
     if let Some(name) = name.filter(|_| config.backups.s3.is_on())
-        && let Some(path) = backups::fetch(config, env, name, into).await?
+        && let Some(path) = backup::fetch(config, env, name, into).await?
     {
         return Ok(path);
     }
-    Err(RunError::NoBackup(named.to_owned(), backups::directory(config)))
+    Err(RunError::NoBackup(named.to_owned(), backup::directory(config)))
 }
 
 /// The cluster's networks are in its data: this configuration has to be the one that they were made
@@ -145,7 +147,7 @@ fn compare(config: &Config, backup: &Database) -> Result<(), RunError> {
 
 fn others(dir: &DataDir) -> Result<Vec<Member>, RunError> {
     let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
-    Ok(hello::others(&tail.membership, dir.identity.node))
+    Ok(start_check::others(&tail.membership, dir.identity.node))
 }
 
 fn highest_term(dir: &DataDir) -> Term {

@@ -12,28 +12,28 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::rejoin::Rejoin;
-use crate::announce;
-use crate::apply::{self, Reply};
-use crate::command::Command;
-use crate::critical::{CriticalFlags, FlagsError, matching};
-use crate::events::EventId;
-use crate::join::Identity;
-use crate::join::admission::{self, Asked};
-use crate::join::flags::{self, Fit};
-use crate::join::lost_majority::stranded;
-use crate::proto::node::admit_reply::Result as Answer;
-use crate::proto::node::cluster_change::Change;
-use crate::proto::node::cluster_reply::Result as Recorded;
-use crate::proto::node::{AdmitReply, Boot, ClusterChange};
-use crate::raft::transport::Transport;
-use crate::raft::{Member, Node, Progress, Role};
-use crate::server::ending::{Next, stopped};
 use crate::server::error::RunError;
-use crate::server::upkeep::{outdated, removal};
-use crate::systemd::{Latch, Notifier};
-use crate::types::NodeId;
-use crate::versions;
+use k3s_server_appliance::healing::ending::{Next, stopped};
+use k3s_server_appliance::healing::rejoin::Rejoin;
+use k3s_server_appliance::healing::{removal, stale_image};
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::proto::node::admit_reply::Result as Answer;
+use k3s_server_base::proto::node::cluster_change::Change;
+use k3s_server_base::proto::node::cluster_reply::Result as Recorded;
+use k3s_server_base::proto::node::{AdmitReply, Boot, ClusterChange};
+use k3s_server_base::systemd::{Latch, Notifier};
+use k3s_server_base::types::NodeId;
+use k3s_server_base::versions;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::admission::{self, Asked};
+use k3s_server_cluster::join::flags::{self, Fit};
+use k3s_server_cluster::raft::transport::Transport;
+use k3s_server_cluster::raft::{Member, Node, Progress, Role};
+use k3s_server_cluster::start_check::lost_quorum::stranded;
+use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
+use k3s_server_store::apply::{self, Reply};
+use k3s_server_store::command::Command;
 
 /// Between two attempts.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
@@ -67,7 +67,7 @@ pub(crate) struct Settling {
 enum Step {
     Done,
     /// Not now; why.
-    Again(String),
+    Backoff(String),
 }
 
 /// Why a node stops settling.
@@ -102,7 +102,7 @@ impl Settling {
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
         tokio::select! {
-            () = outdated::tell_what_only_it_had(env, path, store) => stopped.await,
+            () = stale_image::tell_what_only_it_had(env, path, store) => stopped.await,
             () = &mut stopped => {}
         }
         Ok(Next::Stop)
@@ -114,10 +114,10 @@ impl Settling {
         match self.steps().await {
             Ok(()) => {}
             Err(Stop::Failed(error)) => return Err(error),
-            Err(Stop::Forgot) => return self.rejoin.begin().await.map(ControlFlow::Break),
+            Err(Stop::Forgot) => return Ok(ControlFlow::Break(self.rejoin.begin().await?)),
             Err(Stop::Retired(reason)) => {
                 removal::announce_retired(&reason);
-                return self.rejoin.retired(reason).await.map(ControlFlow::Break);
+                return Ok(ControlFlow::Break(self.rejoin.retired(reason).await?));
             }
         }
         if joins {
@@ -178,7 +178,7 @@ impl Settling {
                 }
                 Asked::Answered(reply) => match self.judge(reply)? {
                     Step::Done => return Ok(()),
-                    Step::Again(why) => why,
+                    Step::Backoff(why) => why,
                 },
             };
             self.pause(attempt, "waiting to be admitted", &why).await;
@@ -219,12 +219,12 @@ impl Settling {
                     error.announce();
                     Err(RunError::Flags(error).into())
                 }
-                Ok(_) | Err(_) => Ok(Step::Again(reply.detail)),
+                Ok(_) | Err(_) => Ok(Step::Backoff(reply.detail)),
             },
             Answer::NameTaken => Err(RunError::NameTaken(reply.detail).into()),
             Answer::Retired => Err(Stop::Retired(reply.detail)),
             Answer::Incompatible => Err(RunError::Incompatible(reply.detail).into()),
-            Answer::Later | Answer::Unknown => Ok(Step::Again(reply.detail)),
+            Answer::Later | Answer::Unknown => Ok(Step::Backoff(reply.detail)),
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// See the module documentation.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Again {
+pub(crate) struct Backoff {
     first: Duration,
     last: Duration,
     quiet: Duration,
@@ -17,7 +17,7 @@ pub(crate) struct Again {
     at: Option<Instant>,
 }
 
-impl Again {
+impl Backoff {
     /// For a node that comes back as another one.
     pub(crate) const fn rejoining() -> Self {
         Self::new(Duration::from_secs(5), Duration::from_secs(600), Duration::from_secs(3_600))
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn once_is_done_at_once_and_a_storm_dies_down() {
-        let mut again = Again::rejoining();
+        let mut again = Backoff::rejoining();
         let mut now = Instant::now();
         let mut pauses = Vec::new();
         for _ in 0..10 {

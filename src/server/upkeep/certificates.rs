@@ -2,9 +2,9 @@
 
 use tokio::sync::watch;
 
-use crate::announce;
-use crate::events::{EventId, fields};
-use crate::pki::{Issued, Names, Pki, Role};
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_cluster::pki::{Issued, Names, Pki, Role};
 
 /// Renews certificates before they end, and when `names` is told anew.
 pub(crate) async fn keep_certificates(pki: Pki, names: watch::Receiver<Names>) {

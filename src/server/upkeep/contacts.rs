@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::join;
-use crate::join::hello::HelloBook;
-use crate::proto::node::StoredMembership;
-use crate::raft::{Member, Node, stored};
+use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_cluster::join;
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::raft::{Member, Node};
+use k3s_server_cluster::start_check::HelloBook;
 
 /// How often is looked where the others are. It costs a look at a few addresses in memory.
 const LOOK: Duration = Duration::from_secs(1);
@@ -61,7 +62,7 @@ fn add(stored: &mut StoredMembership, moved: &[Member]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::NodeId;
+    use k3s_server_base::types::NodeId;
 
     #[test]
     fn only_addresses_that_the_cluster_does_not_know_are_added() {

@@ -4,13 +4,13 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use super::refill;
-use crate::announce;
-use crate::events::{EventId, fields};
-use crate::limits;
-use crate::mvcc::{Failure, Fault};
-use crate::raft::Node;
-use crate::systemd::{Shutdown, StopReason};
+use k3s_server_appliance::healing::resync;
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits;
+use k3s_server_base::systemd::{Shutdown, StopReason};
+use k3s_server_cluster::raft::Node;
+use k3s_server_store::mvcc::{Failure, Fault};
 
 /// How often the log is looked at and the pulse is taken.
 const TICK: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
             // What the state has lost ends Raft, too.
             biased;
             failure = &mut store => {
-                if refill::is_made_good(&node, &failure) {
+                if resync::is_made_good(&node, &failure) {
                     return;
                 }
                 announce_failure(&node, &failure);

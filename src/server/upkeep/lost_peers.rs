@@ -5,15 +5,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::join::enrol::Dial;
-use crate::join::hello::Finder;
-use crate::join::rotation::Current;
-use crate::join::seeker::Seeker;
-use crate::join::{Network, former, token};
-use crate::peers::Peers;
-use crate::peers::address::Location;
-use crate::raft::Node;
-use crate::types::NodeId;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::join::Network;
+use k3s_server_cluster::join::enrol::Dial;
+use k3s_server_cluster::peers::Peers;
+use k3s_server_cluster::peers::address::Location;
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::recovery::former_cluster;
+use k3s_server_cluster::start_check::Finder;
+use k3s_server_cluster::start_check::seeker::Seeker;
+use k3s_server_cluster::token;
+use k3s_server_cluster::token::rotation::Current;
 
 /// Between two rounds of asking for members that cannot be found.
 const FIND_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,7 +45,7 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
     let dial: Arc<dyn Dial> = Arc::new(Network);
     for round in 0_usize.. {
-        node.env().clock.sleep(former::CALL_EVERY).await;
+        node.env().clock.sleep(former_cluster::CALL_EVERY).await;
         let status = node.status();
         let (own, others): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.id == status.node);
@@ -53,7 +55,7 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
             let former = token::former(node.env(), &dir);
             let passwords: Vec<_> = [password.password()].into_iter().chain(former).collect();
             let password = &passwords[round % passwords.len()];
-            former::call(node.env(), &dial, &seeker, password, lost).await;
+            former_cluster::call(node.env(), &dial, &seeker, password, lost).await;
         }
     }
 }

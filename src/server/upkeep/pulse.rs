@@ -16,23 +16,23 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client;
-use crate::raft::Node;
-use crate::server::host::dbus::Cockpit;
-use crate::server::stage::Stage;
-use crate::systemd::{Pulse, Watchdog};
+use crate::server::context::ProcessContext;
+use crate::server::host::dbus::DbusState;
+use k3s_server_base::systemd::{Pulse, Watchdog};
+use k3s_server_cluster::client;
+use k3s_server_cluster::raft::Node;
 
 /// Between two looks.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Begins, if systemd has a watchdog for this process.
-pub(crate) fn keep(stage: &Stage) -> io::Result<()> {
+pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
     let Some(watchdog) = Watchdog::from_environment() else { return Ok(()) };
     tracing::debug!(?watchdog, "feeding the watchdog");
-    let pulse = Pulse::new(Arc::clone(&stage.env.clock));
-    tokio::spawn(answer(Arc::clone(&stage.cockpit), pulse.clone()));
-    let feeding = watchdog.feed(stage.notifier, pulse.clone(), stage.shutdown.clone());
-    let moving = move_on(Arc::clone(&stage.cockpit), pulse);
+    let pulse = Pulse::new(Arc::clone(&context.env.clock));
+    tokio::spawn(answer(Arc::clone(&context.dbus_state), pulse.clone()));
+    let feeding = watchdog.feed(context.notifier, pulse.clone(), context.shutdown.clone());
+    let moving = move_on(Arc::clone(&context.dbus_state), pulse);
     let life = async {
         tokio::select! {
             () = feeding => {}
@@ -49,9 +49,9 @@ pub(crate) fn keep(stage: &Stage) -> io::Result<()> {
 }
 
 /// Ticks while Raft answers; without a node, while there is a runtime to do it.
-async fn answer(cockpit: Arc<Cockpit>, pulse: Pulse) {
+async fn answer(dbus_state: Arc<DbusState>, pulse: Pulse) {
     loop {
-        let is_alive = match cockpit.node() {
+        let is_alive = match dbus_state.node() {
             Some(node) => node.is_alive().await,
             None => true,
         };
@@ -64,12 +64,12 @@ async fn answer(cockpit: Arc<Cockpit>, pulse: Pulse) {
 
 /// Ticks while files are read or written, as long as there is no node: a step of a start may hold
 /// every thread of the runtime.
-async fn move_on(cockpit: Arc<Cockpit>, pulse: Pulse) {
+async fn move_on(dbus_state: Arc<DbusState>, pulse: Pulse) {
     let mut before = moved_bytes();
     loop {
         tokio::time::sleep(TICK).await;
         let now = moved_bytes();
-        if now != before && cockpit.node().is_none() {
+        if now != before && dbus_state.node().is_none() {
             pulse.tick();
         }
         before = now;

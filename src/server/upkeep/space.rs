@@ -2,8 +2,8 @@
 //! it when there is room.
 //!
 //! One full card does not stop the others: while a majority has room, writes go on, and this server
-//! catches up when it has room again (`raft::room`). The alarm stands in the replicated state, so
-//! it outlives the process that raised it, and the card.
+//! catches up when it has room again (`raft::storage::room`). The alarm stands in the replicated
+//! state, so it outlives the process that raised it, and the card.
 //!
 //! # Invariants
 //!
@@ -13,13 +13,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::announce;
-use crate::command::Command;
-use crate::events::{EventId, fields};
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
-use crate::raft::{Node, Role};
-use crate::types::NodeId;
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
+use k3s_server_base::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::{Node, Role};
+use k3s_server_store::command::Command;
 
 /// How long changing an alarm may take.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// How often the leader looks for alarms of members that have left.
-const TIDY: Duration = Duration::from_secs(10);
+const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What this server's card means for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ fn tell(node: &Node, standing: Standing) {
 /// Clears what members have left behind that are members no more: their cards were replaced.
 pub(crate) async fn clear_alarms_of_former_members(node: Node) {
     loop {
-        node.env().clock.sleep(TIDY).await;
+        node.env().clock.sleep(ALARM_CHECK_INTERVAL).await;
         let status = node.status();
         if status.role != Role::Leader {
             continue;

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::etcd::Defragment;
-use crate::raft::Node;
+use k3s_server_api::etcd::Defragment;
+use k3s_server_cluster::raft::Node;
 
 /// `etcdctl defrag`.
 pub(crate) fn defragment(node: Node) -> Defragment {

@@ -9,20 +9,22 @@ use bytes::Bytes;
 use futures_util::stream;
 
 use super::leases;
-use crate::apply::KnownNodes;
-use crate::env::BoxFuture;
-use crate::etcd::Api;
-use crate::join::admission;
-use crate::join::hello::{Answerer, HelloBook};
-use crate::mvcc::Store;
-use crate::peers::{Standing, Standings, Visitor};
-use crate::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
-use crate::raft::{Leaving, Node};
-use crate::types::NodeId;
+use k3s_server_api::etcd::Api;
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::join::admission;
+use k3s_server_cluster::peers::{Standing, Standings, Visitor};
+use k3s_server_cluster::raft::transport::{
+    Answer, BoxStream, CallError, Method, Refused, StreamMethod,
+};
+use k3s_server_cluster::raft::{Leaving, Node};
+use k3s_server_cluster::start_check::{Answerer, HelloBook};
+use k3s_server_store::apply::KnownNodes;
+use k3s_server_store::mvcc::Store;
 
 /// A node that takes part.
 #[derive(Clone)]
-pub(crate) struct Taking {
+pub(crate) struct RunningNode {
     pub(crate) node: Node,
     pub(crate) api: Api,
 }
@@ -30,7 +32,7 @@ pub(crate) struct Taking {
 /// See the module documentation.
 pub(crate) struct Dispatch {
     hello: Arc<Answerer>,
-    taking: OnceLock<Taking>,
+    taking: OnceLock<RunningNode>,
     waiting: Arc<admission::Waiting>,
 }
 
@@ -45,7 +47,7 @@ impl Dispatch {
     }
 
     /// Answers everything from here on.
-    pub(crate) fn takes_part(&self, taking: Taking) {
+    pub(crate) fn takes_part(&self, taking: RunningNode) {
         // A second time there is nothing to change.
         drop(self.taking.set(taking));
     }
@@ -66,7 +68,7 @@ impl Answer for Dispatch {
         {
             return Box::pin(async { Err(refused) });
         }
-        let Some(Taking { node, api }) = self.taking.get().cloned() else {
+        let Some(RunningNode { node, api }) = self.taking.get().cloned() else {
             return Box::pin(async { Err(starting()) });
         };
         match method {
@@ -122,7 +124,7 @@ impl Standings for Doorman {
             return Standing::Removed(record.retired_reason.clone());
         }
         // Its card is an old image: it has started more often than it knows.
-        if record.is_some_and(|record| visitor.passport.epoch < record.epoch) {
+        if record.is_some_and(|record| visitor.call_metadata.epoch < record.epoch) {
             self.book.note_caller(visitor.node);
             return Standing::Stranger;
         }
@@ -131,8 +133,8 @@ impl Standings for Doorman {
             // A start that we have not heard of yet has a higher number; a copy of the card, or
             // what is left of an earlier start, has not.
             Some(known_one)
-                if known_one.number != visitor.passport.incarnation
-                    && visitor.passport.epoch <= known.epoch =>
+                if known_one.number != visitor.call_metadata.incarnation
+                    && visitor.call_metadata.epoch <= known.epoch =>
             {
                 Standing::Duplicate(known_one.member.peer_urls.join(", "))
             }

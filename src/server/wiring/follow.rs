@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::env::Clock;
-use crate::etcd::{COMPACTION_STEP, Leases};
-use crate::mvcc::Store;
-use crate::raft::{AppliedBatch, Follow};
-use crate::types::Revision;
-use crate::watch::Hub;
+use k3s_server_api::etcd::{COMPACTION_STEP, Leases};
+use k3s_server_base::env::Clock;
+use k3s_server_base::types::Revision;
+use k3s_server_cluster::raft::{AppliedBatch, Follow};
+use k3s_server_store::mvcc::Store;
+use k3s_server_store::watch::Hub;
 
 /// Feeds watchers.
 pub(crate) struct Watchers(pub(crate) Hub);

@@ -5,12 +5,12 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::watch;
 
-use crate::env::BoxFuture;
-use crate::observe::http::{Alarm, CHECK_TIMEOUT, HealthSource};
-use crate::proto::etcdserverpb::AlarmType;
-use crate::raft::{Node, Role};
-use crate::systemd::phase::Report;
-use crate::vitals::{self, Outage};
+use k3s_server_appliance::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::systemd::phase::Report;
+use k3s_server_cluster::raft::{Node, Role};
+use k3s_server_cluster::status::{self, Outage};
 
 /// See the module documentation.
 pub(crate) struct Health {
@@ -50,7 +50,7 @@ impl Health {
 
 impl HealthSource for Health {
     fn has_leader(&self) -> bool {
-        self.node().is_some_and(|node| vitals::status(&node).leader.is_some())
+        self.node().is_some_and(|node| status::status(&node).leader.is_some())
     }
 
     fn is_learner(&self) -> bool {

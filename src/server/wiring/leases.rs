@@ -8,16 +8,16 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::env::BoxFuture;
-use crate::etcd::error::EtcdError;
-use crate::etcd::{Api, LeaderLeases};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::node::lease_reply::Reply;
-use crate::proto::node::lease_request::Request;
-use crate::proto::node::{LeaseReply, LeaseRequest, RpcError};
-use crate::raft::Node;
-use crate::raft::transport::{CallError, Method, Refused, Transport};
-use crate::types::{LeaseId, NodeId};
+use k3s_server_api::etcd::error::EtcdError;
+use k3s_server_api::etcd::{Api, LeaderLeases};
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::node::lease_reply::Reply;
+use k3s_server_base::proto::node::lease_request::Request;
+use k3s_server_base::proto::node::{LeaseReply, LeaseRequest, RpcError};
+use k3s_server_base::types::{LeaseId, NodeId};
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::raft::transport::{CallError, Method, Refused, Transport};
 
 /// How long the leader may take for an answer, whatever the client is ready to wait: clients ask
 /// again.

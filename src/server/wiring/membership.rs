@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use crate::env::BoxFuture;
-use crate::etcd::{Membership, MembershipError};
-use crate::raft::{ChangeError, Member, Node};
-use crate::types::NodeId;
+use k3s_server_api::etcd::{Membership, MembershipError};
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::{ChangeError, Member, Node};
 
 /// See the module documentation.
 pub(crate) struct NodeMembership(pub(crate) Node);

@@ -16,16 +16,16 @@ use std::time::UNIX_EPOCH;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
-use crate::env::host;
-use crate::etcd::{LeaseStatistics, Leases};
-use crate::metrics::Page;
-use crate::metrics::backups::Seen;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::raft::{self, Node, Role};
-use crate::types::Revision;
-use crate::vitals::{Stored, Vitals};
-use crate::wal;
-use crate::watch::{self, Hub};
+use k3s_server_api::etcd::{LeaseStatistics, Leases};
+use k3s_server_base::env::host;
+use k3s_server_base::metrics::Page;
+use k3s_server_base::metrics::backups::Seen;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::types::Revision;
+use k3s_server_cluster::raft::{self, Node, Role};
+use k3s_server_cluster::status::{NodeStatus, Stored};
+use k3s_server_store::wal;
+use k3s_server_store::watch::{self, Hub};
 
 /// The lowest bound of etcd's disk histograms, in microseconds. Below it no card plays.
 const ETCD_FIRST_MICROS: u64 = 1_000;
@@ -43,15 +43,15 @@ pub(crate) struct NodeMetrics {
 impl Collector for NodeMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut page = Page::new(encoder);
-        let (vitals, stored) = Vitals::with_store(&self.node);
-        log(&mut page, &vitals.log)?;
+        let (node_status, stored) = NodeStatus::with_store(&self.node);
+        log(&mut page, &node_status.log)?;
         page.counters(&[(
             "k3s_server_written_bytes",
             "Bytes written to the datastore's files: the log, the state, snapshots",
             host::written_bytes(),
         )])?;
-        consensus(&mut page, &vitals.status, &vitals.raft)?;
-        apply(&mut page, &vitals.raft)?;
+        consensus(&mut page, &node_status.status, &node_status.raft)?;
+        apply(&mut page, &node_status.raft)?;
         page.gauges(&[(
             "k3s_server_cluster_format",
             "Format in which the cluster's data is written: raised when every server reads it",
@@ -67,7 +67,7 @@ impl Collector for NodeMetrics {
         if let Ok(stored) = &stored {
             store(&mut page, stored)?;
         }
-        backups(&mut page, &vitals.backups)?;
+        backups(&mut page, &node_status.backups)?;
         watchers(&mut page, &self.hub.statistics())?;
         leases(&mut page, &self.leases.statistics())
     }

@@ -1,7 +1,6 @@
 //! What one module asks of the others, answered with the parts of a running node: one trait or
 //! question a file.
 
-pub(super) mod backup;
 pub(super) mod defragment;
 pub(super) mod dispatch;
 pub(super) mod follow;

@@ -252,7 +252,7 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("look at {} and the card it is on", "a card that refuses to read"),
     (
         "write the token to {}, or set `token-file`",
-        "four minutes: src/join/token_tests.rs has them in no time",
+        "four minutes: src/cluster/token/token_tests.rs has them in no time",
     ),
     (
         "check the clock with `timedatectl`; if it is right",
@@ -291,11 +291,11 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("nothing was changed; start again, and if it says the same", "a defect"),
     (
         "start again: the import goes on where it was",
-        "a part that is killed: src/import/tests.rs cuts every step",
+        "a part that is killed: src/appliance/import/tests.rs cuts every step",
     ),
     (
         "start the unit again (`systemctl restart k3s-server`), or run",
-        "a power cut during an import: src/import/tests.rs cuts every step",
+        "a power cut during an import: src/appliance/import/tests.rs cuts every step",
     ),
     (
         "start the old K3s once more and save your manifests",

@@ -80,7 +80,10 @@ pub fn remedies() -> Vec<Remedy> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for path in files(&root) {
         let relative = path.strip_prefix(&root).unwrap();
-        if is_test(relative) || relative.starts_with("testkit") || relative == Path::new(MANUAL) {
+        if is_test(relative)
+            || relative.starts_with("base/testkit")
+            || relative == Path::new(MANUAL)
+        {
             continue;
         }
         let text = fs::read_to_string(&path).unwrap();

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use k3s_server::backup::bolt::{FileWriter, Plan, ReadError, Reader};
 use k3s_server::env::{Disk, Open};
+use k3s_server::etcd_file::bolt::{FileWriter, Plan, ReadError, Reader};
 
 use super::memory::MemoryDisk;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use k3s_server::config::Cidr;
-use k3s_server::critical::{ClusterFlags, Flag, Value};
+use k3s_server::critical_flags::{ClusterFlags, Flag, Value};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let since = UNIX_EPOCH + Duration::from_secs(1_800_000_000);

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use k3s_server::join::identity::FILE;
-use k3s_server::join::{Identity, Phase};
+use k3s_server::identity::FILE;
+use k3s_server::identity::{Identity, Phase};
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, NodeId};
 

@@ -3,8 +3,8 @@
 
 use k3s_server::env::Entropy;
 use k3s_server::join::pake::{self, Context, Joiner};
-use k3s_server::join::{AuthorityHash, Token};
 use k3s_server::testkit::SeededEntropy;
+use k3s_server::token::{AuthorityHash, Token};
 use k3s_server::types::ClusterId;
 
 use super::{Input, put_piece};

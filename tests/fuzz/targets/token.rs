@@ -1,6 +1,6 @@
 //! Tokens, as people paste them.
 
-use k3s_server::join::Token;
+use k3s_server::token::Token;
 
 pub const DICTIONARY: &[&[u8]] = &[
     b"K10",

@@ -10,7 +10,7 @@ use k3s_server::command::Command;
 use k3s_server::env::host;
 use k3s_server::mvcc::{DrainOn, Store};
 use k3s_server::proto::etcdserverpb as pb;
-use k3s_server::raft::checkpoint::Policy;
+use k3s_server::raft::storage::checkpoint::Policy;
 use k3s_server::raft::transport::NoPeers;
 use k3s_server::raft::{Member, Node, Options, Parts};
 use k3s_server::testkit::wait;

@@ -1,0 +1,253 @@
+//! The Admin service: what our own commands need and etcd's API has no word for.
+//!
+//! On port 2379, so whoever may call it has a client certificate of the cluster and may read and
+//! write everything anyway.
+//!
+//! # Invariants
+//!
+//! - A changed flag is one compare-and-set in the log: two operators at once do not undo each
+//!   other.
+//! - Every change, and every refused one, is said in the journal with who asked for it.
+
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use tonic::{Request, Response, Status};
+
+use super::api::{Api, wrong_reply};
+use super::error::store_failed;
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::metrics::backups::Seen;
+use k3s_server_base::metrics::process;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::proto::node::admin_server::Admin;
+use k3s_server_base::proto::node::cluster_change::Change;
+use k3s_server_base::proto::node::cluster_reply::Result as Answer;
+use k3s_server_base::proto::node::{
+    BackupStatus, BackupsReply, BackupsRequest, ChangeFlagReply, ChangeFlagRequest, ClusterChange,
+    FlagsReply, FlagsRequest, KnownNode, NodesReply, NodesRequest, ServerStatus,
+    ServerStatusRequest, SetFlag,
+};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::pki::Caller;
+use k3s_server_cluster::status::NodeStatus;
+use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, change, line};
+use k3s_server_store::apply::{self, Reply};
+use k3s_server_store::command::Command;
+
+/// Others may change flags at the same moment; nobody does that this often.
+const ATTEMPTS: usize = 8;
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(super) struct AdminService(pub(super) Api);
+
+fn refused(refusal: &ChangeRefused) -> Status {
+    let text = refusal.to_string();
+    match refusal {
+        ChangeRefused::Never { .. } | ChangeRefused::Same { .. } => {
+            Status::failed_precondition(text)
+        }
+        ChangeRefused::Unknown { .. } | ChangeRefused::Invalid(_) => Status::invalid_argument(text),
+    }
+}
+
+fn unreadable(error: impl ToString) -> Status {
+    Status::data_loss(error.to_string())
+}
+
+fn unrecorded() -> Status {
+    Status::failed_precondition("the cluster has not recorded its critical flags yet")
+}
+
+impl AdminService {
+    fn record(&self) -> Result<Bytes, Status> {
+        let view = self.0.parts().node.store().read().map_err(|error| store_failed(&error))?;
+        let record = apply::flags(&view).map_err(|error| store_failed(&error))?;
+        Ok(record.unwrap_or_default())
+    }
+
+    fn own_name(&self) -> String {
+        let status = self.0.status();
+        status.name_of(status.node)
+    }
+
+    /// For people: the server whose certificate was used, by name.
+    fn name_of(&self, caller: Option<&Caller>) -> String {
+        let Some(caller) = caller else { return self.own_name() };
+        let Some(identity) = caller.identity else {
+            return format!("{} (without a certificate)", self.own_name());
+        };
+        let status = self.0.status();
+        status.member(identity.node).map_or_else(|| identity.to_string(), |one| one.name.clone())
+    }
+
+    async fn change_flag(
+        &self,
+        request: &ChangeFlagRequest,
+        by: &str,
+        deadline: Instant,
+    ) -> Result<Changed, Status> {
+        for _ in 0..ATTEMPTS {
+            let _barrier = self.0.barrier(deadline).await?;
+            let expected = self.record()?;
+            if expected.is_empty() {
+                return Err(unrecorded());
+            }
+            let record = ClusterFlags::decode(&expected).map_err(unreadable)?;
+            let now = self.0.parts().env.clock.wall();
+            let changed = change(&record, &request.flag, &request.value, now, by)
+                .map_err(|refusal| refused(&refusal))?;
+            let set = SetFlag {
+                flags: changed.record.encode().into(),
+                expected,
+                flag: changed.flag.name().to_owned(),
+            };
+            let change = ClusterChange { change: Some(Change::SetFlag(set)) };
+            let (reply, _) = self.0.propose(Command::Cluster(change), deadline).await?;
+            let Reply::Cluster(answer) = reply else { return Err(wrong_reply(&reply)) };
+            if answer.result() == Answer::Done {
+                return Ok(changed);
+            }
+        }
+        Err(Status::aborted("the flags are being changed by somebody else; look and try again"))
+    }
+}
+
+/// A change is said at the place where it was asked for. That it happened is in every server's
+/// record.
+fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Changed, Status>) {
+    match result {
+        Ok(changed) => announce!(
+            EventId::FlagChanged,
+            { fields::FLAG } = changed.flag.name(),
+            { fields::VALUE_CLUSTER } = %changed.new,
+            { fields::BY } = by,
+            { fields::ADDRESS } = from,
+            "{} changed from {} to {} by {by}, from {from}",
+            changed.flag,
+            changed.old,
+            changed.new
+        ),
+        Err(status) => tracing::warn!(
+            { fields::FLAG } = request.flag.as_str(),
+            { fields::BY } = by,
+            { fields::ADDRESS } = from,
+            { fields::REASON } = status.message(),
+            "a change of {:?} by {by}, from {from}, was refused: {}",
+            request.flag,
+            status.message()
+        ),
+    }
+}
+
+/// Since 1970.
+fn seconds(time: SystemTime) -> i64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+}
+
+fn backup_status(seen: Seen) -> BackupStatus {
+    let (overdue_secs, trouble) = (seen.overdue.as_secs(), seen.trouble.unwrap_or_default());
+    let Some(newest) = seen.newest else {
+        return BackupStatus { overdue_secs, trouble, ..BackupStatus::default() };
+    };
+    let is_in_s3 = seen.in_s3.as_ref() == Some(&newest.name);
+    BackupStatus {
+        name: newest.name,
+        made: seconds(newest.made),
+        bytes: newest.bytes,
+        servers: newest.servers.into_iter().chain(is_in_s3.then(|| "S3".to_owned())).collect(),
+        overdue_secs,
+        trouble,
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn flags(&self, request: Request<FlagsRequest>) -> Result<Response<FlagsReply>, Status> {
+        if !request.get_ref().local {
+            let deadline = self.0.deadline(request.metadata());
+            let _barrier = self.0.barrier(deadline).await?;
+        }
+        let name = self.own_name();
+        let own = self.0.parts().flags.encode(&name).into();
+        Ok(Response::new(FlagsReply { record: self.record()?, own, name }))
+    }
+
+    async fn change_flag(
+        &self,
+        request: Request<ChangeFlagRequest>,
+    ) -> Result<Response<ChangeFlagReply>, Status> {
+        let deadline = self.0.deadline(request.metadata());
+        let caller = request.extensions().get::<Caller>().cloned();
+        let by = self.name_of(caller.as_ref());
+        let from = caller.map_or_else(|| "here".to_owned(), |caller| caller.remote.to_string());
+        let request = request.into_inner();
+        let result = Self::change_flag(self, &request, &by, deadline).await;
+        audit(&request, &by, &from, &result);
+        let Changed { flag, old, new, .. } = result?;
+        let (old, line) = (old.to_string(), line(flag, &new));
+        Ok(Response::new(ChangeFlagReply { old, new: new.to_string(), line }))
+    }
+
+    async fn status(
+        &self,
+        _request: Request<ServerStatusRequest>,
+    ) -> Result<Response<ServerStatus>, Status> {
+        let parts = self.0.parts();
+        let (node_status, stored) = NodeStatus::with_store(&parts.node);
+        let stored = stored.map_err(|error| store_failed(&error))?;
+        let process = process::read();
+        let alarm =
+            |(member, kind): &(NodeId, AlarmType)| format!("{} ({member})", kind.as_str_name());
+        let (status, outage) = (&node_status.status, node_status.outage.as_ref());
+        Ok(Response::new(ServerStatus {
+            cluster: status.cluster.get(),
+            node: status.node.get(),
+            name: status.name_of(status.node),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            role: status.role.word().to_owned(),
+            leader: status.leader.map_or(0, NodeId::get),
+            term: status.term.get(),
+            last: status.last_index.get(),
+            committed: status.committed.get(),
+            applied: status.applied.get(),
+            checkpoint: node_status.raft.checkpoint_index.get(),
+            revision: stored.revision.get(),
+            store_bytes: stored.size.total,
+            quota_bytes: parts.settings.quota_bytes.unwrap_or(0),
+            barriers: node_status.log.barrier_micros.count,
+            barrier_p50: node_status.barrier_micros(0.5),
+            barrier_p90: node_status.barrier_micros(0.9),
+            barrier_p99: node_status.barrier_micros(0.99),
+            barrier_slowest: node_status.barrier_micros(1.0),
+            written: node_status.written.bytes,
+            written_since: seconds(node_status.written.since),
+            alarms: stored.alarms.iter().map(alarm).collect(),
+            last_error_at: node_status.last_error.as_ref().map_or(0, |trouble| seconds(trouble.at)),
+            last_error: node_status.last_error.map(|trouble| trouble.text).unwrap_or_default(),
+            notice: node_status.notice.unwrap_or_default(),
+            writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),
+            writes_wait_remedy: outage.map_or_else(String::new, |one| one.remedy().to_owned()),
+            pid: std::process::id(),
+            resident_bytes: process.resident_bytes.unwrap_or(0),
+            backups: Some(backup_status(node_status.backups)),
+        }))
+    }
+
+    async fn backups(
+        &self,
+        request: Request<BackupsRequest>,
+    ) -> Result<Response<BackupsReply>, Status> {
+        Ok(Response::new(self.0.parts().backups.carry_out(request.into_inner()).await?))
+    }
+
+    async fn nodes(&self, _request: Request<NodesRequest>) -> Result<Response<NodesReply>, Status> {
+        let view = self.0.parts().node.store().read().map_err(|error| store_failed(&error))?;
+        let nodes = apply::nodes(&view).map_err(|error| store_failed(&error))?;
+        let known = |(id, record): (NodeId, _)| KnownNode { id: id.get(), record: Some(record) };
+        Ok(Response::new(NodesReply { nodes: nodes.into_iter().map(known).collect() }))
+    }
+}

@@ -1,0 +1,202 @@
+//! Remembers how many keys ranges had, so that nobody counts them again for every list.
+//!
+//! Kubernetes lists 500 objects at a time and asks each time how many there are, and counts all of
+//! every kind once a minute. With a walk through the whole range each time a list of 500,000 took
+//! as long as 500 lists.
+//!
+//! # Invariants
+//!
+//! - What existed at a revision never changes, so a count is never wrong, however old it is. What
+//!   changed since then is looked up in the history: [`Counting::Since`].
+//! - The memory is small. Whoever finds nothing in it counts.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use pb::range_request::SortTarget;
+
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::types::Revision;
+use k3s_server_store::apply::{Counted, Counting, List, has_filters, has_natural_order};
+
+/// Ranges remembered, the last pages of lists among them.
+const RANGES_MAX: usize = 256;
+
+/// Fewer keys are counted faster than they are looked up.
+const KEYS_MIN: i64 = 100;
+
+/// Ranges with longer bounds are not remembered. Those of Kubernetes are shorter.
+const BOUND_BYTES_MAX: usize = 1_024;
+
+#[derive(Debug)]
+struct Known {
+    start: Bytes,
+    end: Bytes,
+    counted: Counted,
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct Counts(Mutex<VecDeque<Known>>);
+
+impl Counts {
+    /// How to find out how many keys are in the range of this request.
+    pub(super) fn counting(&self, request: &pb::RangeRequest) -> Counting {
+        let pb::RangeRequest { key, range_end, revision, .. } = request;
+        if range_end.is_empty() {
+            return Counting::Whole;
+        }
+        let is_of_use = |known: &Known| {
+            let is_past = *revision <= 0 || known.counted.revision.get() <= *revision;
+            is_past && known.start == key && known.end == range_end
+        };
+        let mut ranges = self.lock();
+        let newest = ranges.iter().enumerate().filter(|(_, known)| is_of_use(known));
+        let newest = newest.max_by_key(|(_, known)| known.counted.revision).map(|(at, _)| at);
+        let Some(known) = newest.and_then(|at| ranges.remove(at)) else { return Counting::Whole };
+        let counted = known.counted;
+        ranges.push_back(known);
+        Counting::Since(counted)
+    }
+
+    /// Remembers what the answer to this request tells. `revision` is the store's when it was read.
+    pub(super) fn note(&self, request: &pb::RangeRequest, list: &List, revision: Revision) {
+        if request.range_end.is_empty() {
+            return;
+        }
+        let at = if request.revision <= 0 { revision } else { Revision::new(request.revision) };
+        let remember = |start: &[u8], count| {
+            self.remember(start, &request.range_end, Counted { revision: at, count });
+        };
+        remember(&request.key, list.count);
+        if list.more && is_beginning(request) {
+            let answered = i64::try_from(list.keys).unwrap_or(i64::MAX);
+            // The next page begins right after the last key of this one.
+            remember(&[&list.last[..], &[0]].concat(), list.count.saturating_sub(answered));
+        }
+    }
+
+    fn remember(&self, start: &[u8], end: &[u8], counted: Counted) {
+        if counted.count < KEYS_MIN || BOUND_BYTES_MAX < start.len().max(end.len()) {
+            return;
+        }
+        let mut ranges = self.lock();
+        // An older count is of use only to who asks for the past.
+        ranges.retain(|known| {
+            known.start != start || known.end != end || counted.revision < known.counted.revision
+        });
+        if ranges.len() == RANGES_MAX {
+            ranges.pop_front();
+        }
+        // A request's fields keep its whole message alive.
+        let [start, end] = [start, end].map(Bytes::copy_from_slice);
+        ranges.push_back(Known { start, end, counted });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Known>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether the answer is the beginning of the range, in the order of keys.
+fn is_beginning(request: &pb::RangeRequest) -> bool {
+    let by_key = request.sort_target == SortTarget::Key as i32;
+    0 < request.limit && by_key && has_natural_order(request) && !has_filters(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use pb::range_request::SortOrder;
+
+    use super::*;
+
+    fn request(start: &'static [u8], revision: i64) -> pb::RangeRequest {
+        pb::RangeRequest {
+            key: Bytes::from_static(start),
+            range_end: Bytes::from_static(b"/b"),
+            limit: 2,
+            revision,
+            ..Default::default()
+        }
+    }
+
+    /// A page that ends with this key.
+    fn page(last: &'static str, count: i64) -> List {
+        List { pieces: Vec::new(), keys: 2, last: last.into(), more: true, is_cut: false, count }
+    }
+
+    fn after(first: &pb::RangeRequest) -> Counts {
+        let counts = Counts::default();
+        counts.note(first, &page("/a/2", 900), Revision::new(7));
+        counts
+    }
+
+    const fn since(revision: i64, count: i64) -> Counting {
+        Counting::Since(Counted { revision: Revision::new(revision), count })
+    }
+
+    #[test]
+    fn range_and_what_is_left_of_it_are_known_from_their_revision_on() {
+        let counts = after(&request(b"/a/", 0));
+        for (start, count) in [(&b"/a/"[..], 900), (b"/a/2\0", 898)] {
+            for revision in [7, 8, 0] {
+                assert_eq!(counts.counting(&request(start, revision)), since(7, count));
+            }
+            assert_eq!(counts.counting(&request(start, 6)), Counting::Whole, "an older revision");
+        }
+        assert_eq!(counts.counting(&request(b"/a/2", 7)), Counting::Whole, "another start");
+        let other_end = pb::RangeRequest { range_end: "/c".into(), ..request(b"/a/", 7) };
+        assert_eq!(counts.counting(&other_end), Counting::Whole);
+        let all = pb::RangeRequest { limit: 0, count_only: true, ..request(b"/a/2\0", 7) };
+        assert_eq!(counts.counting(&all), since(7, 898), "whatever is wanted of the range");
+    }
+
+    #[test]
+    fn newest_count_is_kept() {
+        let counts = after(&request(b"/a/", 0));
+        counts.note(&request(b"/a/", 0), &page("/a/5", 950), Revision::new(9));
+        counts.note(&request(b"/a/", 4), &page("/a/5", 500), Revision::new(9));
+        assert_eq!(counts.counting(&request(b"/a/", 0)), since(9, 950));
+        assert_eq!(counts.counting(&request(b"/a/", 8)), since(4, 500));
+    }
+
+    #[test]
+    fn page_that_is_not_the_beginning_of_its_range_tells_nothing_of_the_rest() {
+        let next = request(b"/a/2\0", 7);
+        let first = request(b"/a/", 7);
+        assert_eq!(after(&first).counting(&next), since(7, 898));
+        for odd in [
+            pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..first.clone() },
+            pb::RangeRequest { sort_target: SortTarget::Version.into(), ..first.clone() },
+            pb::RangeRequest { min_mod_revision: 3, ..first.clone() },
+            pb::RangeRequest { max_create_revision: 3, ..first.clone() },
+        ] {
+            let counts = after(&odd);
+            assert_eq!(counts.counting(&next), Counting::Whole, "{odd:?}");
+            assert_eq!(counts.counting(&first), since(7, 900), "{odd:?}");
+        }
+    }
+
+    #[test]
+    fn memory_has_an_end_and_keeps_what_is_used() {
+        let counts = after(&request(b"/a/", 0));
+        for end in 0..2 * RANGES_MAX {
+            let range_end = format!("/b{end}").into();
+            let other = pb::RangeRequest { range_end, ..request(b"/a/", 0) };
+            counts.note(&other, &page("/a/3", 900), Revision::new(8));
+            assert_eq!(counts.counting(&request(b"/a/", 0)), since(7, 900));
+        }
+        assert_eq!(counts.lock().len(), RANGES_MAX);
+        assert_eq!(counts.counting(&request(b"/a/2\0", 7)), Counting::Whole);
+    }
+
+    #[test]
+    fn few_keys_and_single_ones_are_not_remembered() {
+        let counts = Counts::default();
+        counts.note(&request(b"/a/", 0), &page("/a/3", KEYS_MIN - 1), Revision::new(8));
+        let one = pb::RangeRequest { range_end: Bytes::new(), ..request(b"/a/1", 0) };
+        counts.note(&one, &page("/a/1", 900), Revision::new(8));
+        assert!(counts.lock().is_empty());
+    }
+}

@@ -1,0 +1,129 @@
+//! Sends lists whose keys the store has encoded already: only what stands around them is added.
+//!
+//! # Invariants
+//!
+//! - The frames of a list are one gRPC message. They share its room.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use prost::Message;
+use tonic::Response;
+
+use super::answer::{PREFIX_BYTES, charged, prefix, stand_in};
+use super::budget::Permit;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_store::apply::List;
+
+/// Below this a list is copied into one frame.
+const FRAME_BYTES_MIN: usize = 64 << 10;
+
+/// `range_response` in a `RangeStreamResponse`: field 1, with a length.
+const RANGE_RESPONSE_TAG: u8 = 1 << 3 | 2;
+
+/// Which message holds the list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Within {
+    /// A `RangeResponse`.
+    Answer,
+    /// A `RangeStreamResponse`.
+    Stream,
+}
+
+/// The response of a call that lists keys.
+pub(super) fn respond(
+    header: Option<pb::ResponseHeader>,
+    list: List,
+    permit: Permit,
+) -> Response<pb::RangeResponse> {
+    let frames = frames(Within::Answer, header, list, permit);
+    stand_in(pb::RangeResponse::default(), stream::iter(frames).map(Ok).boxed())
+}
+
+/// One message. The encoding of a message is that of its parts, in the order of their fields.
+pub(super) fn frames(
+    within: Within,
+    header: Option<pb::ResponseHeader>,
+    list: List,
+    mut permit: Permit,
+) -> impl Iterator<Item = Bytes> + Send + 'static {
+    let List { mut pieces, more, count, .. } = list;
+    // Written in full, so that a field that etcd adds is not forgotten here.
+    let header = pb::RangeResponse { header, kvs: Vec::new(), more: false, count: 0 };
+    let header = header.encode_to_vec();
+    let end = pb::RangeResponse { header: None, kvs: Vec::new(), more, count }.encode_to_vec();
+    let kvs_bytes: usize = pieces.iter().map(Vec::len).sum();
+    let inner = header.len() + kvs_bytes + end.len();
+    let mut outer = Vec::new();
+    if within == Within::Stream {
+        outer.push(RANGE_RESPONSE_TAG);
+        prost::encoding::encode_varint(inner as u64, &mut outer);
+    }
+    let length = outer.len() + inner;
+    let start = [&prefix(length)[..], &outer, &header].concat();
+    permit.settle((PREFIX_BYTES + length) as u64);
+    if length < FRAME_BYTES_MIN {
+        pieces = vec![[&start[..], &pieces.concat(), &end].concat()];
+    } else {
+        pieces.insert(0, start);
+        // Nothing is left for the end of a piece in the middle of a stream.
+        pieces.extend(Some(end).filter(|end| !end.is_empty()));
+    }
+    let permit = Arc::new(permit);
+    pieces.into_iter().map(move |piece| charged(piece, Arc::clone(&permit)))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::super::answer;
+    use super::super::budget::Budget;
+    use super::*;
+    use k3s_server_base::env::host;
+    use k3s_server_base::proto::mvccpb::KeyValue;
+
+    fn permit(budget: &Budget) -> Permit {
+        budget.open().reserve(1, None).now_or_never().unwrap().unwrap()
+    }
+
+    /// A list in pieces of three keys, and the message it stands for.
+    fn list(keys: usize, value_bytes: usize) -> (List, pb::RangeResponse) {
+        let value = vec![b'v'; value_bytes].into();
+        let kv = KeyValue { key: "/a".into(), value, ..Default::default() };
+        let kvs = vec![kv; keys];
+        let part = |kvs: &[KeyValue]| pb::RangeResponse { kvs: kvs.to_vec(), ..Default::default() };
+        let pieces = kvs.chunks(3).map(|kvs| part(kvs).encode_to_vec()).collect();
+        let (more, count) = (keys == 7, 70);
+        let header = Some(pb::ResponseHeader { revision: 7, ..Default::default() });
+        let list = List { pieces, keys, last: "/a".into(), more, is_cut: false, count };
+        (list, pb::RangeResponse { header, kvs, more, count })
+    }
+
+    #[test]
+    fn frames_are_one_message_and_share_its_room() {
+        let budget = Budget::new(host::env().clock);
+        for (keys, value_bytes) in [(0, 0), (1, 10), (1, 100_000), (7, 10), (7, 30_000)] {
+            let (list, message) = list(keys, value_bytes);
+            let stream = pb::RangeStreamResponse { range_response: Some(message.clone()) };
+            let expected = [
+                (Within::Answer, answer::frame(vec![message.clone()], permit(&budget))),
+                (Within::Stream, answer::frame(vec![stream], permit(&budget))),
+            ];
+            for (within, expected) in expected {
+                let frames = frames(within, message.header, list.clone(), permit(&budget));
+                let frames: Vec<Bytes> = frames.collect();
+                assert!(frames.concat() == expected, "{within:?}, {keys} keys");
+                let is_one = expected.len() < FRAME_BYTES_MIN;
+                assert_eq!(frames.len(), if is_one { 1 } else { 2 + keys.div_ceil(3) });
+                drop(expected);
+                let last = frames.last().cloned();
+                drop(frames);
+                assert_ne!(budget.used(), 0, "a part of it is still somewhere");
+                drop(last);
+            }
+            assert_eq!(budget.used(), 0);
+        }
+    }
+}

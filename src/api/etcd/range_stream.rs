@@ -1,0 +1,209 @@
+//! Streams a large range in pieces that fit a gRPC message, all at one revision.
+//!
+//! Kubernetes 1.37 lists through this call. Each piece is read on its own at the revision of the
+//! first, so that a slow client holds neither a thread nor an old state of the store; if that
+//! revision is compacted meanwhile, the stream ends with etcd's compacted error.
+//!
+//! # Invariants
+//!
+//! - Keys ascend, none is repeated or missing.
+//! - Header, `more` and `count` are on the last piece only.
+//! - The header's revision is the store's when the first piece was read. Clients list, and then
+//!   watch from there: with a later revision they would miss what was written while the stream was
+//!   under way.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
+use tonic::Status;
+
+use super::api::{Api, Call, Freshness};
+use super::budget::Permit;
+use super::list::{self, Within};
+use super::validate;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::etcdserverpb::range_request::SortTarget;
+use k3s_server_base::types::Revision;
+use k3s_server_store::apply::{Counting, List, Operations, has_filters, has_natural_order};
+
+/// Keys in the first piece, before anything is known of their size.
+const FIRST_KEYS: i64 = 10;
+
+/// A call's deadline is for its beginning. After that a client may take its time, and other streams
+/// of its connection may be in the way; it hangs up when it has waited enough.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Where a stream stands.
+struct Cursor {
+    api: Api,
+    call: Call,
+    /// The range that is left; its limit is what is left of the client's, its revision that of the
+    /// first piece.
+    request: pb::RangeRequest,
+    freshness: Freshness,
+    pieces: Pieces,
+    /// Known after the first piece.
+    begun: Option<Begun>,
+}
+
+/// What the first piece tells and the last one answers.
+#[derive(Clone, Copy, Debug)]
+struct Begun {
+    /// The store's revision, also where the client asks for an older one.
+    revision: Revision,
+    /// Keys in the whole range.
+    count: i64,
+}
+
+/// Checks the request and waits for the read barrier, so that errors come before the first piece.
+pub(super) async fn open(
+    api: Api,
+    mut request: pb::RangeRequest,
+    call: Call,
+) -> Result<impl Stream<Item = Result<Bytes, Status>> + Send + 'static, Status> {
+    validate::range(&request)?;
+    if !has_natural_order(&request) {
+        return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+    }
+    if has_filters(&request) {
+        return Err(Status::unimplemented("RangeStream does not support revision filters"));
+    }
+    // With a target and no order each piece would be sorted for itself, and the next one would not
+    // begin behind its last key. etcd 3.7.1 repeats and leaves out keys then.
+    request.sort_target = SortTarget::Key.into();
+    let freshness = api.freshness(request.serializable, call.deadline).await?;
+    api.parts().node.count(Operations::RANGE);
+    let pieces = Pieces::new(api.settings().request_bytes_max);
+    let cursor = Cursor { api, call, request, freshness, pieces, begun: None };
+    let pieces = stream::try_unfold(Some(cursor), |cursor| async move {
+        match cursor {
+            Some(cursor) => cursor.piece().await.map(Some),
+            None => Ok(None),
+        }
+    });
+    Ok(pieces.map_ok(|frames| stream::iter(frames).map(Ok)).try_flatten())
+}
+
+impl Cursor {
+    /// The next piece, read when the one before is on its way.
+    async fn piece(mut self) -> Result<(Frames, Option<Self>), Status> {
+        let keys = self.pieces.keys(self.request.limit);
+        let request = pb::RangeRequest { limit: keys, ..self.request.clone() };
+        let deadline = self.api.now() + PIECE_TIMEOUT;
+        let call = Call { deadline, ..self.call.clone() };
+        let request = Arc::new(request);
+        let counting = match self.begun {
+            None => self.api.counts().counting(&request),
+            Some(_) => Counting::Skipped,
+        };
+        let half_max = self.pieces.bytes_max;
+        let read = self.api.read_list(&request, counting, half_max, &self.freshness, &call).await?;
+        let (mut list, revision, permit) = read;
+
+        let begun = *self.begun.get_or_insert_with(|| {
+            self.api.counts().note(&request, &list, revision);
+            Begun { revision, count: list.count }
+        });
+        if self.request.revision <= 0 {
+            self.request.revision = begun.revision.get();
+        }
+        let is_last = !list.more || self.request.limit == keys;
+        if list.is_cut || !is_last {
+            self.advance(&list);
+            (list.more, list.count) = (false, 0);
+            return Ok((frames(None, list, permit), Some(self)));
+        }
+        list.count = begun.count;
+        Ok((frames(self.api.header_at(begun.revision), list, permit), None))
+    }
+
+    fn advance(&mut self, sent: &List) {
+        self.pieces.sent(sent.keys, sent.pieces.iter().map(Vec::len).sum());
+        self.request.key = after(&sent.last);
+        if 0 < self.request.limit {
+            let sent = i64::try_from(sent.keys).unwrap_or(i64::MAX);
+            self.request.limit -= sent;
+        }
+    }
+}
+
+/// One message, cut.
+type Frames = Vec<Bytes>;
+
+fn frames(header: Option<pb::ResponseHeader>, list: List, permit: Permit) -> Frames {
+    list::frames(Within::Stream, header, list, permit).collect()
+}
+
+/// The first key after this one.
+fn after(key: &Bytes) -> Bytes {
+    let mut next = BytesMut::with_capacity(key.len() + 1);
+    next.put_slice(key);
+    next.put_u8(0);
+    next.freeze()
+}
+
+/// How many keys the next piece gets: as many as filled a message last time, growing at most
+/// twofold. Where larger values follow the store ends the piece earlier, so that it does not become
+/// a message nobody accepts.
+#[derive(Debug)]
+struct Pieces {
+    keys: i64,
+    bytes_max: usize,
+}
+
+impl Pieces {
+    const fn new(bytes_max: usize) -> Self {
+        Self { keys: FIRST_KEYS, bytes_max }
+    }
+
+    fn keys(&self, limit: i64) -> i64 {
+        if 0 < limit { self.keys.min(limit) } else { self.keys }
+    }
+
+    fn sent(&mut self, keys: usize, bytes: usize) {
+        let per_key = (bytes / keys.max(1)).max(1);
+        let fit = i64::try_from(self.bytes_max / per_key).unwrap_or(i64::MAX);
+        self.keys = fit.clamp(1, self.keys.saturating_mul(2));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_grow_twofold_towards_the_message_size_and_shrink_at_once() {
+        let mut pieces = Pieces::new(1_000_000);
+        assert_eq!(pieces.keys(0), 10);
+        pieces.sent(10, 10_000);
+        assert_eq!(pieces.keys(0), 20);
+        for _ in 0..20 {
+            pieces.sent(20, 20_000);
+        }
+        assert_eq!(pieces.keys(0), 1_000);
+        assert_eq!(pieces.keys(7), 7);
+        pieces.sent(10, 5_000_000);
+        assert_eq!(pieces.keys(0), 2);
+        pieces.sent(1, 50_000_000);
+        assert_eq!(pieces.keys(0), 1);
+    }
+
+    #[test]
+    fn only_natural_order_without_filters_is_streamed() {
+        let natural = |sort_order: i32, sort_target: i32| {
+            has_natural_order(&pb::RangeRequest { sort_order, sort_target, ..Default::default() })
+        };
+        assert!(natural(0, 0) && natural(1, 0) && natural(0, 3));
+        assert!(!natural(2, 0) && !natural(1, 3));
+        assert!(!has_filters(&pb::RangeRequest::default()));
+        let filtered = pb::RangeRequest { max_create_revision: 4, ..Default::default() };
+        assert!(has_filters(&filtered));
+    }
+
+    #[test]
+    fn next_key_is_the_smallest_larger_one() {
+        assert_eq!(after(&Bytes::from_static(b"ab")), Bytes::from_static(b"ab\0"));
+    }
+}

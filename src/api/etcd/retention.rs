@@ -1,0 +1,135 @@
+//! Compacts by itself, if `auto-compaction-mode` and `auto-compaction-retention` say how much
+//! history is kept. Kubernetes compacts on its own.
+//!
+//! As in etcd every server counts, and the leader compacts.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::api::Api;
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_cluster::raft::Role;
+
+/// How much history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// What was written in this time.
+    Time(Duration),
+    /// So many revisions.
+    Revisions(i64),
+}
+
+/// Between two compactions by time, at most.
+const TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// In that time the revision is noted so often.
+const NOTES: u32 = 10;
+
+/// Between two compactions by revisions.
+const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
+
+/// When to compact, and to which revision.
+#[derive(Debug)]
+struct Schedule {
+    retention: Retention,
+    /// The newest revisions of the time that is kept, the oldest first.
+    notes: VecDeque<(Instant, i64)>,
+    /// When it compacted, or began to count.
+    last: Instant,
+}
+
+impl Schedule {
+    const fn new(retention: Retention, now: Instant) -> Self {
+        Self { retention, notes: VecDeque::new(), last: now }
+    }
+
+    /// Until it is asked again.
+    fn pause(&self) -> Duration {
+        match self.retention {
+            Retention::Time(time) => time.min(TIME_MAX) / NOTES,
+            Retention::Revisions(_) => REVISIONS_PAUSE,
+        }
+    }
+
+    /// Takes note of the newest revision. Returns to which one it is time to compact.
+    fn due(&mut self, now: Instant, newest: i64) -> Option<i64> {
+        let time = match self.retention {
+            Retention::Revisions(kept) => return Some(newest - kept).filter(|to| 0 < *to),
+            Retention::Time(time) => time,
+        };
+        self.notes.push_back((now, newest));
+        let is_old = |note: &(Instant, i64)| time <= now.saturating_duration_since(note.0);
+        // Of those that are old enough the newest one counts.
+        while self.notes.get(1).is_some_and(is_old) {
+            self.notes.pop_front();
+        }
+        let is_time = time.min(TIME_MAX) <= now.saturating_duration_since(self.last);
+        self.notes.front().filter(|note| is_time && is_old(note)).map(|note| note.1)
+    }
+
+    const fn compacted(&mut self, now: Instant) {
+        self.last = now;
+    }
+}
+
+/// Runs for as long as the node does.
+pub async fn keep(api: Api, retention: Retention) {
+    let mut schedule = Schedule::new(retention, api.now());
+    loop {
+        api.parts().env.clock.sleep(schedule.pause()).await;
+        let Ok(view) = api.parts().node.store().read() else { continue };
+        let (newest, compacted) = (view.revision(), view.compacted().get());
+        drop(view);
+        let due = schedule.due(api.now(), newest.get()).filter(|to| compacted < *to);
+        let Some(revision) = due.filter(|_| api.status().role == Role::Leader) else { continue };
+        let request = pb::CompactionRequest { revision, physical: false };
+        match api.compact_in_steps(request, oneshot::channel().0).await {
+            Ok(_) => {
+                schedule.compacted(api.now());
+                tracing::debug!(revision, "compacted");
+            }
+            Err(status) => {
+                tracing::warn!(revision, reason = status.message(), "history was not compacted");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is compacted while a revision is written every second and the schedule is asked as it
+    /// wants.
+    fn compactions(retention: Retention, seconds: u64) -> Vec<(u64, i64)> {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(retention, start);
+        let (mut passed, mut found) = (Duration::ZERO, Vec::new());
+        while passed.as_secs() < seconds {
+            passed += schedule.pause();
+            let newest = i64::try_from(passed.as_secs()).unwrap();
+            if let Some(to) = schedule.due(start + passed, newest) {
+                schedule.compacted(start + passed);
+                found.push((passed.as_secs(), to));
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn what_was_written_in_the_time_is_kept() {
+        let minutes = Retention::Time(Duration::from_secs(600));
+        assert_eq!(compactions(minutes, 1_900), [(660, 60), (1_260, 660), (1_860, 1_260)]);
+        // A day is compacted every hour.
+        let day = compactions(Retention::Time(Duration::from_secs(86_400)), 95_000);
+        assert_eq!(day, [(86_760, 360), (90_360, 3_960), (93_960, 7_560)]);
+    }
+
+    #[test]
+    fn so_many_revisions_are_kept() {
+        assert_eq!(compactions(Retention::Revisions(500), 900), [(600, 100), (900, 400)]);
+        assert_eq!(compactions(Retention::Revisions(500), 300), []);
+    }
+}

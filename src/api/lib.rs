@@ -1,0 +1,3 @@
+//! etcd's v3 API on a running node.
+
+pub mod etcd;

@@ -1,0 +1,300 @@
+//! Opens a backup of an etcd: its database file with a SHA-256 behind it, as `etcdctl snapshot
+//! save` and K3s write it, alone or as the only file of a zip archive.
+//!
+//! # Invariants
+//!
+//! - A backup whose checksum is there and wrong is refused, and so is an archive that unpacks to
+//!   something else than it says.
+//! - Nothing is unpacked for which there is no room.
+
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
+
+use sha2::{Digest, Sha256};
+use zip::ZipArchive;
+use zip::result::ZipError;
+
+use super::database::{Database, ReadError};
+use k3s_server_base::env::{DiskFile, Env, Open};
+
+/// A database file has whole pages; what stands behind them is its checksum.
+const PAGE_BYTES: u64 = 512;
+const SUM_BYTES: usize = 32;
+const SUM: u64 = SUM_BYTES as u64;
+
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// What an archive begins with.
+const ZIP: &[u8] = b"PK\x03\x04";
+
+/// What unpacking makes of damage; everything else is the card's fault.
+const DAMAGE: [ErrorKind; 3] =
+    [ErrorKind::InvalidData, ErrorKind::InvalidInput, ErrorKind::UnexpectedEof];
+
+const EXPECTED: &str = "a snapshot of an etcd: `.db`, or `.zip` with one in it";
+
+/// Checks a backup and opens what is in it. `path` is what errors call it. An archive is unpacked
+/// to `unpacked`, which the caller removes; what an earlier attempt has left there is replaced.
+pub fn open(
+    env: &Env,
+    path: &Path,
+    file: Arc<dyn DiskFile>,
+    unpacked: &Path,
+) -> Result<Database, ReadError> {
+    let mut start = [0; 4];
+    if SUM < file.len().map_err(ReadError::io(path))? {
+        file.read_at(&mut start, 0).map_err(ReadError::io(path))?;
+    }
+    let file = if start == ZIP { unpack(env, path, file, unpacked)? } else { file };
+    check_sum(path, &file)?;
+    Database::open(path, file)
+}
+
+fn foreign(path: &Path, found: impl Into<String>) -> ReadError {
+    ReadError::Foreign { path: path.to_owned(), found: found.into(), expected: EXPECTED }
+}
+
+fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), ReadError> {
+    let length = file.len().map_err(ReadError::io(path))?;
+    match length % PAGE_BYTES {
+        // A database file as it is on disk, without a checksum: its pages are checked as they are
+        // read.
+        0 if 0 < length => return Ok(()),
+        SUM if SUM < length => {}
+        _ => return Err(foreign(path, format!("{length} bytes, which is no whole snapshot"))),
+    }
+    let mut from = Part::of(Arc::clone(file), length - SUM);
+    let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
+    loop {
+        let count = from.read(&mut chunk).map_err(ReadError::io(path))?;
+        if count == 0 {
+            break;
+        }
+        sum.update(&chunk[..count]);
+    }
+    let mut expected = [0; SUM_BYTES];
+    file.read_at(&mut expected, length - SUM).map_err(ReadError::io(path))?;
+    if sum.finalize().as_slice() != expected {
+        return Err(foreign(path, "content that its own SHA-256 does not match: it is damaged"));
+    }
+    Ok(())
+}
+
+fn unpack(
+    env: &Env,
+    path: &Path,
+    file: Arc<dyn DiskFile>,
+    unpacked: &Path,
+) -> Result<Arc<dyn DiskFile>, ReadError> {
+    let to_io = ReadError::io(unpacked);
+    let damaged = |error: ZipError| {
+        let found = format!("a damaged zip archive ({error})");
+        if let ZipError::Io(error) = error
+            && !DAMAGE.contains(&error.kind())
+        {
+            return ReadError::io(path)(error);
+        }
+        foreign(path, found)
+    };
+    let length = file.len().map_err(ReadError::io(path))?;
+    let mut archive = ZipArchive::new(Part::of(file, length)).map_err(damaged)?;
+    if archive.len() != 1 {
+        return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
+    }
+    let mut from = archive.by_index(0).map_err(damaged)?;
+    let size = from.size();
+    if env.disk.exists(unpacked).map_err(&to_io)? {
+        env.disk.remove(unpacked).map_err(&to_io)?;
+    }
+    let to = env.disk.open(unpacked, Open::Create).map_err(&to_io)?;
+    let free = env.disk.free_bytes(unpacked).map_err(&to_io)?;
+    if free < size {
+        let (free, size) = (free >> 20, size.div_ceil(1 << 20));
+        let said = format!("{free} MiB are free, expected {size} MiB to unpack {}", path.display());
+        return Err(to_io(io::Error::new(ErrorKind::StorageFull, said)));
+    }
+    let (mut chunk, mut written) = (vec![0; CHUNK_BYTES], 0);
+    loop {
+        let count = from.read(&mut chunk).map_err(|error| damaged(error.into()))?;
+        if count == 0 {
+            break;
+        }
+        if size < written + count as u64 {
+            return Err(foreign(path, "a damaged zip archive (more in it than it says)"));
+        }
+        to.write_at(&chunk[..count], written).map_err(&to_io)?;
+        written += count as u64;
+    }
+    Ok(to)
+}
+
+/// The first bytes of a file, as a stream.
+struct Part {
+    file: Arc<dyn DiskFile>,
+    offset: u64,
+    end: u64,
+}
+
+impl Part {
+    const fn of(file: Arc<dyn DiskFile>, end: u64) -> Self {
+        Self { file, offset: 0, end }
+    }
+}
+
+impl Read for Part {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = usize::try_from(self.end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let count = left.min(buffer.len());
+        self.file.read_at(&mut buffer[..count], self.offset)?;
+        self.offset += count as u64;
+        Ok(count)
+    }
+}
+
+impl Seek for Part {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let offset = match to {
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::End(by) => self.end.checked_add_signed(by),
+            SeekFrom::Current(by) => self.offset.checked_add_signed(by),
+        };
+        self.offset = offset.ok_or(ErrorKind::InvalidInput)?;
+        Ok(self.offset)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::io::Write as _;
+
+    use expect_test::{Expect, expect};
+    use zip::write::SimpleFileOptions;
+    use zip::{CompressionMethod, ZipWriter};
+
+    use super::*;
+    use crate::etcd_file::bolt::WriteError;
+    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+    use k3s_server_base::env::host;
+    use k3s_server_base::types::{LogIndex, Revision, Term};
+    use k3s_server_store::mvcc::Change;
+
+    /// What `etcdctl snapshot save` puts behind the pages.
+    pub(crate) fn with_sum(mut database: Vec<u8>) -> Vec<u8> {
+        let sum = Sha256::digest(&database);
+        database.extend_from_slice(&sum);
+        database
+    }
+
+    /// As K3s packs it: in one go, so that the sizes stand behind the data.
+    pub(crate) fn zipped(content: &[u8]) -> Vec<u8> {
+        archive(&[("on-demand-pi-1-1700000000", content)])
+    }
+
+    fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let mut writer = ZipWriter::new_stream(&mut bytes);
+        let options = SimpleFileOptions::default().compression_method(CompressionMethod::Deflated);
+        for (name, content) in files {
+            writer.start_file(*name, options).unwrap();
+            writer.write_all(content).unwrap();
+        }
+        writer.finish().unwrap();
+        bytes
+    }
+
+    /// One key, written once.
+    struct OneKey;
+
+    impl Revisions for OneKey {
+        fn walk(
+            &self,
+            visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
+        ) -> Result<(), WriteError> {
+            // Fields 1 and 5: key and value.
+            let key_value = [b"\x0a\x01k\x2a\xb8\x17".as_slice(), &[b'v'; 3_000]].concat();
+            let main = Revision::new(2);
+            visit(RevisionRow { main, sub: 0, tombstone: false, key_value: &key_value })
+        }
+    }
+
+    fn saved() -> Vec<u8> {
+        let file = EtcdFile {
+            revisions: &OneKey,
+            compacted: Revision::new(0),
+            applied: LogIndex::new(7),
+            term: Term::new(2),
+            leases: &[],
+            alarms: &[],
+            members: &[],
+            version: "3.6.0",
+            origin: &[],
+        };
+        let mut bytes = Vec::new();
+        file.write(&file.plan().unwrap(), &mut bytes).unwrap();
+        with_sum(bytes)
+    }
+
+    fn opened(bytes: &[u8]) -> Result<Vec<Change>, ReadError> {
+        let (dir, env) = (tempfile::tempdir().unwrap(), host::env());
+        let path = dir.path().join("snapshot");
+        std::fs::write(&path, bytes).unwrap();
+        let file = env.disk.open(&path, Open::Read).unwrap();
+        open(&env, Path::new("backup.db"), file, &dir.path().join("unpacked"))?.page()
+    }
+
+    #[test]
+    fn packed_or_not_it_has_the_same_changes() {
+        let changes = opened(&saved()).unwrap();
+        assert_eq!((changes.len(), &changes[0].key[..]), (1, b"k".as_slice()));
+        assert_eq!(changes[0].written.as_ref().unwrap().value, vec![b'v'; 3_000]);
+        assert_eq!(opened(&zipped(&saved())).unwrap(), changes);
+    }
+
+    fn refused(bytes: &[u8], why: Expect) {
+        why.assert_eq(&opened(bytes).unwrap_err().to_string());
+    }
+
+    fn flipped(mut bytes: Vec<u8>, at: usize) -> Vec<u8> {
+        bytes[at] ^= 0x10;
+        bytes
+    }
+
+    #[test]
+    fn damaged_and_foreign_files_are_refused_with_what_was_found() {
+        refused(
+            &flipped(saved(), 20_000),
+            expect![
+                "backup.db: found content that its own SHA-256 does not match: it is damaged, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+            ],
+        );
+        refused(
+            &flipped(zipped(&saved()), 100),
+            expect![
+                "backup.db: found a damaged zip archive (i/o error: corrupt deflate stream), expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+            ],
+        );
+        refused(
+            &saved()[..20_001],
+            expect![
+                "backup.db: found 20001 bytes, which is no whole snapshot, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+            ],
+        );
+        refused(
+            b"",
+            expect![
+                "backup.db: found 0 bytes, which is no whole snapshot, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+            ],
+        );
+        refused(
+            &[b'x'; 1024],
+            expect!["backup.db: not a bbolt file: found no valid meta page in 1024 bytes"],
+        );
+        refused(
+            &archive(&[("a", b"1"), ("b", b"2")]),
+            expect![
+                "backup.db: found a zip archive with 2 files, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+            ],
+        );
+    }
+}

@@ -1,0 +1,76 @@
+//! Gives a node a new id, under which it comes back once its life has ended.
+
+use std::path::PathBuf;
+
+use super::ending::HealError;
+use super::ending::Next;
+use crate::data_dir::DataDir;
+use k3s_server_base::env::Env;
+use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join;
+use k3s_server_cluster::raft::Leaving;
+use k3s_server_cluster::raft::storage::stored;
+use k3s_server_cluster::recovery::quarantine;
+use k3s_server_store::mvcc::Store;
+use k3s_server_store::wal::Wal;
+
+/// Gives a node a new id, under which it comes back.
+#[derive(Clone)]
+pub struct Rejoin {
+    env: Env,
+    path: PathBuf,
+    identity: Identity,
+    store: Store,
+    wal: Wal,
+}
+
+impl Rejoin {
+    /// Of the node in this data directory.
+    pub fn of(env: &Env, dir: &DataDir) -> Self {
+        let (store, wal) = (dir.store.clone(), dir.wal.clone());
+        Self { env: env.clone(), path: dir.path.clone(), identity: dir.identity, store, wal }
+    }
+
+    /// The caller closes everything and begins anew; the data is set aside then.
+    pub async fn begin(&self) -> Result<Next, HealError> {
+        self.write_down(false).await
+    }
+
+    /// As [`Rejoin::begin`], for a node whose own membership is of the past: the others are found
+    /// by theirs.
+    pub async fn begin_among(&self, others: StoredMembership) -> Result<Next, HealError> {
+        quarantine::begin(&self.env, &self.path, self.identity, &others).await?;
+        Ok(Next::BeginAnew)
+    }
+
+    /// The others have retired this node. One that may come back does; nobody else can tell it to.
+    pub async fn retired(&self, reason: String) -> Result<Next, HealError> {
+        if !Leaving::may_join_again(&reason) {
+            return Err(HealError::Retired(reason));
+        }
+        self.write_down(reason == Leaving::GivenUp.words()).await
+    }
+
+    async fn write_down(&self, given_up: bool) -> Result<Next, HealError> {
+        let Self { env, path, identity, .. } = self;
+        let membership = match self.membership() {
+            Some(membership) => membership,
+            // What was written down for this.
+            None => join::contacts(env, path)?.unwrap_or_default(),
+        };
+        if given_up {
+            quarantine::begin_given_up(env, path, *identity, &membership).await?;
+        } else {
+            quarantine::begin(env, path, *identity, &membership).await?;
+        }
+        Ok(Next::BeginAnew)
+    }
+
+    /// Of the log, or of the state if the log is damaged: that is as good for finding the others.
+    fn membership(&self) -> Option<StoredMembership> {
+        let view = self.store.read().ok()?;
+        let tail = stored::tail(&view, &self.wal).map(|tail| tail.membership);
+        tail.or_else(|_| stored::membership(&view)).ok()
+    }
+}

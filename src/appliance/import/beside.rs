@@ -1,0 +1,158 @@
+//! Decides whether a cluster may be founded on a host that has a K3s.
+//!
+//! An empty cluster beside a datastore looks to its owner like the loss of everything. So nothing
+//! is founded before somebody who may read K3s' files has said that there is nothing to import, or
+//! the owner has asked for an empty cluster by name.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::ImportError;
+use super::find::{self, Datastore, Found};
+use super::offer::Refusal;
+use super::stage::{self, Stage};
+use k3s_server_base::env::Env;
+use k3s_server_settings::config::{Config, Start};
+
+/// The key by which an owner asks for an empty cluster beside a datastore of K3s.
+pub const EMPTY: &str = "cluster-init-empty";
+
+/// Why nothing is founded beside a datastore that nobody asked to import.
+pub(super) fn not_asked(found: &Datastore) -> Refusal {
+    Refusal {
+        why: format!(
+            "K3s has its {} in {}, and a new cluster beside it would be empty",
+            found.kind.words(),
+            found.path.display()
+        ),
+        fix: format!(
+            "with `cluster-init: true` the first start imports it; for an empty cluster, write `{EMPTY}: true`"
+        ),
+        again: false,
+    }
+}
+
+/// Looks at what was said before this start; if nothing was, at K3s' files.
+pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), Refusal> {
+    if config.boolean(EMPTY) {
+        return Ok(());
+    }
+    let said = stage::load(env, dir).map_err(refusal_of)?;
+    decide(said, || find::look(&config.data_dir), &config.data_dir)
+}
+
+/// What the first start of the unit begins with, which imports before it founds; `None`: with an
+/// empty datastore, as far as this user may see.
+pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, Refusal> {
+    if config.boolean(EMPTY) {
+        return Ok(None);
+    }
+    match stage::load(env, dir) {
+        Ok(Some(Stage::Nothing)) => return Ok(None),
+        Ok(Some(Stage::Converted(_))) => {
+            return Ok(Some(
+                "the first start goes on with K3s' data, which is imported".to_owned(),
+            ));
+        }
+        // The next import goes on from there, or begins anew.
+        Ok(Some(Stage::Refused(_) | Stage::Copied(..)) | None) | Err(_) => {}
+    }
+    match find::look(&config.data_dir) {
+        Ok(Found::Datastore(found)) if config.start == Start::Found => Ok(Some(format!(
+            "the first start imports the {} of K3s in {}",
+            found.kind.words(),
+            found.path.display()
+        ))),
+        Ok(Found::Datastore(found)) => Err(not_asked(&found)),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        found => decide(None, || found, &config.data_dir).map(|()| None),
+    }
+}
+
+/// What helps where an etcd was set aside and there is nothing instead of it.
+pub(super) fn give_back() -> String {
+    format!(
+        "`k3s-server import --back` gives it back to K3s; for an empty cluster, write `{EMPTY}: true`"
+    )
+}
+
+fn refusal_of(error: ImportError) -> Refusal {
+    Refusal { why: error.to_string(), fix: error.remedy().to_owned(), again: error.may_pass() }
+}
+
+fn decide(
+    said: Option<Stage>,
+    look: impl FnOnce() -> io::Result<Found>,
+    data_dir: &Path,
+) -> Result<(), Refusal> {
+    let by_hand = || {
+        format!(
+            "run `k3s-server import` as root, which imports it or says that there is nothing; \
+             for an empty cluster, write `{EMPTY}: true`"
+        )
+    };
+    match said {
+        Some(Stage::Nothing) => return Ok(()),
+        Some(Stage::Refused(refusal) | Stage::Copied(_, Some(refusal))) => return Err(refusal),
+        Some(Stage::Copied(_, None) | Stage::Converted(_)) => {
+            return Err(Refusal {
+                why: "an import of K3s' data was begun and is not finished".to_owned(),
+                fix: "start the unit again (`systemctl restart k3s-server`), or run `k3s-server import` as root: it goes on where it was".to_owned(),
+                again: true,
+            });
+        }
+        None => {}
+    }
+    match look() {
+        Ok(Found::Nothing) => Ok(()),
+        Ok(Found::Refused(refusal)) => Err(refusal),
+        Ok(Found::Datastore(found)) => Err(Refusal { fix: by_hand(), ..not_asked(&found) }),
+        Ok(Found::SetAside(path)) => Err(Refusal {
+            why: format!(
+                "an import has set {} aside, and what it made of it is not here",
+                path.display()
+            ),
+            fix: give_back(),
+            again: false,
+        }),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(Refusal {
+            why: format!(
+                "there is a K3s in {}, and this user may not see whether it has a datastore",
+                data_dir.display()
+            ),
+            fix: by_hand(),
+            again: false,
+        }),
+        Err(error) => Err(Refusal {
+            why: format!("cannot look for a datastore of K3s in {}: {error}", data_dir.display()),
+            fix: format!("make it readable, or write `{EMPTY}: true` for an empty cluster"),
+            again: true,
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::import::offer::Kind;
+
+    fn found(kind: Kind) -> io::Result<Found> {
+        Ok(Found::Datastore(Datastore::new(kind, "/k3s/db".into())))
+    }
+
+    #[test]
+    fn nothing_is_founded_beside_a_datastore_that_nobody_has_ruled_out() {
+        let decide = |said, look: fn() -> io::Result<Found>| decide(said, look, Path::new("/k3s"));
+        let refusal = || Refusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };
+        assert_eq!(decide(None, || Ok(Found::Nothing)), Ok(()));
+        assert_eq!(decide(Some(Stage::Nothing), || found(Kind::Sqlite)), Ok(()));
+        assert_eq!(decide(Some(Stage::Refused(refusal())), || Ok(Found::Nothing)), Err(refusal()));
+        let refused = decide(None, || found(Kind::Etcd)).unwrap_err();
+        assert!(refused.why.contains("embedded etcd in /k3s/db"), "{}", refused.why);
+        let hidden = decide(None, || Err(ErrorKind::PermissionDenied.into())).unwrap_err();
+        assert!(hidden.why.contains("may not see") && hidden.fix.contains(EMPTY), "{hidden:?}");
+        assert!(
+            decide(None, || Ok(Found::SetAside("/k3s/etcd.before-k3s-server".into()))).is_err()
+        );
+    }
+}

@@ -1,0 +1,120 @@
+//! Holds a filled store against the datastore that it came from, record by record.
+//!
+//! Both are read in the order of their revisions. Every change of the source must be in the store
+//! as it is, unless compaction has made it obsolete; and the store must have nothing else. Beside
+//! that a SHA-256 over what each side gave must be the same.
+
+use sha2::{Digest, Sha256};
+
+use super::ImportError;
+use super::source::Source;
+use k3s_server_base::proto::mvccpb::event::EventType;
+use k3s_server_base::types::Revision;
+use k3s_server_store::mvcc::{Change, ReadTxn, Store, View, Written};
+
+/// Read from the store at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// See the module documentation. `at` hears the revision that was reached.
+pub(super) fn compare(
+    store: &Store,
+    source: &mut dyn Source,
+    at: &mut dyn FnMut(i64),
+) -> Result<(), ImportError> {
+    let view = store.read()?;
+    let mut stored =
+        Stored { view: &view, changes: Vec::new().into_iter(), from: Some(Revision::new(0)) };
+    let (mut sum_here, mut sum_there) = (Sha256::new(), Sha256::new());
+    let mut here = stored.next()?;
+    source.rewind();
+    loop {
+        let page = source.page()?;
+        let Some(last) = page.last().map(|change| change.revision) else { break };
+        for there in page {
+            if here.as_ref().is_some_and(|here| is_same(here, &there)) {
+                digest(&mut sum_here, here.as_ref());
+                digest(&mut sum_there, Some(&there));
+                here = stored.next()?;
+            } else if !is_obsolete(&view, &there)? {
+                return Err(different(&there));
+            }
+        }
+        at(last);
+    }
+    if let Some(more) = here {
+        return Err(different(&more));
+    }
+    if sum_here.finalize() != sum_there.finalize() {
+        return Err(ImportError::Sum);
+    }
+    Ok(())
+}
+
+/// The store does not keep which change of a revision it was, but their order.
+fn is_same(here: &Change, there: &Change) -> bool {
+    (here.revision, &here.key, &here.written) == (there.revision, &there.key, &there.written)
+}
+
+/// Whether compaction forgets this change: the key had a later one by then, or did not exist.
+fn is_obsolete(view: &ReadTxn, change: &Change) -> Result<bool, ImportError> {
+    let compacted = view.compacted_raw();
+    if compacted < change.revision {
+        return Ok(false);
+    }
+    let left = view.entry(&change.key, Revision::new(compacted))?;
+    Ok(left.is_none_or(|left| change.revision < left.at.main))
+}
+
+fn different(change: &Change) -> ImportError {
+    ImportError::Different { key: change.key.escape_ascii().to_string(), revision: change.revision }
+}
+
+fn digest(sum: &mut Sha256, change: Option<&Change>) {
+    let Some(Change { revision, key, written, .. }) = change else { return };
+    sum.update(revision.to_le_bytes());
+    sum.update((key.len() as u64).to_le_bytes());
+    sum.update(key);
+    if let Some(Written { create, version, lease, value }) = written {
+        for number in [create, version, lease] {
+            sum.update(number.to_le_bytes());
+        }
+        sum.update((value.len() as u64).to_le_bytes());
+        sum.update(value);
+    }
+}
+
+/// The store's changes, one after the other.
+struct Stored<'a> {
+    view: &'a ReadTxn,
+    changes: std::vec::IntoIter<Change>,
+    /// Where to read on.
+    from: Option<Revision>,
+}
+
+impl Stored<'_> {
+    fn next(&mut self) -> Result<Option<Change>, ImportError> {
+        loop {
+            if let Some(change) = self.changes.next() {
+                return Ok(Some(change));
+            }
+            let Some(from) = self.from else { return Ok(None) };
+            let (events, upto) = self.view.events(from, None, READ_BYTES)?;
+            self.from = (upto < self.view.revision()).then(|| upto.next());
+            let events = events.into_iter().flat_map(|revision| revision.events);
+            let changes: Vec<Change> = events
+                .filter_map(|event| {
+                    let deleted = event.r#type() == EventType::Delete;
+                    let kv = event.kv?;
+                    let written = (!deleted).then_some(Written {
+                        create: kv.create_revision,
+                        version: kv.version,
+                        lease: kv.lease,
+                        value: kv.value,
+                    });
+                    Some(Change { revision: kv.mod_revision, sub: 0, key: kv.key, written })
+                })
+                .collect();
+            self.changes = changes.into_iter();
+        }
+    }
+}

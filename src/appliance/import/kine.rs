@@ -1,0 +1,169 @@
+//! Reads the SQLite datastore of a single K3s server, as its layer `kine` keeps it.
+//!
+//! One table, one row a revision: `id` is the revision, `created` and `deleted` say what the row
+//! is. The newest row of a name counts. Rows that are no change of a key:
+//!
+//! - `compact_rev_key`: its `prev_revision` is the compacted revision. Some releases gave it a
+//!   value, others none; there may be two, and then the higher one counts, as in kine.
+//! - `gap-N`: fills a revision that was never committed. A deletion that deletes nothing.
+//!
+//! The API server keeps a key `compact_rev_key` of its own, with a version that it compares. kine
+//! stores that one as
+//! `compact_rev_key_apiserver`, with the version in front of the value, or, in older releases, with
+//! the version alone. Clients never see that name, so here it becomes the key that they know.
+//!
+//! Leases are no records: a row has the seconds that its lease was granted for, and clients see
+//! them as the lease's id.
+//!
+//! # Invariants
+//!
+//! - Memory holds one page of rows, whatever the table's size.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rusqlite::config::DbConfig;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OpenFlags, Row};
+
+use super::source::{ReadError, Source};
+use crate::etcd_file::database::{Facts, PAGE_BYTES, PAGE_CHANGES};
+use k3s_server_store::mvcc::{Change, Written};
+
+const COMPACT_KEY: &[u8] = b"compact_rev_key";
+const COMPACT_KEY_OF_CLIENTS: &[u8] = b"compact_rev_key_apiserver";
+
+/// What kine counts no versions for.
+const VERSION_UNKNOWN: i64 = 1;
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Kine {
+    path: PathBuf,
+    connection: Connection,
+    facts: Facts,
+    /// The last row that was read.
+    after: i64,
+}
+
+impl Kine {
+    /// Opens a copy that nobody else uses: SQLite may write to it, to take in its write-ahead log.
+    /// Errors name its `origin`.
+    pub fn open(path: &Path, origin: &Path) -> Result<Self, ReadError> {
+        let failed = |source| ReadError::Sqlite { path: origin.to_owned(), source };
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let connection = Connection::open_with_flags(path, flags).map_err(failed)?;
+        // What the log has is read from there. To move it into the main file first would only cost
+        // the card.
+        connection
+            .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+            .map_err(failed)?;
+        let has_table: bool = connection
+            .query_row(
+                "SELECT COUNT(*) FROM sqlite_master WHERE type = 'table' AND name = 'kine'",
+                [],
+                |row| row.get(0),
+            )
+            .map_err(failed)?;
+        if !has_table {
+            return Err(ReadError::NotKine { path: origin.to_owned() });
+        }
+        let number = |sql: &str| -> Result<i64, ReadError> {
+            let number: Option<i64> =
+                connection.query_row(sql, [], |row| row.get(0)).map_err(failed)?;
+            Ok(number.unwrap_or(0))
+        };
+        let last = number("SELECT MAX(id) FROM kine")?;
+        let compacted =
+            number("SELECT MAX(prev_revision) FROM kine WHERE name = 'compact_rev_key'")?;
+        let facts = Facts {
+            revision: last.max(compacted),
+            compacted: (0 < compacted).then_some(compacted),
+            last,
+            ..Facts::default()
+        };
+        Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN })
+    }
+
+    fn read_page(&mut self) -> rusqlite::Result<Vec<Change>> {
+        let mut statement = self.connection.prepare(
+            "SELECT id, name, created, deleted, create_revision, prev_revision, lease, value \
+             FROM kine WHERE id > ?1 ORDER BY id",
+        )?;
+        let mut rows = statement.query([self.after])?;
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        while let Some(row) = rows.next()? {
+            self.after = row.get(0)?;
+            let Some(change) = change(row)? else { continue };
+            bytes += change.bytes();
+            page.push(change);
+            if PAGE_BYTES <= bytes || PAGE_CHANGES <= page.len() {
+                break;
+            }
+        }
+        Ok(page)
+    }
+}
+
+impl Source for Kine {
+    fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+        self.read_page().map_err(|source| ReadError::Sqlite { path: self.path.clone(), source })
+    }
+
+    fn rewind(&mut self) {
+        self.after = i64::MIN;
+    }
+}
+
+/// The change that a row stands for, if it stands for one.
+fn change(row: &Row<'_>) -> rusqlite::Result<Option<Change>> {
+    let id: i64 = row.get(0)?;
+    let number = |column| -> rusqlite::Result<i64> {
+        Ok(row.get::<_, Option<i64>>(column)?.unwrap_or_default())
+    };
+    let (created, deleted) = (number(2)? != 0, number(3)? != 0);
+    let (create, previous, lease) = (number(4)?, number(5)?, number(6)?);
+    let key = bytes_of(row.get_ref(1)?);
+    if key == COMPACT_KEY || (deleted && previous == 0) {
+        return Ok(None);
+    }
+    if deleted {
+        return Ok(Some(Change { revision: id, sub: 0, key: of_clients(key), written: None }));
+    }
+    let value = bytes_of(row.get_ref(7)?);
+    let (version, value) = if key == COMPACT_KEY_OF_CLIENTS {
+        with_version(value)
+    } else {
+        (VERSION_UNKNOWN, Bytes::copy_from_slice(value))
+    };
+    let create = if created || create <= 0 { id } else { create };
+    let written = Written { create, version, lease: lease.max(0), value };
+    Ok(Some(Change { revision: id, sub: 0, key: of_clients(key), written: Some(written) }))
+}
+
+/// Names are text, values are blobs; what was written by hand may be either.
+fn bytes_of(value: ValueRef<'_>) -> &[u8] {
+    match value {
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes,
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => &[],
+    }
+}
+
+fn of_clients(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(if key == COMPACT_KEY_OF_CLIENTS { COMPACT_KEY } else { key })
+}
+
+/// `VERSION|VALUE`, or the version alone, which older releases of kine show with the value "0".
+fn with_version(stored: &[u8]) -> (i64, Bytes) {
+    let at = stored.iter().position(|byte| *byte == b'|');
+    let (version, value) = match at {
+        Some(at) => (&stored[..at], &stored[at + 1..]),
+        None => (stored, b"0".as_slice()),
+    };
+    let version = str::from_utf8(version).ok().and_then(|text| text.parse().ok());
+    (version.unwrap_or(VERSION_UNKNOWN).max(1), Bytes::copy_from_slice(value))
+}

@@ -1,0 +1,668 @@
+//! The import as a whole: datastores made by kine's and etcd's rules, cut power, damaged and
+//! foreign files.
+
+use std::collections::BTreeMap;
+use std::io::{BufReader, Cursor, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use expect_test::expect;
+use prost::Message;
+use rusqlite::Connection;
+
+use super::offer::{Kind, Offer, Offered, RootSide, Word, give};
+use super::unprivileged_side::{Taken, Taker};
+use super::*;
+use crate::etcd_file::bolt::WriteError;
+use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use crate::etcd_file::snapshot::tests::{with_sum, zipped};
+use k3s_server_base::env::host::{self, HostDisk};
+use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Env, Open};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::proto::node as proto;
+use k3s_server_base::testkit::disk::{Fate, Fault, random};
+use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
+use k3s_server_base::types::{LeaseId, LogId, LogIndex, Revision, Term};
+use k3s_server_cluster::identity::{Identity, Phase};
+use k3s_server_cluster::pki::{Names, Owner, Pki};
+use k3s_server_cluster::raft::Member;
+use k3s_server_cluster::recovery::depart;
+use k3s_server_cluster::token::Password;
+use k3s_server_store::mvcc::{DrainOn, KeyRange, LeaseRecord, Options, Store, View};
+use k3s_server_store::wal;
+
+type Files = Vec<(&'static str, Vec<u8>)>;
+
+fn offer(kind: Kind, files: &Files) -> Offer {
+    let offered = |(name, bytes): &(&str, Vec<u8>)| Offered {
+        name: (*name).to_owned(),
+        bytes: bytes.len() as u64,
+        stamp: crc32c::crc32c(bytes).to_string(),
+    };
+    Offer {
+        kind,
+        origin: "/k3s".into(),
+        chosen: false,
+        name: "pi-1".to_owned(),
+        files: files.iter().map(offered).collect(),
+    }
+}
+
+/// Both parts of an import, as one process and its child are.
+fn import(env: &Env, dir: &Path, kind: Kind, files: &Files) -> Result<Taken, ImportError> {
+    let word = Word::Import(offer(kind, files));
+    let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
+    let (words, mut to) = std::io::pipe().unwrap();
+    let (asked, mut asks) = std::io::pipe().unwrap();
+    // A child that ended early is told by what it said last.
+    let root_side = std::thread::spawn(move || {
+        drop(give(&word, &mut contents, &mut to, &mut BufReader::new(asked), &mut |_| {}));
+    });
+    let mut words = BufReader::new(words);
+    let taken = testkit::wait(async {
+        let mut taker = Taker { env, dir, drain: DrainOn::Thread, progress: &mut |_| {} };
+        taker.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
+    });
+    drop((words, asks));
+    root_side.join().unwrap();
+    taken
+}
+
+fn install(env: &Env, dir: &Path) -> Result<Option<stage::Converted>, ImportError> {
+    testkit::wait(stage::install(env, dir))
+}
+
+/// Everything that a client sees.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Seen {
+    revision: i64,
+    compacted: Option<i64>,
+    /// Create and modification revision, version, lease, value.
+    keys: BTreeMap<String, (i64, i64, i64, i64, Bytes)>,
+    leases: BTreeMap<i64, i64>,
+}
+
+fn see(env: &Env, path: &Path) -> Seen {
+    testkit::wait(async {
+        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let store = Store::open(env, path, &options).unwrap();
+        store.verify().unwrap();
+        let view = store.read().unwrap();
+        let all = view.scan(&KeyRange::From(Bytes::new()), view.revision(), None).unwrap();
+        let seen = Seen {
+            revision: view.revision().get(),
+            compacted: (0 < view.compacted_raw()).then_some(view.compacted_raw()),
+            keys: all
+                .kvs
+                .into_iter()
+                .map(|kv| {
+                    let key = String::from_utf8(kv.key.to_vec()).unwrap();
+                    let numbers = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
+                    (key, (numbers.0, numbers.1, numbers.2, numbers.3, kv.value))
+                })
+                .collect(),
+            leases: view.leases().unwrap().iter().map(|one| (one.id.get(), one.ttl_secs)).collect(),
+        };
+        drop(view);
+        store.close().await.unwrap();
+        seen
+    })
+}
+
+// ---- SQLite ----
+
+const SCHEMA: &str = "CREATE TABLE kine (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, created INTEGER, \
+    deleted INTEGER, create_revision INTEGER, prev_revision INTEGER, lease INTEGER, value BLOB, old_value BLOB); \
+    CREATE UNIQUE INDEX kine_name_prev_revision_uindex ON kine (name, prev_revision);";
+
+/// A datastore that keeps kine's rules, and what its clients see.
+struct KineModel {
+    dir: tempfile::TempDir,
+    connection: Connection,
+    seen: Seen,
+}
+
+impl KineModel {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let connection = Connection::open(dir.path().join("state.db")).unwrap();
+        connection.pragma_update(None, "journal_mode", "WAL").unwrap();
+        connection.execute_batch(SCHEMA).unwrap();
+        let mut model = Self { dir, connection, seen: Seen::default() };
+        model.row("compact_rev_key", [1, 0, 0, 0, 0], Some(b""));
+        model
+    }
+
+    /// `numbers`: created, deleted, create revision, previous revision, lease.
+    fn row(&mut self, name: &str, numbers: [i64; 5], value: Option<&[u8]>) -> i64 {
+        let [created, deleted, create, previous, lease] = numbers;
+        self.connection
+            .execute(
+                "INSERT INTO kine (name, created, deleted, create_revision, prev_revision, lease, value) \
+                 VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
+                (name, created, deleted, create, previous, lease, value),
+            )
+            .unwrap();
+        self.seen.revision = self.connection.last_insert_rowid();
+        self.seen.revision
+    }
+
+    fn put(&mut self, key: &str, value: &[u8], lease: i64) {
+        let old = self.seen.keys.get(key).map(|old| (old.0, old.1));
+        let id = match old {
+            Some((create, previous)) => self.row(key, [0, 0, create, previous, lease], Some(value)),
+            None => {
+                let sql = "SELECT MAX(id) FROM kine WHERE name = ?1";
+                let last: Option<i64> =
+                    self.connection.query_row(sql, [key], |row| row.get(0)).unwrap();
+                self.row(key, [1, 0, 0, last.unwrap_or(0), lease], Some(value))
+            }
+        };
+        let create = old.map_or(id, |(create, _)| create);
+        let value = Bytes::copy_from_slice(value);
+        self.seen.keys.insert(key.to_owned(), (create, id, 1, lease, value));
+    }
+
+    fn delete(&mut self, key: &str) {
+        if let Some((create, previous, _, _, value)) = self.seen.keys.remove(key) {
+            // Older releases leave the value and the creation with a deletion.
+            let (create, value) = if previous % 2 == 0 { (create, Some(value)) } else { (0, None) };
+            self.row(key, [0, 1, create, previous, 0], value.as_deref());
+        }
+    }
+
+    /// A revision whose transaction was never committed.
+    fn gap(&mut self) {
+        let next = self.seen.revision + 1;
+        self.row(&format!("gap-{next}"), [0, 1, 0, 0, 0], None);
+    }
+
+    fn compact(&mut self, to: i64) {
+        let delete = "DELETE FROM kine WHERE id IN (SELECT prev_revision FROM kine WHERE name != 'compact_rev_key' \
+            AND prev_revision != 0 AND id <= ?1 UNION SELECT id FROM kine WHERE deleted != 0 AND id <= ?1)";
+        self.connection.execute(delete, [to]).unwrap();
+        let note = "UPDATE kine SET prev_revision = ?1 WHERE name = 'compact_rev_key'";
+        self.connection.execute(note, [to]).unwrap();
+        self.seen.compacted = Some(to);
+    }
+
+    /// The files as a kill leaves them.
+    fn files(&self) -> Files {
+        let read = |name: &str| std::fs::read(self.dir.path().join(name)).unwrap();
+        vec![("sqlite.db", read("state.db")), ("sqlite.db-wal", read("state.db-wal"))]
+    }
+
+    /// What clients of a store must see that has imported it.
+    fn expected(self) -> Seen {
+        let mut seen = self.seen;
+        let leases = seen.keys.values().map(|key| key.3).filter(|lease| *lease != 0);
+        seen.leases = leases.map(|lease| (lease, lease)).collect();
+        seen
+    }
+}
+
+#[test]
+fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
+    for seed in 0..24 {
+        let mut random = Random::new(seed);
+        let mut model = KineModel::new();
+        for _ in 0..200 + random.below(400) {
+            let key = format!("/registry/things/{}", random.below(30));
+            match random.below(20) {
+                0..=12 => {
+                    let most = if random.percent(3) { 70_000 } else { 300 };
+                    let length = random.index(most);
+                    let lease = if random.percent(20) { 15 + 45 * random.below(2) } else { 0 };
+                    model.put(&key, &random.noise(length), i64::try_from(lease).unwrap());
+                }
+                13..=17 => model.delete(&key),
+                18 => model.gap(),
+                _ => {
+                    let to = model.seen.revision - i64::try_from(random.below(50)).unwrap();
+                    if model.seen.compacted.unwrap_or(1) < to {
+                        model.compact(to);
+                    }
+                }
+            }
+        }
+        // Kubernetes' oldest keys, and others, lie outside `/registry/`.
+        model.put("/bootstrap/0917b13a9091", b"", 0);
+        let dir = tempfile::tempdir().unwrap();
+        let taken = import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
+        assert!(matches!(taken, Taken::Ready(_)), "seed {seed}: {taken:?}");
+        install(&host::env(), dir.path()).unwrap().unwrap();
+        let expected = model.expected();
+        assert_eq!(see(&host::env(), &dir.path().join("state.redb")), expected, "seed {seed}");
+    }
+}
+
+/// kine hides its own `compact_rev_key` behind the API server's, which it stores in two ways.
+#[test]
+fn the_api_servers_compaction_key_is_found_where_its_clients_look() {
+    for (stored, version, value) in [("7|2500", 7, "2500"), ("7", 7, "0")] {
+        let mut model = KineModel::new();
+        model.put("compact_rev_key_apiserver", stored.as_bytes(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
+        install(&host::env(), dir.path()).unwrap();
+        let seen = see(&host::env(), &dir.path().join("state.redb"));
+        let expected = (2, 2, version, 0, Bytes::copy_from_slice(value.as_bytes()));
+        assert_eq!(seen.keys, BTreeMap::from([("compact_rev_key".to_owned(), expected)]));
+    }
+}
+
+#[test]
+fn a_watch_begun_before_the_import_goes_on_after_it() {
+    let mut model = KineModel::new();
+    for value in ["one", "two", "three"] {
+        model.put("/registry/pods/a", value.as_bytes(), 0);
+    }
+    model.delete("/registry/pods/a");
+    let dir = tempfile::tempdir().unwrap();
+    import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
+    install(&host::env(), dir.path()).unwrap();
+    testkit::wait(async {
+        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let store = Store::open(&host::env(), &dir.path().join("state.redb"), &options).unwrap();
+        let view = store.read().unwrap();
+        let (events, _) = view.events(Revision::new(3), None, 1 << 20).unwrap();
+        let revisions: Vec<i64> = events.iter().map(|event| event.revision.get()).collect();
+        assert_eq!(revisions, [3, 4, 5]);
+        // API servers stop a watch whose updates come without what was there before.
+        let before = view.previous(b"/registry/pods/a", Revision::new(4)).unwrap().unwrap();
+        assert_eq!(before.value, "two");
+        drop(view);
+        store.close().await.unwrap();
+    });
+}
+
+// ---- etcd ----
+
+/// Three writes of one key, one of another on a lease, and a deletion.
+struct History;
+
+fn rows() -> Vec<(i64, bool, KeyValue)> {
+    let put = |main, key: &'static str, create_revision, version, lease| {
+        let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from(vec![b'v'; 2_000]));
+        (main, false, KeyValue { key, create_revision, mod_revision: main, version, value, lease })
+    };
+    let gone = KeyValue { key: Bytes::from_static(b"gone"), ..KeyValue::default() };
+    vec![
+        put(4, "k3s/apiaddresses", 2, 3, 0),
+        put(5, "gone", 5, 1, 0),
+        put(6, "/registry/events/e", 6, 1, 99),
+        (7, true, gone),
+    ]
+}
+
+impl Revisions for History {
+    fn walk(
+        &self,
+        visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
+    ) -> Result<(), WriteError> {
+        for (main, tombstone, kv) in rows() {
+            let key_value = kv.encode_to_vec();
+            visit(RevisionRow {
+                main: Revision::new(main),
+                sub: 0,
+                tombstone,
+                key_value: &key_value,
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn database(applied: u64) -> Vec<u8> {
+    let file = EtcdFile {
+        revisions: &History,
+        compacted: Revision::new(4),
+        applied: LogIndex::new(applied),
+        term: Term::new(3),
+        leases: &[LeaseRecord { id: LeaseId::new(99), ttl_secs: 3_660, remaining_secs: 0 }],
+        alarms: &[],
+        members: &[],
+        version: "3.6.0",
+        origin: &[],
+    };
+    let mut bytes = Vec::new();
+    file.write(&file.plan().unwrap(), &mut bytes).unwrap();
+    bytes
+}
+
+/// One record of etcd's log, and the sum after it.
+fn record(kind: u8, data: &[u8], sum: u32) -> (Vec<u8>, u32) {
+    let sum = if kind == 4 { sum } else { crc32c::crc32c_append(sum, data) };
+    let mut message = vec![8, kind, 16];
+    prost::encoding::encode_varint(u64::from(sum), &mut message);
+    message.push(26);
+    prost::encoding::encode_varint(data.len() as u64, &mut message);
+    message.extend_from_slice(data);
+    let padding = (8 - message.len() % 8) % 8;
+    let mut head = message.len() as u64;
+    if padding != 0 {
+        head |= (0x80 | padding as u64) << 56;
+    }
+    message.resize(message.len() + padding, 0);
+    ([head.to_le_bytes().to_vec(), message].concat(), sum)
+}
+
+/// A log whose entries from 10 on each write one key; the last is written over by a later term.
+fn log() -> Vec<u8> {
+    let put = |index: u64, term: u64, value: &str| {
+        let put = k3s_server_base::proto::etcdserverpb::PutRequest {
+            key: Bytes::from_static(b"late"),
+            value: Bytes::copy_from_slice(value.as_bytes()),
+            ..Default::default()
+        }
+        .encode_to_vec();
+        let mut request = vec![34];
+        prost::encoding::encode_varint(put.len() as u64, &mut request);
+        request.extend(put);
+        etcd_log::Entry { kind: 0, term, index, data: Some(request.into()) }.encode_to_vec()
+    };
+    let (mut bytes, mut sum) = record(4, b"", 0);
+    for entry in [put(9, 3, "old"), put(10, 3, "ten"), put(11, 3, "never"), put(11, 4, "eleven")] {
+        let (record, next) = record(2, &entry, sum);
+        bytes.extend(record);
+        sum = next;
+    }
+    bytes.resize(40_000, 0);
+    bytes
+}
+
+const LOG: &str = "0000000000000000-0000000000000000.wal";
+
+fn expected_of_etcd() -> Seen {
+    let value = Bytes::from(vec![b'v'; 2_000]);
+    Seen {
+        revision: 9,
+        compacted: Some(4),
+        keys: BTreeMap::from([
+            ("/registry/events/e".to_owned(), (6, 6, 1, 99, value.clone())),
+            ("k3s/apiaddresses".to_owned(), (2, 4, 3, 0, value)),
+            ("late".to_owned(), (8, 9, 2, 0, Bytes::from_static(b"eleven"))),
+        ]),
+        leases: BTreeMap::from([(99, 3_660)]),
+    }
+}
+
+#[test]
+fn writes_that_etcd_has_in_its_log_only_come_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = vec![("db", database(9)), (LOG, log())];
+    import(&host::env(), dir.path(), Kind::Etcd, &files).unwrap();
+    install(&host::env(), dir.path()).unwrap();
+    assert_eq!(see(&host::env(), &dir.path().join("state.redb")), expected_of_etcd());
+}
+
+/// What is there after a power cut and one more start: a whole node with everything.
+fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
+    let identity = Identity::load(env, dir).unwrap().expect(what);
+    assert_eq!(identity.phase, Phase::Founding, "{what}");
+    assert_eq!(see(env, &dir.join("state.redb")), expected_of_etcd(), "{what}");
+    let log = wal::inspect::verify(&*env.disk, &dir.join("wal")).unwrap();
+    let last = LogId { term: Term::new(4), leader: identity.node, index: LogIndex::new(11) };
+    assert_eq!((log.damage.is_none(), log.state.last), (true, Some(last)), "{what}");
+    let left: Vec<_> =
+        disk.files().into_iter().filter(|path| path.to_string_lossy().contains("import")).collect();
+    assert!(left.is_empty(), "{what}: {left:?}");
+}
+
+#[test]
+fn power_cut_at_any_step_is_made_good_by_the_next_start() {
+    let (dir, files) = (Path::new("db"), vec![("db", database(9)), (LOG, log())]);
+    let start = |env: &Env| -> Result<(), ImportError> {
+        import(env, dir, Kind::Etcd, &files)?;
+        install(env, dir)?;
+        Ok(())
+    };
+    let mut cuts = 0;
+    for nth in 1.. {
+        let mut cut = false;
+        for fate in 0..3 {
+            let disk = FaultDisk::with_dir(dir);
+            let env = testkit::env(&disk, &ManualClock::new(), nth);
+            disk.fail(Fault::power_loss(nth));
+            let first = start(&env);
+            if first.is_ok() && !disk.has_failed() {
+                break;
+            }
+            cut = true;
+            match fate {
+                0 => disk.power_cut(|_| Fate::KEPT),
+                1 => disk.power_cut(|_| Fate::LOST),
+                _ => disk.power_cut(random(Random::new(nth))),
+            }
+            let what = format!("power lost at step {nth}, fate {fate}");
+            start(&env).unwrap_or_else(|error| panic!("{what}: {error}"));
+            check_node(&disk, &env, dir, &what);
+        }
+        if !cut {
+            break;
+        }
+        cuts += 1;
+    }
+    assert!(40 < cuts, "only {cuts} steps were cut");
+}
+
+/// A disk that is gone after so many steps; what was written before that is there.
+#[derive(Clone, Debug)]
+struct Mortal(Arc<AtomicU64>);
+
+impl Mortal {
+    fn step(&self) -> io::Result<()> {
+        let left = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+        left.map(drop).map_err(|_| io::Error::other("the power is gone"))
+    }
+}
+
+#[derive(Debug)]
+struct MortalFile(Mortal, Arc<dyn DiskFile>);
+
+impl Disk for Mortal {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+        self.step()?;
+        Ok(Arc::new(MortalFile(self.clone(), HostDisk.open(path, how)?)))
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        HostDisk.list(dir)
+    }
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.step().and_then(|()| HostDisk.create_dir_all(dir))
+    }
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.step().and_then(|()| HostDisk.rename(from, to))
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.step().and_then(|()| HostDisk.remove(path))
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.step().and_then(|()| HostDisk.sync_dir(dir))
+    }
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        HostDisk.exists(path)
+    }
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        HostDisk.free_bytes(path)
+    }
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
+        HostDisk.lock(path)
+    }
+}
+
+impl DiskFile for MortalFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.1.read_at(buffer, offset)
+    }
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.step().and_then(|()| self.1.write_at(bytes, offset))
+    }
+    fn len(&self) -> io::Result<u64> {
+        self.1.len()
+    }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.step().and_then(|()| self.1.set_len(len))
+    }
+    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
+        match self.0.step() {
+            Ok(()) => self.1.sync(),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        }
+    }
+}
+
+/// SQLite reads the copy from a real disk, so this one is real too.
+#[test]
+fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
+    let mut model = KineModel::new();
+    for at in 0..20 {
+        model.put(&format!("/registry/things/{}", at % 7), &[b'v'; 900], 3_660 * (at % 2));
+    }
+    model.delete("/registry/things/3");
+    let (files, expected) = (model.files(), model.expected());
+    let start = |env: &Env, dir: &Path| -> Result<(), ImportError> {
+        import(env, dir, Kind::Sqlite, &files)?;
+        install(env, dir)?;
+        Ok(())
+    };
+    let mut steps = 0;
+    loop {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Mortal(Arc::new(AtomicU64::new(steps)));
+        let whole = start(&Env { disk: Arc::new(disk), ..host::env() }, dir.path()).is_ok();
+        start(&host::env(), dir.path()).unwrap_or_else(|error| panic!("step {steps}: {error}"));
+        let seen = see(&host::env(), &dir.path().join("state.redb"));
+        assert_eq!(seen, expected, "ended at step {steps}");
+        if whole {
+            break;
+        }
+        steps += 1;
+    }
+    assert!(40 < steps, "only {steps} steps");
+}
+
+fn authority(identity: Identity) -> proto::Credentials {
+    let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
+    let owner = Owner { cluster: identity.cluster, node: identity.node };
+    let names = Names::loopback();
+    let made = Pki::establish(&env, dir.path(), owner, &names);
+    let (pki, _issued) = testkit::wait(made).unwrap();
+    proto::Credentials {
+        authority_pem: pki.authority_pem().as_bytes().to_vec().into(),
+        authority_key_pem: pki.authority_key_pem().unwrap().unwrap().into(),
+        ..proto::Credentials::default()
+    }
+}
+
+/// What is there before a backup takes its place.
+fn old_node(env: &Env, dir: &Path) -> Identity {
+    import(env, dir, Kind::Etcd, &vec![("db", database(9)), (LOG, log())]).unwrap();
+    install(env, dir).unwrap();
+    Identity::load(env, dir).unwrap().unwrap()
+}
+
+/// A backup is put back, and the process is killed at each step. The next start has the old data or
+/// the backup's, and nothing of both.
+#[test]
+fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
+    let place = tempfile::tempdir().unwrap();
+    let backup = place.path().join("backup");
+    std::fs::write(&backup, with_sum(database(9))).unwrap();
+    let member = Member { name: "pi-1".to_owned(), ..Member::default() };
+    let (mut steps, mut kept, mut replaced) = (0, 0, 0);
+    loop {
+        let dir = tempfile::tempdir().unwrap();
+        let identity = old_node(&host::env(), dir.path());
+        let given = Env { disk: Arc::new(Mortal(Arc::new(AtomicU64::new(steps)))), ..host::env() };
+        let authority = authority(identity);
+        let former = restore::Former {
+            identity,
+            member: &member,
+            term: Term::new(40),
+            revision: Revision::new(5_000_000_000),
+            others: &[],
+            credentials: stage::Credentials::new(&authority, &Password::random(&host::env())),
+            passwords: &[],
+        };
+        let done = testkit::wait(async {
+            let (env, dir) = (&given, dir.path());
+            let opened = (&*backup, restore::begin(env, dir, &backup)?);
+            restore::prepare(env, dir, DrainOn::Thread, opened, former, &mut |_| {}).await?;
+            restore::replace(env, dir).await
+        });
+
+        // The next start, as `server::start` does it.
+        let (env, dir) = (host::env(), dir.path());
+        if depart::is_asked(&env, dir).unwrap() {
+            testkit::wait(depart::leave(&env, dir, depart::Successor::Backup)).unwrap();
+        }
+        install(&env, dir).unwrap();
+        assert_eq!(Identity::load(&env, dir).unwrap().unwrap().node, identity.node);
+        let mut names = env.disk.list(dir).unwrap().into_iter();
+        let left =
+            names.find(|path| path.file_name().unwrap().as_encoded_bytes().starts_with(b"import"));
+        assert_eq!(left, None, "step {steps}");
+        let seen = see(&env, &dir.join("state.redb"));
+        if seen.revision == expected_of_etcd().revision {
+            assert!(done.is_err() && seen == expected_of_etcd(), "step {steps}");
+            kept += 1;
+        } else {
+            assert_eq!((seen.keys.len(), seen.compacted), (2, Some(seen.revision)), "{steps}");
+            assert!(6_000_000_000 <= seen.revision && dir.join("tls/ca.key").exists());
+            replaced += 1;
+        }
+        if done.is_ok() {
+            break;
+        }
+        steps += 1;
+    }
+    assert!(20 < kept && 20 < replaced, "{kept} and {replaced} of {steps}");
+}
+
+// ---- Damaged and foreign files ----
+
+fn refused(kind: Kind, files: &Files) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let error = import(&host::env(), dir.path(), kind, files).unwrap_err();
+    assert!(!dir.path().join("node.json").exists() && !dir.path().join("state.redb").exists());
+    let text = error.to_string();
+    text.replace(&dir.path().display().to_string(), "DIR")
+}
+
+#[test]
+fn damaged_and_foreign_files_are_named_with_what_was_found() {
+    let mut flipped = log();
+    flipped[120] ^= 1;
+    let said = refused(Kind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected etcd's write-ahead log without damage"].assert_eq(&said);
+    let said = refused(Kind::Etcd, &vec![("db", database(5)), (LOG, log())]);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected etcd's write-ahead log without damage"].assert_eq(&said);
+    let said = refused(Kind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
+    expect!["/k3s/member/snap/db: not a bbolt file: found no valid meta page in 9000 bytes"]
+        .assert_eq(&said);
+    let said = refused(Kind::Sqlite, &vec![("sqlite.db", b"x".repeat(9_000))]);
+    expect!["/k3s: file is not a database"].assert_eq(&said);
+    let mut other = Vec::new();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("other.db");
+    Connection::open(&path).unwrap().execute_batch("CREATE TABLE recipes (name TEXT)").unwrap();
+    std::fs::File::open(path).unwrap().read_to_end(&mut other).unwrap();
+    let said = refused(Kind::Sqlite, &vec![("sqlite.db", other)]);
+    expect!["/k3s: found an SQLite file without a table `kine`, expected the datastore of K3s"]
+        .assert_eq(&said);
+}
+
+#[test]
+fn snapshots_come_over_packed_or_not() {
+    let snapshot = with_sum(database(9));
+    for bytes in [zipped(&snapshot), snapshot] {
+        let dir = tempfile::tempdir().unwrap();
+        import(&host::env(), dir.path(), Kind::Snapshot, &vec![("snapshot", bytes)]).unwrap();
+        install(&host::env(), dir.path()).unwrap();
+        let seen = see(&host::env(), &dir.path().join("state.redb"));
+        assert_eq!((seen.revision, seen.keys.len()), (7, 2));
+    }
+}

@@ -1,0 +1,344 @@
+//! The part of an import that owns the data directory: copies the old datastore, converts the copy,
+//! verifies the result.
+//!
+//! Runs as the daemon's user, as a child of the part that may read K3s' files ([`super::offer`]).
+//! Whatever it is told, it begins with what the last attempt has left: a verified state of the same
+//! files is kept, and so is a complete copy.
+
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::beside::give_back;
+use super::convert::{self, Heir, Summary};
+use super::etcd::{self, Etcd};
+use super::etcd_log::{self, LogFile};
+use super::kine::Kine;
+use super::offer::{ETCD_FILE, Kind, Offer, Offered, Refusal, RootSide, Word};
+use super::source::{ReadError, Source};
+use super::stage::{self, Converted, Stage};
+use super::{ImportError, Progress};
+use crate::etcd_file::database::Database;
+use crate::etcd_file::snapshot;
+use k3s_server_base::env::{DiskFile, Env, Open};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_store::mvcc::DrainOn;
+
+/// Bytes copied at once. Those that are all zeros are left out: etcd fills its log with them
+/// beforehand.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Where an etcd has its database file, for messages.
+const DATABASE: &str = "member/snap/db";
+/// And its log.
+const LOG: &str = "member/wal";
+
+/// Of an etcd's log: the file that it writes, and the one before.
+const ETCD_LOG_BYTES: u64 = 128 << 20;
+
+/// Room that a node needs beside its state: its log, and the ballast.
+const ROOM_BESIDE: u64 = 96 << 20;
+
+/// What came of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Taken {
+    /// There is a node here already.
+    Member,
+    /// There is nothing to import.
+    Nothing,
+    /// Written down, for the start that follows.
+    Refused(Refusal),
+    /// Verified, and ready to become a node.
+    Ready(Summary),
+    /// What an import would bring. Nothing of it was kept.
+    Seen(Summary),
+}
+
+/// The child's last word.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Answer {
+    /// As [`Taker::take`] says.
+    Done(Taken),
+    /// What went wrong.
+    Failed(Refusal),
+}
+
+/// The data directory, and who wants to hear how it goes.
+#[allow(missing_debug_implementations, reason = "holds a closure")]
+pub struct Taker<'a> {
+    /// The world.
+    pub env: &'a Env,
+    /// `db-dir`.
+    pub dir: &'a Path,
+    /// Who carries the new state to the card.
+    pub drain: DrainOn,
+    /// Hears how it goes.
+    pub progress: &'a mut dyn FnMut(Progress),
+}
+
+impl Taker<'_> {
+    /// See the module documentation.
+    pub async fn take(&mut self, root_side: &mut RootSide<'_>) -> Result<Taken, ImportError> {
+        let (env, dir) = (self.env, self.dir);
+        let _lock = env.disk.lock(&dir.join("lock")).map_err(|error| {
+            if error.kind() == ErrorKind::WouldBlock {
+                return ImportError::Running { path: dir.to_owned() };
+            }
+            ImportError::io(dir)(error)
+        })?;
+        if Identity::load(env, dir)?.is_some() {
+            return Ok(Taken::Member);
+        }
+        let before = stage::load(env, dir)?;
+        let word = root_side.word().map_err(ImportError::Pipe)?;
+        match (word, before) {
+            (Word::Import(offer), Some(Stage::Converted(converted)))
+                if converted.offer.chosen && !offer.chosen =>
+            {
+                Ok(Taken::Ready(converted.summary))
+            }
+            (Word::Import(offer) | Word::Named(offer), before) => {
+                self.import(root_side, offer, before).await
+            }
+            (Word::Look(offer), before) => self.look(root_side, &offer, before).await,
+            // What its owner has chosen does not depend on what lies in K3s' place.
+            (word, Some(Stage::Converted(converted)))
+                if converted.offer.chosen || word == Word::SetAside =>
+            {
+                Ok(Taken::Ready(converted.summary))
+            }
+            (Word::SetAside, before) => self.say(before, Stage::Refused(lost())).await,
+            (Word::Nothing, before) => self.say(before, Stage::Nothing).await,
+            (Word::Refused(refusal), before) => self.say(before, Stage::Refused(refusal)).await,
+        }
+    }
+
+    /// Leaves a word for the start that follows. The card is written only if it is a new one: such
+    /// a start may be tried every few seconds.
+    async fn say(&self, before: Option<Stage>, stage: Stage) -> Result<Taken, ImportError> {
+        let taken = match &stage {
+            Stage::Refused(refusal) => Taken::Refused(refusal.clone()),
+            Stage::Nothing | Stage::Copied(..) | Stage::Converted(_) => Taken::Nothing,
+        };
+        let stage = match (&before, stage) {
+            // Copied once is enough.
+            (Some(Stage::Copied(offer, _)), Stage::Refused(refusal)) if refusal.again => {
+                Stage::Copied(offer.clone(), Some(refusal))
+            }
+            (_, stage) => stage,
+        };
+        if before.as_ref() != Some(&stage) {
+            if !matches!(stage, Stage::Copied(..)) {
+                stage::clear(self.env, self.dir)?;
+            }
+            stage::store(self.env, self.dir, stage).await?;
+        }
+        Ok(taken)
+    }
+
+    async fn import(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+        offer: Offer,
+        before: Option<Stage>,
+    ) -> Result<Taken, ImportError> {
+        let (env, dir) = (self.env, self.dir);
+        match before {
+            Some(Stage::Converted(converted)) if converted.offer == offer => {
+                return Ok(Taken::Ready(converted.summary));
+            }
+            Some(Stage::Copied(copied, _)) if copied == offer => {}
+            _ => {
+                stage::clear(env, dir)?;
+                stage::refuse_foreign(env, dir)?;
+                self.copy(root_side, &offer).await?;
+                stage::store(env, dir, Stage::Copied(offer.clone(), None)).await?;
+            }
+        }
+        let identity = Identity::random(env);
+        let (applied, summary) = self.convert(&offer, identity).await?;
+        let converted = Converted::new(offer, identity, applied, summary.clone());
+        stage::store(env, dir, Stage::Converted(Box::new(converted))).await?;
+        // From here on only the new state is needed.
+        stage::remove(env, dir, &|name| !name.starts_with("state.redb"))?;
+        Ok(Taken::Ready(summary))
+    }
+
+    /// Does everything but keep it. What an unfinished import has left goes as well: its copy has
+    /// the same names.
+    async fn look(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+        offer: &Offer,
+        before: Option<Stage>,
+    ) -> Result<Taken, ImportError> {
+        match before {
+            Some(Stage::Converted(converted)) if converted.offer == *offer => {
+                return Ok(Taken::Seen(converted.summary));
+            }
+            Some(Stage::Converted(converted)) => {
+                return Ok(Taken::Refused(Refusal {
+                    why: format!(
+                        "{} is imported already, and waits for the first start of k3s-server",
+                        converted.offer.origin.display()
+                    ),
+                    fix: "start k3s-server; or import another datastore in its place".to_owned(),
+                    again: false,
+                }));
+            }
+            _ => {}
+        }
+        stage::clear(self.env, self.dir)?;
+        self.copy(root_side, offer).await?;
+        let seen = self.convert(offer, Identity::random(self.env)).await;
+        stage::clear(self.env, self.dir)?;
+        Ok(Taken::Seen(seen?.1))
+    }
+
+    async fn copy(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+        offer: &Offer,
+    ) -> Result<(), ImportError> {
+        let needed = room(offer);
+        let free = self.env.disk.free_bytes(self.dir).map_err(ImportError::io(self.dir))?;
+        if free < needed {
+            return Err(ImportError::Room { path: self.dir.to_owned(), needed, free });
+        }
+        if offer.kind == Kind::Etcd {
+            return self.copy_etcd(root_side, offer).await;
+        }
+        for (number, file) in offer.files.iter().enumerate() {
+            self.copy_file(root_side, number, file).await?;
+        }
+        Ok(())
+    }
+
+    /// Of the log only what the database file does not have: five files of 64 MB may be there.
+    async fn copy_etcd(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+        offer: &Offer,
+    ) -> Result<(), ImportError> {
+        let named = |name: &str| offer.files.iter().position(|file| file.name == name);
+        let Some(number) = named(ETCD_FILE) else { return Err(ImportError::NoDatabase) };
+        self.copy_file(root_side, number, &offer.files[number]).await?;
+        for name in self.log_files(offer)? {
+            if let Some(number) = named(&name) {
+                self.copy_file(root_side, number, &offer.files[number]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a copied file.
+    fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, ImportError> {
+        let path = stage::copy_of(self.dir, name);
+        self.env.disk.open(&path, Open::Read).map_err(ImportError::io(&path))
+    }
+
+    /// Opens the copy of an etcd's database file.
+    fn database(&self, offer: &Offer) -> Result<Database, ImportError> {
+        let opened = Database::open(&offer.origin.join(DATABASE), self.open(ETCD_FILE)?);
+        Ok(opened.map_err(ReadError::from)?)
+    }
+
+    fn log_files(&self, offer: &Offer) -> Result<Vec<String>, ImportError> {
+        let applied = etcd::applied(&self.database(offer)?);
+        let mut names: Vec<String> = offer.files.iter().map(|file| file.name.clone()).collect();
+        names.retain(|name| LogFile::first_index(name).is_some());
+        names.sort();
+        Ok(etcd_log::needed(&names, applied).to_vec())
+    }
+
+    async fn copy_file(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+        number: usize,
+        offered: &Offered,
+    ) -> Result<(), ImportError> {
+        let path = stage::copy_of(self.dir, &offered.name);
+        let file = self.env.disk.open(&path, Open::Create).map_err(ImportError::io(&path))?;
+        let mut from = root_side.ask(number, offered.bytes).map_err(ImportError::Pipe)?;
+        let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
+        file.set_len(offered.bytes).map_err(ImportError::io(&path))?;
+        while offset < offered.bytes {
+            let len = usize::try_from(offered.bytes - offset).unwrap_or(usize::MAX);
+            let part = &mut chunk[..len.min(CHUNK_BYTES)];
+            from.read_exact(part).map_err(ImportError::Pipe)?;
+            if part.iter().any(|byte| *byte != 0) {
+                file.write_at(part, offset).map_err(ImportError::io(&path))?;
+            }
+            offset += part.len() as u64;
+            (self.progress)(Progress::Copying { done: offset, all: offered.bytes });
+        }
+        file.sync().await.map_err(ImportError::io(&path))?;
+        self.env.disk.sync_dir(self.dir).map_err(ImportError::io(self.dir))
+    }
+
+    async fn convert(
+        &mut self,
+        offer: &Offer,
+        identity: Identity,
+    ) -> Result<(k3s_server_base::types::LogId, Summary), ImportError> {
+        let (env, dir) = (self.env, self.dir);
+        stage::remove_new_state(env, dir)?;
+        let mut source = self.source(offer).await?;
+        let to = stage::new_state(dir);
+        let name = &offer.name;
+        let heir = Heir { identity, name, succession: None };
+        let done =
+            convert::convert(env, &to, self.drain, &mut *source, &heir, self.progress).await?;
+        env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
+        Ok(done)
+    }
+
+    /// Opens the copy.
+    async fn source(&mut self, offer: &Offer) -> Result<Box<dyn Source>, ImportError> {
+        Ok(match offer.kind {
+            Kind::Sqlite => {
+                let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
+                Box::new(Kine::open(&stage::copy_of(self.dir, &main.name), &offer.origin)?)
+            }
+            Kind::Etcd => {
+                let mut log = Vec::new();
+                for name in self.log_files(offer)? {
+                    let file = self.open(&name)?;
+                    log.push(LogFile { path: offer.origin.join(LOG).join(name), file });
+                }
+                Box::new(Etcd::new(self.database(offer)?, log)?)
+            }
+            Kind::Snapshot => {
+                let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
+                let unpacked = stage::copy_of(self.dir, "unpacked.db");
+                let opened =
+                    snapshot::open(self.env, &offer.origin, self.open(&main.name)?, &unpacked);
+                Box::new(opened.map_err(ReadError::from)?)
+            }
+        })
+    }
+}
+
+/// An etcd was set aside, and there is nothing instead of it.
+fn lost() -> Refusal {
+    Refusal {
+        why:
+            "an earlier import has set K3s' etcd aside, and what it made of it is not here any more"
+                .to_owned(),
+        fix: give_back(),
+        again: false,
+    }
+}
+
+/// What an import needs at most: the copy, and a state that is as large. An etcd's log is mostly
+/// read already, or empty.
+fn room(offer: &Offer) -> u64 {
+    let first = offer.files.first().map_or(0, |file| file.bytes);
+    let rest = offer.bytes() - first;
+    let rest = if offer.kind == Kind::Etcd { rest.min(ETCD_LOG_BYTES) } else { rest };
+    (first + rest).saturating_mul(2).saturating_add(ROOM_BESIDE)
+}

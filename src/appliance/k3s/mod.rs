@@ -1,0 +1,88 @@
+//! Runs K3s on the datastore of this board, from the same file and with the same token.
+//!
+//! # Shape
+//!
+//! `k3s-server-handover.service` runs before every start of K3s, as root and in a sandbox. It reads
+//! the owner's configuration, decides whose business K3s is on this board ([`config_owner`]), takes
+//! the token and the authority over from the daemon ([`take`]), decides what K3s is told
+//! ([`settings`]), and writes that where K3s looks for it ([`handover`]). On a board with `agent:
+//! true` there is no datastore, and K3s becomes a worker ([`worker`]). [`rotate`] changes the one
+//! token of both.
+//!
+//! # Invariants
+//!
+//! - A K3s that its owner has configured with a datastore is left alone, whatever else happens.
+//! - What the daemon's user can write is checked before root copies it, and no link in its
+//!   directory is followed.
+//! - K3s never starts a datastore of its own on a board that was handed over: the file that names
+//!   ours stays there.
+//!
+//! # Not here
+//!
+//! When K3s is started and stopped: the units in `systemd/`.
+
+pub mod adopt;
+pub mod bootstrap;
+pub mod config_owner;
+pub mod handover;
+pub mod kubeconfig;
+pub mod program;
+pub mod rotate;
+pub mod secret;
+pub mod settings;
+pub mod store;
+mod supervisor;
+pub mod take;
+pub mod units;
+pub mod worker;
+
+use std::path::{Path, PathBuf};
+
+/// Where K3s and this program meet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Places {
+    /// K3s' own configuration file.
+    pub k3s_file: PathBuf,
+    /// Where an administrator's units are.
+    pub units: PathBuf,
+    /// Variables for K3s' unit.
+    pub variables: PathBuf,
+}
+
+/// Name of the file that is written for K3s. The last one of a directory wins.
+pub const FILE: &str = "99-k3s-server.yaml";
+
+impl Default for Places {
+    /// The places of an installed system.
+    fn default() -> Self {
+        Self {
+            k3s_file: PathBuf::from(k3s_server_settings::config::keys::UPSTREAM_FILE),
+            units: PathBuf::from("/etc/systemd/system"),
+            variables: PathBuf::from("/etc/default/k3s"),
+        }
+    }
+}
+
+impl Places {
+    /// The directory of K3s' drop-ins.
+    pub fn dropins(&self) -> PathBuf {
+        let mut name = self.k3s_file.clone().into_os_string();
+        name.push(".d");
+        PathBuf::from(name)
+    }
+
+    /// What is written for K3s.
+    pub fn file(&self) -> PathBuf {
+        self.dropins().join(FILE)
+    }
+
+    /// Whether K3s on this board has been handed over.
+    pub fn is_handed_over(&self) -> bool {
+        self.file().exists()
+    }
+}
+
+/// A file in K3s' data directory.
+pub(crate) fn server_file(data_dir: &Path, name: &str) -> PathBuf {
+    data_dir.join("server").join(name)
+}

@@ -1,0 +1,92 @@
+//! Asks the datastore which tokens it knows, and gives it another one.
+
+use thiserror::Error;
+use tonic::Status;
+
+use super::bootstrap::{self, Bootstrap};
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_cluster::client::{Connection, ConnectionError};
+use k3s_server_cluster::token::rotation;
+
+/// Why it cannot be asked.
+#[derive(Debug, Error)]
+pub enum StoreError {
+    /// It does not answer.
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+    /// It refuses.
+    #[error("the datastore: {}", .0.message())]
+    Refused(#[from] Status),
+}
+
+/// What the datastore knows of tokens.
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
+    /// What K3s has written.
+    pub bootstrap: Bootstrap,
+    /// The sealed token that a rotation has announced.
+    pub next: Option<Vec<u8>>,
+}
+
+/// The datastore, as far as tokens go.
+pub trait Tokens: Send + Sync {
+    /// What a majority has now.
+    fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>>;
+    /// Keeps a sealed token until K3s has it, too: a rotation may be cut off in between.
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;
+    /// Makes it the cluster's.
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;
+}
+
+impl Tokens for Connection {
+    fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>> {
+        Box::pin(async move {
+            let mut client = KvClient::new(self.open().await?);
+            // '0' is the character after '/'.
+            let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
+            let all = RangeRequest {
+                key: bootstrap::PREFIX.into(),
+                range_end: end.into(),
+                ..RangeRequest::default()
+            };
+            let found = client.range(all).await?.into_inner().kvs;
+            let next = RangeRequest { key: rotation::NEXT.into(), ..RangeRequest::default() };
+            let next = client.range(next).await?.into_inner().kvs.pop();
+            let named =
+                |one: KeyValue| (String::from_utf8_lossy(&one.key).into_owned(), one.value.len());
+            Ok(Seen {
+                bootstrap: Bootstrap::of(found.into_iter().map(named)),
+                next: next.map(|one| one.value.to_vec()),
+            })
+        })
+    }
+
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            KvClient::new(self.open().await?).put(put(rotation::NEXT, sealed)).await?;
+            Ok(())
+        })
+    }
+
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        let delete = DeleteRangeRequest { key: rotation::NEXT.into(), ..Default::default() };
+        let both =
+            [Request::RequestPut(put(rotation::KEY, sealed)), Request::RequestDeleteRange(delete)];
+        let success = both.map(|request| RequestOp { request: Some(request) }).into();
+        Box::pin(async move {
+            let request = TxnRequest { success, ..TxnRequest::default() };
+            KvClient::new(self.open().await?).txn(request).await?;
+            Ok(())
+        })
+    }
+}
+
+fn put(key: &'static [u8], value: Vec<u8>) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+}

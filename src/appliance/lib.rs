@@ -1,0 +1,14 @@
+//! What surrounds a node on its board: data directory, backups, import, K3s, D-Bus and telemetry.
+//!
+//! The groups of modules below build on each other in this order; see docs/architecture.md.
+
+pub mod data_dir;
+pub mod dbus;
+pub mod etcd_file;
+pub mod telemetry;
+
+pub mod healing;
+pub mod import;
+pub mod k3s;
+
+pub mod backup;

@@ -1,0 +1,22 @@
+//! What every layer uses: types, limits, protocol messages, events, metrics, and the host.
+//!
+//! The groups of modules below build on each other in this order; see docs/architecture.md.
+
+pub mod events;
+pub mod layout;
+pub mod limits;
+pub mod mutants;
+pub mod proto;
+pub mod types;
+pub mod versions;
+pub mod wrap;
+
+pub mod env;
+pub mod hardware;
+pub mod metrics;
+pub mod timings;
+
+pub mod systemd;
+
+#[cfg(any(test, feature = "testkit"))]
+pub mod testkit;

@@ -1,0 +1,37 @@
+//! Messages and services of the etcd v3 API, generated from `proto/*.proto` at build time.
+//!
+//! Request messages are also the vocabulary of our log: a command carries the request as etcd's
+//! clients sent it, so nothing is converted on the path of a write. See `command`.
+#![allow(
+    missing_docs,
+    clippy::all,
+    clippy::pedantic,
+    clippy::allow_attributes_without_reason,
+    clippy::wildcard_enum_match_arm,
+    reason = "generated code"
+)]
+
+pub mod codec;
+
+pub mod mvccpb {
+    tonic::include_proto!("mvccpb");
+}
+pub mod authpb {
+    tonic::include_proto!("authpb");
+}
+pub mod etcdserverpb {
+    tonic::include_proto!("etcdserverpb");
+}
+pub mod v3lockpb {
+    tonic::include_proto!("v3lockpb");
+}
+pub mod v3electionpb {
+    tonic::include_proto!("v3electionpb");
+}
+/// What our own nodes write into the log and say to each other.
+pub mod node {
+    tonic::include_proto!("node");
+}
+
+/// The compiled descriptors, for gRPC reflection.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptors.bin"));

@@ -1,0 +1,157 @@
+//! Which card and board bear this node, and whether the data was elsewhere before.
+//!
+//! Evidence for people, and nothing else. Whether this node may go on is decided by what the others
+//! remember of it ([`hello`](crate::start_check)), which also holds where hardware has no numbers;
+//! a card in another board is the same node, and a copy that takes a dead card's place is as good
+//! as it. What only the hardware tells is which of two is the copy. So the journal says it before
+//! the two can meet, at every start until this node takes part.
+//!
+//! # Not here
+//!
+//! Reading `/sys` and `/proc`: [`board`].
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use k3s_server_base::announce;
+use k3s_server_base::env::Env;
+use k3s_server_base::env::small_file;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::hardware;
+
+/// Its name in the data directory.
+const FILE: &str = "bearer";
+
+/// What bears a node. What is not told is left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HardwareId {
+    /// The card's number, or what a disk calls itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    card: Option<String>,
+    /// The board's serial number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    board: Option<String>,
+}
+
+/// How data comes to another place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Moved {
+    /// It was written to another card.
+    Copied { from: String, to: String },
+    /// The card was put into another board.
+    Carried { from: String, to: String },
+}
+
+impl HardwareId {
+    /// What bears `directory`, on the machine below `root` (`/`).
+    pub fn of(root: &Path, directory: &Path) -> Self {
+        let name = |card: hardware::Card| match (card.name, card.identity) {
+            (Some(name), Some(number)) => Some(format!("{name} {number}")),
+            (name, number) => number.or(name),
+        };
+        Self { card: hardware::card(root, directory).and_then(name), board: hardware::serial(root) }
+    }
+
+    /// Says it if the data was elsewhere when this node took part last.
+    pub fn tell(&self, env: &Env, directory: &Path) {
+        // A hint that cannot be read is none; a card that cannot be read is reported where it is
+        // needed.
+        let before = Self::load(env, directory).ok().flatten().unwrap_or_default();
+        match before.moved(self) {
+            Some(Moved::Copied { from, to }) => announce!(
+                EventId::CardCopied,
+                { fields::PATH } = %directory.display(),
+                "this server's data was on the card {from} and is on {to} now: it is a copy"
+            ),
+            Some(Moved::Carried { from, to }) => {
+                tracing::info!("this server's card was in the board {from} and is in {to} now");
+            }
+            None => {}
+        }
+    }
+
+    /// Writes it down, if it is not what was written before. Nothing depends on it, so nothing
+    /// fails by it.
+    pub async fn keep(&self, env: &Env, directory: &Path) {
+        if let Err(error) = self.try_keep(env, directory).await {
+            tracing::info!("{}: {error}", directory.join(FILE).display());
+        }
+    }
+
+    async fn try_keep(&self, env: &Env, directory: &Path) -> io::Result<()> {
+        if Self::load(env, directory)?.unwrap_or_default() == *self {
+            return Ok(());
+        }
+        let text = serde_json::to_vec(self)?;
+        small_file::replace(env, &directory.join(FILE), &text).await
+    }
+
+    fn load(env: &Env, directory: &Path) -> io::Result<Option<Self>> {
+        let found = small_file::read(&*env.disk, &directory.join(FILE))?;
+        Ok(found.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+
+    fn moved(&self, now: &Self) -> Option<Moved> {
+        let both = |from: &Option<String>, to: &Option<String>| {
+            from.clone().zip(to.clone()).filter(|(from, to)| from != to)
+        };
+        let copied = both(&self.card, &now.card).map(|(from, to)| Moved::Copied { from, to });
+        copied
+            .or_else(|| both(&self.board, &now.board).map(|(from, to)| Moved::Carried { from, to }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::testkit::disk::Operation;
+    use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
+
+    fn hardware_id(card: &str, board: &str) -> HardwareId {
+        let known = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        HardwareId { card: known(card), board: known(board) }
+    }
+
+    #[test]
+    fn a_copy_is_told_from_a_card_that_was_carried() {
+        let copied = || Some(Moved::Copied { from: "a".to_owned(), to: "b".to_owned() });
+        let carried = || Some(Moved::Carried { from: "1".to_owned(), to: "2".to_owned() });
+        for (before, now, expected) in [
+            (("a", "1"), ("a", "1"), None),
+            (("a", "1"), ("a", "2"), carried()),
+            (("a", "1"), ("b", "1"), copied()),
+            (("a", "1"), ("b", "2"), copied()),
+            // What is not known has not changed.
+            (("", ""), ("a", "1"), None),
+            (("a", "1"), ("", ""), None),
+            (("a", ""), ("b", "1"), copied()),
+            (("", "1"), ("a", "2"), carried()),
+        ] {
+            let found = hardware_id(before.0, before.1).moved(&hardware_id(now.0, now.1));
+            assert_eq!(found, expected, "{before:?} {now:?}");
+        }
+    }
+
+    #[test]
+    fn what_bears_a_node_is_written_once_and_nonsense_is_no_hint() {
+        let dir = Path::new("/db");
+        let disk = FaultDisk::with_dir(dir);
+        let env = testkit::env(&disk, &ManualClock::new(), 1);
+        let load = || HardwareId::load(&env, dir).unwrap();
+        testkit::wait(HardwareId::default().keep(&env, dir));
+        assert_eq!(load(), None, "nothing is known, so nothing is written");
+
+        let first = hardware_id("SC32G 0353", "10000000");
+        testkit::wait(first.keep(&env, dir));
+        assert_eq!(load(), Some(first.clone()));
+        let written = || disk.operations(|kind| matches!(kind, Operation::Write | Operation::Sync));
+        let before = written();
+        testkit::wait(first.keep(&env, dir));
+        assert_eq!(written(), before, "a start writes nothing if nothing has moved");
+
+        testkit::wait(small_file::replace(&env, &dir.join(FILE), b"{")).unwrap();
+        assert_eq!(load(), None);
+    }
+}

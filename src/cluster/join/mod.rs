@@ -1,0 +1,40 @@
+//! How a server that has nothing but the token becomes a member.
+//!
+//! # Shape
+//!
+//! - [`plan`]: what a start does at all. [`flags`]: whether its settings are the cluster's.
+//! - [`pake`]: the proof that both sides know the token. [`attempts`]: how often a source may try.
+//! - [`door`]: the member's side of joining. [`enrol`]: the joiner's side; [`adopt`](mod@adopt):
+//!   what it keeps. [`admission`]: how the leader makes it a member.
+//!
+//! # Invariants
+//!
+//! - Ids are random numbers made once. Addresses and host names are attributes, never identity.
+//! - Every step may be repeated: a crash anywhere in between is finished or undone by the next
+//!   start.
+//! - The token's password never travels.
+
+pub mod flags;
+pub mod plan;
+
+pub mod pake;
+
+pub mod attempts;
+
+pub mod credentials;
+pub mod dial;
+pub mod door;
+pub mod enrol;
+
+pub mod adopt;
+
+pub mod admission;
+
+#[cfg(test)]
+mod join_tests;
+
+pub use adopt::{AdoptError, adopt, contacts, has_others, keep_contacts, undo_unfinished};
+pub use dial::Network;
+pub use door::{Door, Grant, House, JoinRefused};
+pub use enrol::{Enrolled, Enrolment, JoinError};
+pub use plan::{Plan, PlanError, remedy_of_removal, start_plan};

@@ -1,0 +1,21 @@
+//! What makes servers a cluster: Raft, the connections between them, certificates, and joining.
+//!
+//! The groups of modules below build on each other in this order; see docs/architecture.md.
+
+pub mod identity;
+pub mod pki;
+
+pub mod client;
+pub mod listen;
+
+pub mod raft;
+
+pub mod peers;
+pub mod status;
+pub mod token;
+
+pub mod start_check;
+
+pub mod join;
+
+pub mod recovery;

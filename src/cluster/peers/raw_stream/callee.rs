@@ -1,0 +1,60 @@
+//! The end of a duct that answers. Who is heard is decided as for gRPC, by [`Service`].
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+
+use super::wire::{RawStream, send};
+use crate::peers::call_metadata::CallMetadata;
+use crate::peers::envelope;
+use crate::peers::service::{self, Service};
+use crate::pki::Caller;
+
+/// Answers the one stream of a duct.
+pub(in crate::peers) async fn answer<S>(service: Arc<Service>, caller: Caller, io: S)
+where
+    S: AsyncRead + AsyncWrite + Send + 'static,
+{
+    let Ok(node) = service.node_of(&caller) else { return };
+    let RawStream { reader, mut writer } = RawStream::new(io);
+    let (back, returned) = oneshot::channel();
+    let mut requests = Lent(Some((reader, back))).map_err(|error| error.to_string());
+    let started = service::opening(&mut requests).await.and_then(|opening| {
+        let visitor =
+            service.visitor(node, caller.remote, CallMetadata::of_lines(&opening.body)?)?;
+        service.start(&visitor, &opening, requests)
+    });
+    // It holds the node, whose end must not wait for a caller that is silent.
+    drop(service);
+    let mut replies = service::enveloped(started).chain(stream::iter([envelope::last()]));
+    if send(&mut writer, &mut replies).await.is_err() {
+        return service::run_out(replies).await;
+    }
+    drop(replies);
+    // A socket that is closed with unread bytes is reset, and the last answer may be lost.
+    let unread = returned.map(stream::iter).flatten_stream().flatten();
+    service::run_out(unread).await;
+}
+
+/// A stream whose rest goes back to the lender when it is dropped.
+struct Lent<S>(Option<(S, oneshot::Sender<S>)>);
+
+impl<S: Stream + Unpin> Stream for Lent<S> {
+    type Item = S::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        self.0.as_mut().map_or(Poll::Ready(None), |(stream, _)| stream.poll_next_unpin(cx))
+    }
+}
+
+impl<S> Drop for Lent<S> {
+    fn drop(&mut self) {
+        if let Some((rest, back)) = self.0.take() {
+            drop(back.send(rest));
+        }
+    }
+}

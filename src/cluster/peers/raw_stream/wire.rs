@@ -1,0 +1,117 @@
+//! Envelopes on a byte stream, each behind its length.
+
+use std::io;
+
+use bytes::{Buf, BufMut, BytesMut};
+use futures_util::{Stream, StreamExt, future};
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio_util::codec::{Decoder, FramedRead};
+
+use crate::peers::envelope::ENVELOPE_BYTES_MAX;
+use k3s_server_base::proto::node::Envelope;
+
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// A full record of TLS.
+const GATHERED_BYTES: usize = 16 << 10;
+
+fn checked(len: usize) -> io::Result<u32> {
+    let fits = u32::try_from(len).ok().filter(|_| len <= ENVELOPE_BYTES_MAX);
+    fits.ok_or_else(|| {
+        io::Error::other(format!("found {len} bytes, expected at most {ENVELOPE_BYTES_MAX}"))
+    })
+}
+
+fn encode(envelope: &Envelope, out: &mut Vec<u8>) -> io::Result<()> {
+    let len = checked(envelope.encoded_len())?;
+    out.reserve(LENGTH_BYTES + len as usize);
+    out.put_u32(len);
+    Ok(envelope.encode(out)?)
+}
+
+/// Sends each as soon as it is there. Those that are there together leave together: one barrier of
+/// a follower answers many appends.
+pub(super) async fn send(
+    writer: &mut (impl AsyncWrite + Unpin),
+    envelopes: impl Stream<Item = Envelope> + Unpin,
+) -> io::Result<()> {
+    let mut envelopes = envelopes.fuse();
+    while let Some(first) = envelopes.next().await {
+        let mut bytes = Vec::new();
+        encode(&first, &mut bytes)?;
+        while bytes.len() < GATHERED_BYTES
+            && let Some(Some(next)) = future::poll_immediate(envelopes.next()).await
+        {
+            encode(&next, &mut bytes)?;
+        }
+        writer.write_all(&bytes).await?;
+        writer.flush().await?;
+    }
+    Ok(())
+}
+
+/// Finds the envelopes in what arrives.
+pub(super) struct Codec;
+
+impl Decoder for Codec {
+    type Item = Envelope;
+    type Error = io::Error;
+
+    fn decode(&mut self, bytes: &mut BytesMut) -> io::Result<Option<Envelope>> {
+        let Some(len) = bytes.first_chunk() else { return Ok(None) };
+        let len = checked(u32::from_be_bytes(*len) as usize)? as usize;
+        if bytes.len() < LENGTH_BYTES + len {
+            bytes.reserve(LENGTH_BYTES + len - bytes.len());
+            return Ok(None);
+        }
+        bytes.advance(LENGTH_BYTES);
+        Ok(Some(Envelope::decode(bytes.split_to(len).freeze())?))
+    }
+}
+
+/// One end.
+pub(in crate::peers) struct RawStream<S> {
+    pub(super) reader: FramedRead<ReadHalf<S>, Codec>,
+    pub(super) writer: WriteHalf<S>,
+}
+
+impl<S: AsyncRead + AsyncWrite> RawStream<S> {
+    pub(super) fn new(io: S) -> Self {
+        let (reader, writer) = tokio::io::split(io);
+        Self { reader: FramedRead::new(reader, Codec), writer }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::peers::envelope;
+
+    #[test]
+    fn envelopes_come_whole_however_the_bytes_arrive() {
+        let sent = [Bytes::new(), vec![7; 300].into()].map(envelope::message);
+        let mut wire = Vec::new();
+        for envelope in &sent {
+            encode(envelope, &mut wire).unwrap();
+        }
+        for piece in 1..=wire.len() {
+            let (mut arrived, mut read) = (BytesMut::new(), Vec::new());
+            for bytes in wire.chunks(piece) {
+                arrived.extend_from_slice(bytes);
+                read.extend(std::iter::from_fn(|| Codec.decode(&mut arrived).unwrap()));
+            }
+            assert_eq!(read, sent, "pieces of {piece}");
+        }
+    }
+
+    #[test]
+    fn a_length_above_the_limit_is_refused_before_it_takes_memory() {
+        let mut bytes = BytesMut::from(&[0xff; LENGTH_BYTES][..]);
+        let error = Codec.decode(&mut bytes).unwrap_err().to_string();
+        assert!(error.starts_with("found 4294967295 bytes, expected at most"), "{error}");
+        assert!(bytes.capacity() < 1_000);
+    }
+}

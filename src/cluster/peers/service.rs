@@ -1,0 +1,355 @@
+//! The answering side: the caller's identity, whether it is heard, and what it wants.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::call_metadata::CallMetadata;
+use super::traffic::Traffic;
+use super::transport::Shared;
+use super::{dial, envelope};
+use crate::pki::{Caller, Role};
+use crate::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::node::Envelope;
+use k3s_server_base::proto::node::peers_server::Peers as PeersService;
+use k3s_server_base::types::NodeId;
+
+/// The opener of a stream says at once which.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stream whose caller is gone has this long to end.
+const GONE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A caller, as it is asked about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Visitor {
+    /// Proved by its certificate.
+    pub node: NodeId,
+    /// Where it calls from.
+    pub remote: SocketAddr,
+    /// What it says of itself. Cluster and versions fit.
+    pub call_metadata: CallMetadata,
+}
+
+/// What the cluster knows of a caller, as far as this node has heard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Heard. Also the answer for a node that is not known yet: entries come from leaders that this
+    /// node will only hear of in those entries.
+    Member,
+    /// Certainly not a member. It may say hello and ask for admission.
+    Stranger,
+    /// Removed for ever, and why. It may say hello, which tells it so.
+    Removed(String),
+    /// Another process with this id is alive, and where. It may say hello, which tells it so.
+    Duplicate(String),
+}
+
+/// Knows the standing of callers.
+pub trait Standings: Send + Sync + 'static {
+    /// Asked for every call and stream, so it answers from memory.
+    fn standing(&self, visitor: &Visitor) -> Standing;
+
+    /// A caller asked for something that its standing does not allow: it takes itself for a member.
+    fn turned_away(&self, _visitor: &Visitor, _why: &Refused) {}
+}
+
+impl<F: Fn(&Visitor) -> Standing + Send + Sync + 'static> Standings for F {
+    fn standing(&self, visitor: &Visitor) -> Standing {
+        self(visitor)
+    }
+}
+
+/// Whether a caller of this standing may ask for this.
+fn admit(standing: Standing, method: Method) -> Result<(), Refused> {
+    let is_open_to_all = match method {
+        Method::Hello | Method::Admit => true,
+        Method::Append
+        | Method::Vote
+        | Method::PreVote
+        | Method::TransferLeader
+        | Method::Following
+        | Method::ReadIndex
+        | Method::ChangeMembers
+        | Method::Lease => false,
+    };
+    if is_open_to_all { Ok(()) } else { admit_to_all(standing) }
+}
+
+/// Whether a caller of this standing may ask for anything.
+fn admit_to_all(standing: Standing) -> Result<(), Refused> {
+    match standing {
+        Standing::Member => Ok(()),
+        Standing::Stranger => Err(Refused::NotAMember),
+        Standing::Removed(why) => Err(Refused::Removed(why)),
+        Standing::Duplicate(other) => Err(Refused::Duplicate(other)),
+    }
+}
+
+/// What a caller sent in a stream, or why the stream broke.
+type Arrived = Result<Envelope, String>;
+
+type Replies = BoxStream<Result<Bytes, Refused>>;
+
+/// Answers gRPC and ducts.
+pub(super) struct Service {
+    pub(super) shared: Arc<Shared>,
+    pub(super) answer: Arc<dyn Answer>,
+    pub(super) standings: Arc<dyn Standings>,
+}
+
+impl Service {
+    /// The caller of a gRPC method.
+    fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<Visitor, Refused>, Status> {
+        let caller = request.extensions().get::<Caller>().ok_or_else(no_certificate)?;
+        let node = self.node_of(caller)?;
+        let call_metadata = CallMetadata::read(request.metadata());
+        Ok(call_metadata.and_then(|call_metadata| self.visitor(node, caller.remote, call_metadata)))
+    }
+
+    /// Without a certificate no call gets this far; one that does is a defect.
+    pub(super) fn node_of(&self, caller: &Caller) -> Result<NodeId, Status> {
+        let identity = caller.identity.filter(|identity| {
+            identity.role == Role::Peer
+                && identity.cluster == self.shared.own().call_metadata.cluster
+        });
+        Ok(identity.ok_or_else(no_certificate)?.node)
+    }
+
+    /// The caller, if its cluster and versions fit.
+    pub(super) fn visitor(
+        &self,
+        node: NodeId,
+        remote: SocketAddr,
+        call_metadata: CallMetadata,
+    ) -> Result<Visitor, Refused> {
+        let fits = self.shared.own().call_metadata.check(&call_metadata);
+        if let Err(refused @ Refused::Incompatible(_)) = &fits
+            && self.shared.is_first_refusal(node, call_metadata.incarnation)
+        {
+            announce!(
+                EventId::Incompatible,
+                { fields::PEER } = %node,
+                "node {node} at {} is not heard: {refused}",
+                remote.ip()
+            );
+        }
+        fits?;
+        Ok(Visitor { node, remote, call_metadata })
+    }
+
+    /// Whether a message in this version can be read. A caller that names none speaks the first.
+    fn reads(&self, version: u32) -> Result<(), Refused> {
+        self.shared.own().call_metadata.reads(version.max(1))
+    }
+
+    async fn answer(&self, visitor: Visitor, envelope: Envelope) -> Result<Bytes, Refused> {
+        let standing = self.standings.standing(&visitor);
+        if envelope.method == 0 {
+            // A node that is out, or a double, shall not direct us anywhere.
+            if matches!(standing, Standing::Member | Standing::Stranger) {
+                let from = visitor.remote.ip();
+                self.shared.greeted(visitor.node, from, &envelope.body);
+            }
+            return Ok(Bytes::new());
+        }
+        self.reads(envelope.wire_version)?;
+        let method = Method::of_number(envelope.method);
+        let method = method.ok_or_else(|| unknown(envelope.method))?;
+        admit(standing, method).inspect_err(|why| self.standings.turned_away(&visitor, why))?;
+        let peer = self.shared.peer(visitor.node);
+        if let Some(peer) = &peer {
+            peer.traffic.received(envelope.body.len());
+        }
+        let reply = self.answer.answer(visitor.node, method, envelope.body).await?;
+        if let Some(peer) = &peer {
+            peer.traffic.sent(reply.len());
+        }
+        Ok(reply)
+    }
+
+    /// Starts the stream that `opening` asks for.
+    pub(super) fn start(
+        &self,
+        visitor: &Visitor,
+        opening: &Envelope,
+        requests: impl Stream<Item = Arrived> + Send + Unpin + 'static,
+    ) -> Result<Replies, Refused> {
+        self.reads(opening.wire_version)?;
+        let method = StreamMethod::of_number(opening.method);
+        let method = method.ok_or_else(|| unknown(opening.method))?;
+        admit_to_all(self.standings.standing(visitor))
+            .inspect_err(|why| self.standings.turned_away(visitor, why))?;
+        let traffic = self.shared.peer(visitor.node).map(|peer| Arc::clone(&peer.traffic));
+        let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
+        let requests: BoxStream<_> = match method {
+            // It would last as long as its leader leads. The others end by themselves.
+            StreamMethod::Append => Box::pin(incoming.take_until(self.shared.closed())),
+            StreamMethod::Snapshot | StreamMethod::Propose => Box::pin(incoming),
+        };
+        let replies = self.answer.answer_stream(visitor.node, method, requests);
+        Ok(Box::pin(replies.inspect(move |reply| {
+            if let (Ok(body), Some(traffic)) = (reply, &traffic) {
+                traffic.sent(body.len());
+            }
+        })))
+    }
+}
+
+fn no_certificate() -> Status {
+    Status::unauthenticated("a peer certificate of this cluster is required")
+}
+
+/// Reads which stream it is to be.
+pub(super) async fn opening(
+    requests: &mut (impl Stream<Item = Arrived> + Unpin),
+) -> Result<Envelope, Refused> {
+    let malformed = |text: &str| Refused::Malformed(text.to_owned());
+    let opening = tokio::time::timeout(OPENING_TIMEOUT, requests.next()).await;
+    let opening = opening.map_err(|_| malformed("the stream did not begin in time"))?;
+    opening
+        .ok_or_else(|| malformed("the stream ended before it began"))?
+        .map_err(Refused::Malformed)
+}
+
+/// What the callee sends: whether it accepts, then its replies.
+pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item = Envelope> {
+    let first = started.as_ref().map(|_| Bytes::new()).map_err(Refused::clone);
+    let replies = started.unwrap_or_else(|_| Box::pin(stream::empty()));
+    stream::iter([first]).chain(replies).map(envelope::answer)
+}
+
+/// Lets a stream that nobody needs any more come to its end.
+pub(super) async fn run_out(rest: impl Stream) {
+    if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
+        tracing::debug!("a stream was dropped whose caller had gone");
+    }
+}
+
+/// Runs an answering stream in a task of its own. gRPC drops what it streams when the caller is
+/// gone; so the answer has the time to hear of that in its requests, and to put in order what it
+/// had begun.
+fn apart(mut replies: Replies) -> Replies {
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        loop {
+            let reply = tokio::select! {
+                reply = replies.next() => reply,
+                () = sender.closed() => break,
+            };
+            let Some(reply) = reply else { return };
+            if sender.send(reply).await.is_err() {
+                break;
+            }
+        }
+        run_out(replies).await;
+    });
+    Box::pin(ReceiverStream::new(receiver))
+}
+
+fn unknown(method: u32) -> Refused {
+    Refused::Malformed(format!("method {method} is not known to this release"))
+}
+
+#[tonic::async_trait]
+impl PeersService for Service {
+    type StreamStream = BoxStream<Result<Envelope, Status>>;
+
+    async fn call(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
+        let visitor = self.visitor_of(&request)?;
+        let envelope = request.into_inner();
+        let is_greeting = envelope.method == 0;
+        let result = match visitor {
+            Ok(visitor) => self.answer(visitor, envelope).await,
+            Err(refused) => Err(refused),
+        };
+        let mut response = Response::new(envelope::answer(result));
+        if is_greeting {
+            *response.metadata_mut() = self.shared.own().headers.clone();
+            response.metadata_mut().insert(dial::RAW_STREAM_OFFER, 1.into());
+        }
+        Ok(response)
+    }
+
+    async fn stream(
+        &self,
+        request: Request<Streaming<Envelope>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        let visitor = self.visitor_of(&request)?;
+        let mut requests = request.into_inner().map_err(|status| dial::reason(&status));
+        let start = async {
+            let visitor = visitor?;
+            let opening = opening(&mut requests).await?;
+            self.start(&visitor, &opening, requests).map(apart)
+        };
+        Ok(Response::new(Box::pin(enveloped(start.await).map(Ok))))
+    }
+}
+
+/// What a caller sends in a stream, up to its proper end; anything else is the error that ends it.
+struct Incoming<S> {
+    /// `None` after the end.
+    requests: Option<S>,
+    traffic: Option<Arc<Traffic>>,
+}
+
+impl<S: Stream<Item = Arrived> + Unpin> Stream for Incoming<S> {
+    type Item = Result<Bytes, CallError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(requests) = &mut self.requests else { return Poll::Ready(None) };
+        let broken = match ready!(Pin::new(requests).poll_next(cx)) {
+            Some(Ok(envelope)) if envelope.last => None,
+            Some(Ok(envelope)) => {
+                if let Some(traffic) = &self.traffic {
+                    traffic.received(envelope.body.len());
+                }
+                return Poll::Ready(Some(Ok(envelope.body)));
+            }
+            Some(Err(why)) => Some(why),
+            None => Some("the caller ended the stream in the middle".to_owned()),
+        };
+        self.requests = None;
+        if broken.is_some()
+            && let Some(traffic) = &self.traffic
+        {
+            traffic.receiving_failed();
+        }
+        Poll::Ready(broken.map(|why| Err(CallError::Interrupted(why))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_hello_and_admit_are_open_to_those_who_are_out() {
+        let out = [
+            (Standing::Stranger, Refused::NotAMember),
+            (Standing::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),
+            (Standing::Duplicate("pi-2".to_owned()), Refused::Duplicate("pi-2".to_owned())),
+        ];
+        for (standing, refused) in out {
+            for method in Method::ALL {
+                let is_open = [Method::Hello, Method::Admit].contains(method);
+                let expected = if is_open { Ok(()) } else { Err(refused.clone()) };
+                assert_eq!(admit(standing.clone(), *method), expected, "{method:?}");
+            }
+            assert_eq!(admit_to_all(standing), Err(refused));
+        }
+        for method in Method::ALL {
+            assert_eq!(admit(Standing::Member, *method), Ok(()));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Tells what the server that the configuration names in `server:` is to this one, which has a
+//! datastore already.
+//!
+//! K3s ignores `server:` then, and so do we; but a card that was copied for the other boards, a
+//! board that began alone by mistake, and one that was left over from a former cluster all have a
+//! file that says where they belong.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use crate::join::enrol::{Dial, is_own};
+use crate::pki;
+use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_settings::config::{Config, ServerUrl, Start};
+
+/// How long one address may take. Nothing waits for it but the question itself.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What the named server is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Named {
+    /// Another member of the same cluster.
+    Fellow,
+    /// Another process with this node's own id: this card is a copy of that one, or that one of
+    /// this.
+    Copy,
+    /// A server of another cluster.
+    OtherCluster(ClusterId),
+}
+
+/// A question to the server that the configuration names.
+#[derive(Clone, Debug)]
+pub struct Question {
+    /// That server.
+    pub server: ServerUrl,
+    /// This node.
+    pub own: pki::Owner,
+    listens: Vec<SocketAddr>,
+    local: Vec<IpAddr>,
+}
+
+impl Question {
+    /// `None` if the configuration names no server.
+    pub fn of(config: &Config, own: pki::Owner) -> Option<Self> {
+        let Start::Join(server) = &config.start else { return None };
+        let listens = config.peer_listen.addresses(&config.node_ips);
+        Some(Self { server: server.clone(), own, listens, local: config.node_ips.clone() })
+    }
+
+    /// `None` if nobody answers there, or only this server itself.
+    pub async fn ask(&self, dial: &dyn Dial) -> Option<Named> {
+        let (host, port) = (self.server.host(), self.server.join_port());
+        let addresses = tokio::time::timeout(ANSWER_TIMEOUT, dial.resolve(host, port)).await;
+        for address in addresses.ok()?.ok()? {
+            if is_own(address, &self.listens, &self.local) {
+                continue;
+            }
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, dial.connect(address)).await;
+            let Ok(Ok(stranger)) = answer else { continue };
+            if let Some(Ok(shown)) = stranger.chain.first().map(pki::Identity::of) {
+                return Some(judge(self.own, shown.cluster, shown.node));
+            }
+        }
+        None
+    }
+}
+
+fn judge(own: pki::Owner, cluster: ClusterId, node: NodeId) -> Named {
+    if cluster != own.cluster {
+        Named::OtherCluster(cluster)
+    } else if node == own.node {
+        Named::Copy
+    } else {
+        Named::Fellow
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_tells_what_the_named_server_is() {
+        let own = pki::Owner { cluster: ClusterId::new(1), node: NodeId::new(7) };
+        let judged = |cluster, node| judge(own, ClusterId::new(cluster), NodeId::new(node));
+        assert_eq!(judged(1, 8), Named::Fellow);
+        assert_eq!(judged(1, 7), Named::Copy);
+        assert_eq!(judged(2, 7), Named::OtherCluster(ClusterId::new(2)));
+    }
+}

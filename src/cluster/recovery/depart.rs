@@ -1,0 +1,193 @@
+//! Lets a server leave its cluster for another one: everything that belongs to the old one is set
+//! aside, and the next start joins.
+//!
+//! ```text
+//! 1  leaving                      asked for; empty
+//! 2  leaving                      names the directory below: from here on there is no way back
+//! 3  former-<old id>-<epoch>/     everything of the old cluster is moved there, file by file
+//! 4  leaving                      removed: the directory is that of a new server
+//! ```
+//!
+//! The old cluster is not told. Its members, if there are any, keep this server on their list until
+//! an operator removes it.
+//!
+//! # Invariants
+//!
+//! - Nothing is moved by who asks, but by the next start, which knows that the configuration leads
+//!   to another cluster.
+//! - A start that finds step 2 repeats step 3, which is the same from wherever it was cut.
+//! - Nothing is deleted or replaced.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::quarantine::move_files;
+use crate::identity;
+use crate::identity::Identity;
+use crate::join::adopt::AdoptError;
+use k3s_server_base::env::Env;
+use k3s_server_base::env::small_file;
+use k3s_server_base::layout::{
+    BACKUPS, BALLAST, DAMAGED_LOG, FORMER, FORMER_TOKENS, GIVEN_UP, LOCK, LOG, QUARANTINE, TLS,
+};
+
+/// The request, in the data directory.
+pub const REQUEST: &str = "leaving";
+
+/// What stays: the lock of the process that moves the rest, room for a full card, and backups.
+const STAYS: [&str; 4] = [REQUEST, LOCK, BALLAST, BACKUPS];
+
+/// What comes in the place of the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Successor {
+    /// That of another cluster.
+    Cluster,
+    /// A backup. The configuration may still have a token from before a rotation.
+    Backup,
+}
+
+/// What was set aside before stays where it is.
+const ASIDE: [&str; 4] = [FORMER, QUARANTINE, GIVEN_UP, DAMAGED_LOG];
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
+    let path = path.to_owned();
+    move |source| AdoptError::Io { path, source }
+}
+
+/// Asks the next start to leave.
+pub async fn ask(env: &Env, dir: &Path) -> Result<(), AdoptError> {
+    let path = dir.join(REQUEST);
+    if is_asked(env, dir)? {
+        return Ok(());
+    }
+    small_file::replace(env, &path, b"").await.map_err(failed(&path))
+}
+
+/// Whether this start is to leave.
+pub fn is_asked(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
+    let path = dir.join(REQUEST);
+    env.disk.exists(&path).map_err(failed(&path))
+}
+
+/// Sets everything aside. Returns where it is.
+pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBuf, AdoptError> {
+    let (disk, request) = (&*env.disk, dir.join(REQUEST));
+    let begun = small_file::read(disk, &request).map_err(failed(&request))?.unwrap_or_default();
+    let name = if begun.is_empty() {
+        // What cannot be read any more can still be set aside.
+        let former = Identity::load(env, dir).ok().flatten();
+        let name = former.map_or_else(
+            || format!("{FORMER}unknown"),
+            |former| format!("{FORMER}{}-{}", former.node, former.epoch),
+        );
+        small_file::replace(env, &request, name.as_bytes()).await.map_err(failed(&request))?;
+        name
+    } else {
+        String::from_utf8_lossy(&begun).into_owned()
+    };
+    let aside = dir.join(&name);
+    disk.create_dir_all(&aside).map_err(failed(&aside))?;
+    disk.sync_dir(dir).map_err(failed(dir))?;
+    for part in [LOG, TLS] {
+        move_files(env, &dir.join(part), &aside.join(part), &|_| true)?;
+    }
+    // Who this server was goes last, so that a look at the directory never finds an identity
+    // without its data.
+    let is_identity = |name: &OsStr| name == OsStr::new(identity::FILE);
+    let stays = |name: &OsStr| successor == Successor::Backup && name == OsStr::new(FORMER_TOKENS);
+    move_files(env, dir, &aside, &|name| belongs(name) && !is_identity(name) && !stays(name))?;
+    move_files(env, dir, &aside, &is_identity)?;
+    disk.remove(&request).map_err(failed(&request))?;
+    disk.sync_dir(dir).map_err(failed(dir))?;
+    Ok(aside)
+}
+
+/// Whether an entry of the data directory is a file of the old cluster.
+fn belongs(name: &OsStr) -> bool {
+    let Some(name) = name.to_str() else { return true };
+    let is_directory = [LOG, TLS].contains(&name) || ASIDE.iter().any(|old| name.starts_with(old));
+    // What takes the old data's place (`import::restore`).
+    !is_directory && !STAYS.contains(&name) && !name.starts_with("import")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::identity::Phase;
+    use k3s_server_base::env::Open;
+    use k3s_server_base::testkit::disk::{Fate, Fault, random};
+    use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
+    use k3s_server_base::types::{ClusterId, NodeId};
+
+    const DIR: &str = "db";
+    const OLD: [&str; 6] =
+        ["wal/0.wal", "state.redb", "tls/ca.key", "tls/peer.crt", "token", "flags"];
+    const STAYING: [&str; 2] = ["ballast", "quarantine-b-3/state.redb"];
+
+    fn world(seed: u64) -> (FaultDisk, Env) {
+        let (disk, dir) = (FaultDisk::with_dir(Path::new(DIR)), Path::new(DIR));
+        let env = testkit::env(&disk, &ManualClock::new(), seed);
+        for sub in ["wal", "tls", "quarantine-b-3"] {
+            env.disk.create_dir_all(&dir.join(sub)).unwrap();
+        }
+        for name in OLD.iter().chain(&STAYING) {
+            let path = dir.join(name);
+            let file = env.disk.open(&path, Open::Create).unwrap();
+            file.write_at(name.as_bytes(), 0).unwrap();
+            testkit::wait(file.sync()).unwrap();
+            env.disk.sync_dir(path.parent().unwrap()).unwrap();
+        }
+        env.disk.sync_dir(dir).unwrap();
+        let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
+        let identity = Identity { cluster, node, epoch: 7, phase: Phase::Member };
+        testkit::wait(identity.store(&env, dir)).unwrap();
+        testkit::wait(ask(&env, dir)).unwrap();
+        (disk, env)
+    }
+
+    fn check(disk: &FaultDisk) {
+        let files: BTreeMap<_, _> =
+            disk.files().into_iter().map(|path| (path.clone(), disk.content(&path))).collect();
+        for name in OLD {
+            let at = Path::new(DIR).join("former-a-7").join(name);
+            assert_eq!(files[&at].as_deref(), Some(name.as_bytes()), "{files:?}");
+        }
+        for name in STAYING {
+            assert!(files.contains_key(&Path::new(DIR).join(name)), "{name}: {files:?}");
+        }
+        assert!(files.contains_key(Path::new("db/former-a-7/node.json")));
+        assert_eq!(files.len(), OLD.len() + STAYING.len() + 1, "{files:?}");
+    }
+
+    #[test]
+    fn leaving_cut_at_every_disk_operation_is_finished_by_the_next_start() {
+        let dir = Path::new(DIR);
+        for nth in 1.. {
+            for seed in 0..4 {
+                let (disk, env) = world(seed);
+                disk.fail(Fault::power_loss(nth));
+                let left = testkit::wait(leave(&env, dir, Successor::Cluster));
+                if let Ok(aside) = left
+                    && !disk.has_failed()
+                {
+                    assert_eq!(aside, dir.join("former-a-7"));
+                    check(&disk);
+                    assert!(20 < nth, "{nth}");
+                    return;
+                }
+                match seed {
+                    0 => disk.power_cut(|_| Fate::KEPT),
+                    1 => disk.power_cut(|_| Fate::LOST),
+                    _ => disk.power_cut(random(Random::new(seed * 1_000 + nth))),
+                }
+                if is_asked(&env, dir).unwrap() {
+                    testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+                }
+                check(&disk);
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Keeps a founder whose card was replaced from founding a second cluster: the members of the first
+//! one call it.
+//!
+//! An empty card with `cluster-init: true` founds a cluster. If it takes the place of a founder's
+//! old card, its cluster lives on without it, and its other members go on looking for it at its
+//! address. So a founder listens for [`LISTEN`] first. Anybody may call there; a call counts once
+//! it has proved that it knows the founder's token. That takes a token that was chosen by the
+//! operator: one that the founder has just made nobody can know.
+//!
+//! The call is the exchange by which a server joins, with the cluster's id in its last message. It
+//! is never answered with credentials.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::join::enrol::{Dial, Enrolment};
+use crate::raft::Member;
+use crate::start_check::HelloBook;
+use crate::start_check::seeker::{Former, Seeker};
+use crate::token::{Password, Token};
+use k3s_server_base::env::{Clock, Env};
+use k3s_server_settings::config::ServerUrl;
+
+/// How long a founder listens: members call every [`CALL_EVERY`].
+pub const LISTEN: Duration = Duration::from_secs(8);
+
+/// Between two calls to members that do not answer.
+pub const CALL_EVERY: Duration = Duration::from_secs(3);
+
+/// Waits for a call. `None` when none came: then there is a cluster to found.
+pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
+    let mut former = book.former();
+    let called = async {
+        let found = former.wait_for(Option::is_some).await.ok()?;
+        found.clone()
+    };
+    tokio::select! {
+        former = called => former,
+        () = clock.sleep(LISTEN) => None,
+    }
+}
+
+/// Calls a member that does not answer as who it was. Whatever comes of it is for the other end to
+/// act on.
+pub async fn call(
+    env: &Env,
+    dial: &Arc<dyn Dial>,
+    seeker: &Seeker,
+    password: &Password,
+    lost: &Member,
+) {
+    for server in lost.peer_urls.iter().filter_map(|url| ServerUrl::parse(url).ok()) {
+        let enrolment = Enrolment {
+            env: env.clone(),
+            dial: Arc::clone(dial),
+            server,
+            token: Token { authority: None, password: password.clone() },
+            is_own: Box::new(|_| false),
+            seeker: Some(seeker.clone()),
+        };
+        if let Err(error) = enrolment.attempt().await {
+            tracing::debug!(%error, "called a lost member");
+        }
+    }
+}

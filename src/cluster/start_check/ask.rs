@@ -1,0 +1,330 @@
+//! Asks the other members what they remember of this node, until there is a verdict.
+//!
+//! # Invariants
+//!
+//! - Nothing is decided here but which nodes to ask, and when: see `verdict`.
+//! - A verdict that no other answer can change ends it at once. The others wait for the members
+//!   that have not answered, a welcome only a little, because one of them may remember more.
+//! - Every round asks all members anew, by the newest membership that an answer has brought, and
+//!   also the nodes that call meanwhile: all others may have been replaced while this node was
+//!   away, or while it asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use prost::Message;
+
+use super::book::{HelloBook, Incarnation};
+use super::verdict::{Own, Said, Verdict, decide};
+use super::wire;
+use crate::identity::Identity;
+use crate::raft::storage::stored;
+use crate::raft::transport::{CallError, Method, Refused, Transport};
+use crate::raft::{self, Member};
+use crate::start_check::lost_quorum::stranded;
+use k3s_server_base::env::Env;
+use k3s_server_base::events::EventId;
+use k3s_server_base::proto::node::{HelloReply, HelloRequest, StoredMembership};
+use k3s_server_base::types::NodeId;
+use k3s_server_base::{announce, versions};
+use k3s_server_store::apply;
+use k3s_server_store::mvcc::Store;
+use k3s_server_store::wal::Wal;
+
+/// How long one other may take. Longer than its own probe of an old incarnation.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a welcome waits for the rest.
+const GRACE: Duration = Duration::from_secs(1);
+/// Between two rounds.
+const PAUSE_FIRST: Duration = Duration::from_millis(100);
+const PAUSE_LAST: Duration = Duration::from_secs(2);
+/// Rounds between two lines of the journal.
+const MENTION_EVERY: u32 = 8;
+
+/// Compares recorded flags with this node's: how they differ, or `None`.
+pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
+
+/// One question to all, under way.
+pub struct Hello {
+    env: Env,
+    transport: Arc<dyn Transport>,
+    book: Arc<HelloBook>,
+    own: Own,
+    /// Its name and addresses now.
+    member: Member,
+    request: Bytes,
+    /// The members, by the newest membership known so far, without this one.
+    others: Vec<Member>,
+    compare: CompareFlags,
+    said: BTreeMap<NodeId, Said>,
+}
+
+/// Everything a [`Hello`] works with.
+pub struct Asked<'a> {
+    /// The world.
+    pub env: &'a Env,
+    /// How others are reached.
+    pub transport: Arc<dyn Transport>,
+    /// Where the others' incarnations are noted.
+    pub book: Arc<HelloBook>,
+    /// This node's identity, with this start counted.
+    pub identity: Identity,
+    /// The number of this run of the process.
+    pub incarnation: u64,
+    /// Its name and addresses now.
+    pub member: &'a Member,
+    /// The state.
+    pub store: &'a Store,
+    /// The log.
+    pub wal: &'a Wal,
+    /// The members as they were told to a node that has no state yet: `join::contacts`.
+    pub contacts: Option<StoredMembership>,
+    /// Compares critical flags.
+    pub compare: CompareFlags,
+}
+
+impl Hello {
+    /// Reads what this node has. The error says what cannot be read.
+    pub fn new(asked: Asked<'_>) -> Result<Self, String> {
+        let Asked { env, transport, book, identity, incarnation, member, store, wal, .. } = asked;
+        let view = store.read().map_err(|error| error.to_string())?;
+        let tail = stored::tail(&view, wal)?;
+        let membership = match (tail.membership.log_id, asked.contacts) {
+            (None, Some(contacts)) => contacts,
+            (_, _) => tail.membership,
+        };
+        let mut known = tail.epochs;
+        for (node, record) in apply::nodes(&view).map_err(|error| error.to_string())? {
+            let epoch = known.entry(node).or_default();
+            *epoch = record.epoch.max(*epoch);
+        }
+        let own = Own {
+            node: identity.node,
+            epoch: identity.epoch,
+            vote: wal.hard_state().vote,
+            last: stored::end(&view, wal),
+            voters: wire::voters(&membership),
+            known,
+            joining: identity.phase.joins(),
+            wire_versions: versions::own().wire.clone(),
+            format: versions::own().format,
+        };
+        let request = HelloRequest {
+            cluster: identity.cluster.get(),
+            epoch: identity.epoch,
+            incarnation,
+            wire_version_min: *versions::own().wire.start(),
+            wire_version_max: *versions::own().wire.end(),
+            release: versions::own().name.to_owned(),
+            self_: Some(raft::wire_member(member)),
+            vote: own.vote.map(wire::wire_vote),
+            last: own.last.map(wire::wire_log_id),
+            probe: false,
+            format: versions::own().format,
+        };
+        if !own.joining {
+            book.meet(own.voters.members.iter().chain(own.known.keys()).copied());
+        }
+        let others = wire::others(&membership, identity.node);
+        let (env, request) = (env.clone(), request.encode_to_vec().into());
+        let (compare, said) = (asked.compare, BTreeMap::new());
+        let is_voter = own.voters.all().contains(&identity.node);
+        let member = Member { learner: !is_voter, ..member.clone() };
+        Ok(Self { env, transport, book, own, member, request, others, compare, said })
+    }
+
+    /// What this node has, as it is compared.
+    pub const fn own(&self) -> &Own {
+        &self.own
+    }
+
+    /// Asks until there is a verdict that is not to wait: never that one.
+    pub async fn run(mut self) -> Verdict {
+        let mut pause = PAUSE_FIRST;
+        let (mut rounds, mut welcome, mut told) = (0u32, None, None);
+        loop {
+            let verdict = self.round().await;
+            if verdict == Verdict::Welcome && self.is_anybody_silent() {
+                // After a power cut all start at once, and whoever remembers more may be the last
+                // to open its port.
+                let now = self.env.clock.now();
+                if now < *welcome.get_or_insert(now + GRACE) {
+                    self.env.clock.sleep(PAUSE_FIRST).await;
+                    continue;
+                }
+            }
+            let Verdict::Wait { missing } = &verdict else { return verdict };
+            if rounds.is_multiple_of(MENTION_EVERY) {
+                self.mention(missing);
+                // In the first round others may still be starting.
+                let text = self.stranded().filter(|text| 0 < rounds && told.as_ref() != Some(text));
+                if let Some(text) = text {
+                    announce!(EventId::MajorityForgot, "{text}");
+                    told = Some(text);
+                }
+            }
+            rounds = rounds.saturating_add(1);
+            self.env.clock.sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_LAST);
+        }
+    }
+
+    /// Whether somebody who may remember this node has not answered.
+    fn is_anybody_silent(&self) -> bool {
+        let others = self.others.iter().filter(|other| !other.learner);
+        !self.own.joining && others.into_iter().any(|other| !self.said.contains_key(&other.id))
+    }
+
+    fn mention(&self, missing: &BTreeSet<NodeId>) {
+        let name = |node: &NodeId| {
+            let other = self.others.iter().find(|other| other.id == *node);
+            other.map_or_else(
+                || node.to_string(),
+                |other| format!("{} ({})", other.name, other.peer_urls.join(", ")),
+            )
+        };
+        let names: Vec<String> = missing.iter().map(name).collect();
+        tracing::info!(
+            "waiting for a majority of the servers before taking part; no answer yet from {}",
+            names.join(", ")
+        );
+    }
+
+    /// What to tell the operator, if the majority that this node waits for cannot come: servers
+    /// that have forgotten what they had promised are back under new ids, and ask to be let in.
+    pub(super) fn stranded(&self) -> Option<String> {
+        if self.own.joining {
+            return None;
+        }
+        let answers = |id: NodeId| self.said.get(&id).is_some_and(|said| !said.earlier);
+        let mut members = self.others.clone();
+        members.push(self.member.clone());
+        let is_member = |id: NodeId| members.iter().any(|member| member.id == id);
+        let mut seen = self.book.seen();
+        seen.retain(|seen| answers(seen.id) && !is_member(seen.id));
+        let (mut forgot, mut there) = (BTreeSet::new(), BTreeSet::from([self.own.node]));
+        for other in &self.others {
+            if answers(other.id) {
+                there.insert(other.id);
+            } else if seen.iter().any(|seen| seen.name == other.name) {
+                forgot.insert(other.id);
+            }
+        }
+        stranded(&members, &forgot, &there)
+    }
+
+    /// Asks everybody once. What the others remembered in earlier rounds still counts.
+    pub(super) async fn round(&mut self) -> Verdict {
+        for said in self.said.values_mut() {
+            said.earlier = true;
+        }
+        let mut calls: FuturesUnordered<_> = self
+            .reachable()
+            .into_iter()
+            .map(|other| {
+                let request = self.request.clone();
+                let call = self.transport.call(&other, Method::Hello, request, CALL_TIMEOUT);
+                async move { (other, call.await) }
+            })
+            .collect();
+        let mut verdict = decide(&self.own, &self.said);
+        let mut grace = None;
+        loop {
+            if verdict != Verdict::Welcome {
+                grace = None;
+            } else if grace.is_none() {
+                grace = Some(self.env.clock.sleep(GRACE));
+            }
+            let answered = match &mut grace {
+                None => calls.next().await,
+                Some(over) => tokio::select! {
+                    biased;
+                    answered = calls.next() => answered,
+                    () = over => None,
+                },
+            };
+            let Some((other, result)) = answered else { return verdict };
+            self.note(&other, result);
+            verdict = decide(&self.own, &self.said);
+            if !verdict.may_change() {
+                return verdict;
+            }
+        }
+    }
+
+    /// Nodes that have called this one since it started, and the other members: the known ones may
+    /// all have moved or been replaced.
+    fn reachable(&self) -> Vec<Member> {
+        let mut reachable = self.book.seen();
+        reachable.retain(|seen| seen.id != self.own.node);
+        for other in &self.others {
+            if reachable.iter().all(|seen| seen.id != other.id) {
+                reachable.push(other.clone());
+            }
+        }
+        reachable
+    }
+
+    /// A newer membership counts from the next round on, if it continues what this node has.
+    fn learn(&mut self, reply: &HelloReply) {
+        if let Some(membership) = &reply.membership {
+            let members = &wire::voters(membership).members;
+            if !self.own.joining && !members.contains(&self.own.node) {
+                return;
+            }
+            if !self.own.joining {
+                self.book.meet(members.iter().copied());
+                self.book.note_told(membership);
+            }
+            let said = self.said.values().map(|said| said.voters.log_id);
+            if said.fold(self.own.voters.log_id, Option::max) < wire::voters(membership).log_id {
+                self.others = wire::others(membership, self.own.node);
+            }
+        }
+    }
+
+    fn note(&mut self, other: &Member, result: Result<Bytes, CallError>) {
+        let said = match result {
+            Ok(reply) => match HelloReply::decode(reply) {
+                Ok(reply) => {
+                    let number = reply.incarnation;
+                    let incarnation = Incarnation { number, member: other.clone() };
+                    self.book.note_incarnation(other.id, 0, incarnation);
+                    self.learn(&reply);
+                    let last = reply.last.as_ref().map(wire::log_id);
+                    if let Some(last) = last.filter(|last| last.leader == self.own.node) {
+                        self.book.note_led_to(last);
+                    }
+                    let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
+                    Some(wire::said(&reply, recorded.and_then(|flags| (self.compare)(flags))))
+                }
+                Err(error) => Some(Said { release: error.to_string(), ..Said::default() }),
+            },
+            Err(CallError::Refused(refused)) => refusal(refused),
+            Err(CallError::Unreachable(_) | CallError::Interrupted(_)) => None,
+        };
+        if let Some(said) = said {
+            self.said.insert(other.id, said);
+        }
+    }
+}
+
+/// What a refusal says of us, if it will not change by asking again.
+fn refusal(refused: Refused) -> Option<Said> {
+    match refused {
+        Refused::Removed(reason) => Some(Said { retired: Some(reason), ..Said::default() }),
+        Refused::Duplicate(found) => Some(Said { duplicate: Some(found), ..Said::default() }),
+        Refused::Incompatible(found) => Some(Said { release: found, ..Said::default() }),
+        // It may be behind, or starting; the others know.
+        Refused::NotReady(_)
+        | Refused::NotAMember
+        | Refused::WrongCluster(_)
+        | Refused::Malformed(_)
+        | Refused::Busy
+        | Refused::NotLeader(_) => None,
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds members that have moved: a member that has heard from one knows where it is, and tells the
+//! others.
+//!
+//! Two members that get other addresses at the same moment know each other's old ones only. A third
+//! one, which both have greeted from their new addresses, knows both.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+
+use super::wire;
+use crate::raft::Member;
+use crate::raft::transport::{Method, Transport};
+use k3s_server_base::proto::node::HelloReply;
+use k3s_server_base::types::{ClusterId, NodeId};
+
+/// How long one other may take.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks for members that cannot be reached. See the module documentation.
+#[derive(Clone)]
+pub struct Finder {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// This node.
+    pub node: NodeId,
+    /// The number of this run of the process.
+    pub incarnation: u64,
+    /// How others are reached.
+    pub transport: Arc<dyn Transport>,
+}
+
+impl Finder {
+    /// Where members are that `via` has heard from since it started; nothing if it does not answer.
+    pub async fn ask(&self, via: &Member) -> Vec<Member> {
+        let seen = self.probe(via).await.unwrap_or_default().seen;
+        seen.iter().map(|member| wire::member(member, false)).collect()
+    }
+
+    /// Which of these answer as who they are.
+    pub async fn answering(&self, members: &[Member]) -> BTreeSet<NodeId> {
+        let asked = members.iter().filter(|member| member.id != self.node);
+        let asked = asked.map(|member| async { (member.id, self.probe(member).await.is_some()) });
+        let answers = futures_util::future::join_all(asked).await;
+        answers.into_iter().filter(|(_, answered)| *answered).map(|(id, _)| id).collect()
+    }
+
+    async fn probe(&self, to: &Member) -> Option<HelloReply> {
+        let probe = wire::probe(self.cluster, self.node, self.incarnation);
+        let answer = self.transport.call(to, Method::Hello, probe, ANSWER_TIMEOUT).await;
+        HelloReply::decode(answer.ok()?).ok()
+    }
+}

@@ -1,0 +1,44 @@
+//! Asks the others, before a node takes part, whether it still is what they remember; and answers
+//! the same question.
+//!
+//! # Shape
+//!
+//! - [`verdict`]: what the answers mean. Pure.
+//! - [`ask`]: gathers answers until there is a verdict.
+//! - [`history`]: whose data is older, by who has heard of whom. Pure.
+//! - [`find`]: asks for members that have moved.
+//! - [`inquire`]: asks on behalf of a node that runs.
+//! - [`book`]: what this node remembers of the others. [`witness`] fills it from what they promise.
+//! - [`answer`]: answers, from the card, also while this node is asking itself: a whole cluster
+//!   that lost power comes back in any order.
+//!
+//! # Not here
+//!
+//! What follows from a verdict: `quarantine` for a node that has forgotten, the assembly for the
+//! rest.
+
+pub mod answer;
+pub mod ask;
+pub mod book;
+pub mod find;
+pub mod history;
+pub mod inquire;
+pub mod lost_quorum;
+pub mod seeker;
+pub mod verdict;
+pub mod witness;
+
+mod wire;
+
+#[cfg(test)]
+mod tests;
+
+pub use answer::Answerer;
+pub use ask::{Asked, Hello};
+pub use book::HelloBook;
+pub use find::Finder;
+pub use history::Voters;
+pub use inquire::{Inquirer, Outdated};
+pub use verdict::{Forgotten, Own, Verdict};
+pub use wire::{members, others};
+pub use witness::Witness;

@@ -1,0 +1,59 @@
+//! What a member says of itself when it looks for another one: see `former`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use k3s_server_base::types::ClusterId;
+use k3s_server_settings::config::{PEER_PORT, ServerUrl};
+
+/// What a member that looks for another one says of itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Seeker {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Where it answers other servers.
+    pub urls: Vec<String>,
+}
+
+/// A member of a cluster that looks for this server, and has proved that it knows the token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Former {
+    /// Where it called from.
+    pub address: IpAddr,
+    /// What it said.
+    pub seeker: Seeker,
+}
+
+impl Former {
+    /// Where to join it: at the address that it called from, if it answers there, because the way
+    /// back is known to work. `None` if nothing makes a URL.
+    pub fn server(&self) -> Option<ServerUrl> {
+        let urls = self.seeker.urls.iter().filter_map(|url| ServerUrl::parse(url).ok());
+        let urls: Vec<ServerUrl> = urls.collect();
+        let caller = self.address.to_string();
+        let same = urls.iter().find(|url| url.host() == caller).or(urls.first());
+        same.cloned().or_else(|| {
+            let usual = SocketAddr::new(self.address, PEER_PORT);
+            ServerUrl::parse(&format!("https://{usual}")).ok()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_is_joined_where_it_called_from_if_it_answers_there() {
+        for (address, urls, expected) in [
+            ("10.0.0.2", &["https://10.9.0.2:2380", "https://10.0.0.2:2390"][..], "10.0.0.2:2390"),
+            ("127.0.0.1", &["https://127.0.9.2:2380"], "127.0.9.2:2380"),
+            ("10.0.0.2", &["nonsense"], "10.0.0.2:2380"),
+            ("fd00::2", &[], "[fd00::2]:2380"),
+        ] {
+            let urls = urls.iter().map(|url| (*url).to_owned()).collect();
+            let seeker = Seeker { cluster: ClusterId::new(1), urls };
+            let former = Former { address: address.parse().unwrap(), seeker };
+            assert_eq!(former.server().unwrap().to_string(), format!("https://{expected}"));
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! One description of a running server, for every place that shows one: `status` (over gRPC),
+//! D-Bus, the metrics page, systemd's status line.
+//!
+//! # Shape
+//!
+//! [`NodeStatus`] costs little and reads no store, so it can be looked at whenever something
+//! changes. [`Stored`] is what the store adds. Both are facts; each of those who show them has its
+//! own units and sentences. That writes wait is said in one sentence everywhere: [`Outage`], also
+//! of a server that does not take part yet.
+//!
+//! # Invariants
+//!
+//! - What two of them show is read here, so that they cannot disagree.
+
+use std::collections::BTreeSet;
+use std::time::{Instant, SystemTime};
+
+use crate::raft::{self, Member, Node, Role};
+use k3s_server_base::env::{Clock, host};
+use k3s_server_base::events::trouble::{self, Trouble};
+use k3s_server_base::metrics::MICROS;
+use k3s_server_base::metrics::backups;
+use k3s_server_base::metrics::today::{TODAY, Written};
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::types::{LogIndex, NodeId, Revision};
+use k3s_server_settings::critical_flags::date;
+use k3s_server_store::mvcc::{Counts, Store, StoreError, StoreSize};
+use k3s_server_store::wal;
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default)]
+pub struct NodeStatus {
+    /// Its place in the cluster, and how far it is in the log.
+    pub status: raft::Status,
+    /// What it has done since its start.
+    pub raft: raft::Stats,
+    /// What its log has done, and the pace of its card.
+    pub log: wal::Stats,
+    /// What was handed to the card today.
+    pub written: Written,
+    /// The last error in the journal since the start.
+    pub last_error: Option<Trouble>,
+    /// What the owner should know for as long as this server runs.
+    pub notice: Option<String>,
+    /// What is known of the cluster's backups.
+    pub backups: backups::Seen,
+    /// Why writes wait, if they have for a while.
+    pub outage: Option<Outage>,
+}
+
+/// Writes wait: since when, and for which servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outage {
+    /// Since when.
+    pub since: Instant,
+    /// Servers with a vote.
+    pub voters: usize,
+    /// Those of them that do not answer, each with the place where it was looked for.
+    pub silent: Vec<(String, String)>,
+}
+
+/// The store at one moment.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// Of its file.
+    pub size: StoreSize,
+    /// How much is in it.
+    pub counts: Counts,
+    /// The newest revision.
+    pub revision: Revision,
+    /// That of the last compaction.
+    pub compacted: Revision,
+    /// The last entry that it has.
+    pub applied: LogIndex,
+    /// Alarms anywhere in the cluster.
+    pub alarms: Vec<(NodeId, AlarmType)>,
+    /// Whether writes to its file wait for room on a full card.
+    pub starved: bool,
+}
+
+/// Whether clients can write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writes {
+    /// There is a leader, which takes them.
+    Served,
+    /// Nobody leads: they wait, until their deadlines.
+    Wait,
+}
+
+/// What a running node is, as others see it: who leads without a majority leads nobody.
+pub fn status(node: &Node) -> raft::Status {
+    let mut status = node.status();
+    if node.silence().borrow().is_some() {
+        status.leader = None;
+        if status.role == Role::Leader {
+            status.role = Role::Candidate;
+        }
+    }
+    status
+}
+
+impl Outage {
+    /// Of a running node.
+    pub fn of(node: &Node) -> Option<Self> {
+        let silence = node.silence().borrow().clone()?;
+        Some(Self::among(&node.status().members, silence.since, &silence.silent))
+    }
+
+    /// Among these members.
+    pub fn among(members: &[Member], since: Instant, silent: &BTreeSet<NodeId>) -> Self {
+        let voters = || members.iter().filter(|member| !member.learner);
+        let place = |member: &Member| {
+            let url = member.peer_urls.first().map_or("", String::as_str);
+            (member.name.clone(), url.trim_start_matches("https://").to_owned())
+        };
+        let silent = voters().filter(|member| silent.contains(&member.id)).map(place);
+        let mut silent: Vec<_> = silent.collect();
+        silent.sort();
+        Self { since, voters: voters().count(), silent }
+    }
+
+    /// In one line: that writes wait, for whom, and since when.
+    pub fn sentence(&self, clock: &dyn Clock) -> String {
+        // By the clock of now: it may have been set since.
+        let ago = clock.now().saturating_duration_since(self.since);
+        let since = date(clock.wall().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
+        let names: Vec<String> =
+            self.silent.iter().map(|(name, place)| format!("{name} ({place})")).collect();
+        let whom = match self.missing() {
+            0 => "the servers to agree on a leader".to_owned(),
+            _ if names.is_empty() => "a majority of the servers".to_owned(),
+            _ if names.len() == 1 => names.join(""),
+            missing => format!("{missing} of {}", names.join(", ")),
+        };
+        format!("writes wait for {whom}, since {since}")
+    }
+
+    /// How many more have to answer for a majority.
+    fn missing(&self) -> usize {
+        (self.silent.len() + self.voters / 2 + 1).saturating_sub(self.voters)
+    }
+
+    /// What helps.
+    pub fn remedy(&self) -> &'static str {
+        if self.missing() == 0 {
+            "wait; if it lasts, look whether each server reaches port 2380 of the others"
+        } else {
+            "start them, and look whether port 2380 is reachable between the servers; if their addresses have changed, write `server: https://ADDRESS:6443` with the address that one of them has now into /etc/k3s/config.yaml here, and run `systemctl restart k3s-server`"
+        }
+    }
+}
+
+impl NodeStatus {
+    /// Of this server now.
+    pub fn of(node: &Node) -> Self {
+        Self {
+            outage: Outage::of(node),
+            status: status(node),
+            raft: node.stats(),
+            log: node.wal().stats(),
+            written: written_today(node.env().clock.wall()),
+            last_error: trouble::last(),
+            notice: trouble::standing(),
+            backups: backups::seen(),
+        }
+    }
+
+    /// With what is in the store.
+    pub fn with_store(node: &Node) -> (Self, Result<Stored, StoreError>) {
+        let stored = Stored::read(node.store());
+        let mut node_status = Self::of(node);
+        if let Ok(stored) = &stored {
+            // The store knows at once what Raft's status shows a moment later.
+            let status = &mut node_status.status;
+            status.applied = status.applied.max(stored.applied);
+            status.committed = status.committed.max(stored.applied);
+        }
+        (node_status, stored)
+    }
+
+    /// Whether clients can write.
+    pub const fn writes(&self) -> Writes {
+        if self.status.leader.is_some() { Writes::Served } else { Writes::Wait }
+    }
+
+    /// This share of the log's barriers was as fast as that, in microseconds; 0 before the first
+    /// one.
+    pub fn barrier_micros(&self, share: f64) -> u64 {
+        let barriers = &self.log.barrier_micros;
+        if barriers.count == 0 { 0 } else { barriers.quantile(share) }
+    }
+
+    /// The same in seconds, and finite: what is above all buckets counts as their end.
+    pub fn barrier_seconds(&self, share: f64) -> f64 {
+        let last = MICROS[MICROS.len() - 1];
+        #[allow(clippy::cast_precision_loss, reason = "far below 2^52 microseconds")]
+        let seconds = self.barrier_micros(share).min(last) as f64 / 1e6;
+        seconds
+    }
+}
+
+impl Stored {
+    fn read(store: &Store) -> Result<Self, StoreError> {
+        let view = store.read()?;
+        let alarms = view.alarms()?.into_iter();
+        let known = |(member, kind)| Some((member, AlarmType::try_from(kind).ok()?));
+        Ok(Self {
+            size: store.size()?,
+            counts: view.counts()?,
+            revision: view.revision(),
+            compacted: view.compacted(),
+            applied: view.applied().map_or(LogIndex::new(0), |id| id.index),
+            alarms: alarms.filter_map(known).collect(),
+            starved: *store.starved().borrow(),
+        })
+    }
+}
+
+/// What was handed to the card today. Somebody has to ask now and then for midnight to be noticed.
+pub fn written_today(wall: SystemTime) -> Written {
+    TODAY.look(wall, host::written_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::metrics::Histogram;
+    use k3s_server_base::testkit::ManualClock;
+
+    #[test]
+    fn outage_names_those_who_are_missing_and_since_when() {
+        let clock = ManualClock::new();
+        let member = |id: u64| Member {
+            id: NodeId::new(id),
+            name: format!("pi-{id}"),
+            peer_urls: vec![format!("https://10.0.0.{id}:2380")],
+            ..Member::default()
+        };
+        let said = |voters: u64, silent: &[u64]| {
+            let members: Vec<Member> = (1..=voters).map(member).collect();
+            let silent = silent.iter().copied().map(NodeId::new).collect();
+            Outage::among(&members, clock.now(), &silent).sentence(&clock)
+        };
+        let since = date(clock.wall());
+        for (voters, silent, expected) in [
+            (2, &[2][..], "pi-2 (10.0.0.2:2380)"),
+            (3, &[2, 3], "1 of pi-2 (10.0.0.2:2380), pi-3 (10.0.0.3:2380)"),
+            (4, &[2, 3], "1 of pi-2 (10.0.0.2:2380), pi-3 (10.0.0.3:2380)"),
+            (
+                5,
+                &[2, 3, 4],
+                "1 of pi-2 (10.0.0.2:2380), pi-3 (10.0.0.3:2380), pi-4 (10.0.0.4:2380)",
+            ),
+            (3, &[3], "the servers to agree on a leader"),
+            (3, &[], "the servers to agree on a leader"),
+            // One that joins knows nobody yet.
+            (0, &[], "a majority of the servers"),
+        ] {
+            assert_eq!(said(voters, silent), format!("writes wait for {expected}, since {since}"));
+        }
+    }
+
+    #[test]
+    fn barriers_are_told_in_seconds_and_finite() {
+        let barriers = Histogram::new(&MICROS);
+        let node_status = |barriers: &Histogram| NodeStatus {
+            log: wal::Stats { barrier_micros: barriers.snapshot(), ..wal::Stats::default() },
+            ..NodeStatus::default()
+        };
+        assert!(node_status(&barriers).barrier_seconds(0.99).abs() < f64::EPSILON);
+        barriers.observe(900);
+        assert!((node_status(&barriers).barrier_seconds(0.5) - 0.001).abs() < 1e-9);
+        barriers.observe(u64::MAX / 2);
+        assert!(node_status(&barriers).barrier_seconds(0.99) < 60.0);
+    }
+}

@@ -1,0 +1,224 @@
+//! Gives the cluster another token while it runs.
+//!
+//! The new password is written into the datastore, sealed with a key that only the cluster's
+//! servers have. Every server reads it there and replaces its own token file, at once or when it
+//! comes back. The key of the value is an ordinary one, beside those under which K3s keeps its own,
+//! so a rotation needs nothing of the cluster but a write.
+//!
+//! # Invariants
+//!
+//! - Who can read the datastore, or a backup of it, does not learn the password.
+//! - A configuration with a token that was once the cluster's is not refused.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use ring::{aead, hkdf};
+
+use super::former_tokens;
+use super::{AuthorityHash, ObtainError, Password, Token};
+use crate::pki::Pki;
+use crate::raft::Node;
+use k3s_server_base::env::{Entropy, Env};
+use k3s_server_base::layout::FORMER_TOKENS;
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+/// Where the datastore has it.
+pub const KEY: &[u8] = b"/k3s-server/token";
+
+/// Where one is kept that K3s is about to get.
+pub const NEXT: &[u8] = b"/k3s-server/token.next";
+
+/// Of the value: this byte, the salt, and what was sealed.
+const VERSION: u8 = 1;
+const SALT_BYTES: usize = 32;
+const PURPOSE: &[u8] = b"k3s-server token";
+
+/// A rotation happens once in a while; this is how soon the other servers know.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The password that lets others in now. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Current(Arc<RwLock<Password>>);
+
+impl Current {
+    /// Until the first rotation.
+    pub fn new(password: Password) -> Self {
+        Self(Arc::new(RwLock::new(password)))
+    }
+
+    /// As it is now.
+    pub fn password(&self) -> Password {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, password: Password) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = password;
+    }
+}
+
+/// One key seals one message: its salt is new each time.
+fn key(authority_key: &[u8], salt: &[u8]) -> aead::LessSafeKey {
+    let root = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(authority_key);
+    let derived = root.expand(&[PURPOSE], &aead::CHACHA20_POLY1305).map(aead::UnboundKey::from);
+    match derived {
+        Ok(key) => aead::LessSafeKey::new(key),
+        Err(_) => unreachable!("HKDF gives 32 bytes, far from its limit of 8,160"),
+    }
+}
+
+fn nonce() -> aead::Nonce {
+    aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])
+}
+
+/// The value for [`KEY`]. `authority_key` is the cluster's `ca.key` as it is on every server.
+pub fn seal(
+    entropy: &dyn Entropy,
+    authority_key: &[u8],
+    authority: AuthorityHash,
+    password: &Password,
+) -> Vec<u8> {
+    let mut salt = [0; SALT_BYTES];
+    entropy.fill(&mut salt);
+    let mut sealed = password.expose().as_bytes().to_vec();
+    let about = aead::Aad::from(authority.bytes());
+    let done = key(authority_key, &salt).seal_in_place_append_tag(nonce(), about, &mut sealed);
+    assert!(done.is_ok(), "a password is far shorter than what can be sealed");
+    [&[VERSION][..], &salt, &sealed].concat()
+}
+
+/// The password in a value; `None` if it is not one that this cluster's servers have sealed.
+pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Option<Password> {
+    let (&[VERSION], rest) = value.split_first_chunk::<1>()? else { return None };
+    let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
+    let (mut sealed, about) = (sealed.to_vec(), aead::Aad::from(authority.bytes()));
+    let plain = key(authority_key, salt).open_in_place(nonce(), about, &mut sealed).ok()?;
+    Some(Token::parse(std::str::from_utf8(plain).ok()?).ok()?.password)
+}
+
+/// The password of the last rotation in this state, which a [`Follower`] may not have taken yet.
+pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreError> {
+    let (Some(found), Ok(Some(key))) = (view.get(KEY, None)?, pki.authority_key_pem()) else {
+        return Ok(None);
+    };
+    Ok(open(&key, AuthorityHash::of(pki.authority_pem().as_bytes()), &found.value))
+}
+
+/// What a server needs to follow a rotation.
+pub struct Follower {
+    /// Where its token is kept.
+    pub dir: PathBuf,
+    /// The cluster's authority.
+    pub pki: Pki,
+    /// What the join door compares with.
+    pub current: Current,
+}
+
+impl Follower {
+    /// Looks whenever something was written, for as long as the node runs.
+    pub async fn follow(self, node: Node) {
+        let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
+        let (mut looked_at, mut seen) = (None, None);
+        while status.has_changed().is_ok() {
+            let applied = status.borrow().applied;
+            if looked_at.replace(applied) != Some(applied) {
+                match value(&node) {
+                    Ok(found) if found != seen => {
+                        self.take(node.env(), found.as_deref()).await;
+                        seen = found;
+                    }
+                    Ok(_) => {}
+                    Err(error) => tracing::debug!(%error, "the cluster's token cannot be read"),
+                }
+            }
+            clock.sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    async fn take(&self, env: &Env, value: Option<&[u8]>) {
+        let (Some(value), Ok(Some(key))) = (value, self.pki.authority_key_pem()) else { return };
+        let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
+        let Some(password) = open(&key, authority, value) else {
+            tracing::warn!("the datastore holds a token that is not this cluster's; it is ignored");
+            return;
+        };
+        let before = self.current.password();
+        if before.equals(&password) {
+            return;
+        }
+        match replace(env, &self.dir, &before, Token::full(authority, password.clone())).await {
+            Ok(()) => {
+                self.current.set(password);
+                tracing::info!("the cluster has a new token; other servers join with that one");
+            }
+            Err(error) => tracing::error!(%error, "the cluster's new token was not kept"),
+        }
+    }
+}
+
+fn value(node: &Node) -> Result<Option<Vec<u8>>, StoreError> {
+    Ok(node.store().read()?.get(KEY, None)?.map(|found| found.value.to_vec()))
+}
+
+/// The former one first: a power cut in between leaves a token that is both.
+async fn replace(
+    env: &Env,
+    dir: &Path,
+    before: &Password,
+    token: Token,
+) -> Result<(), ObtainError> {
+    former_tokens::add(env, dir, before.expose())
+        .await
+        .map_err(|source| ObtainError::Io { path: dir.join(FORMER_TOKENS), source })?;
+    super::store(env, dir, &token).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::env::host;
+    use k3s_server_base::testkit::SeededEntropy;
+
+    fn password(text: &str) -> Password {
+        Token::parse(text).unwrap().password
+    }
+
+    #[test]
+    fn only_the_clusters_own_servers_read_the_password() {
+        let (entropy, authority) = (SeededEntropy::new(1), AuthorityHash::of(b"ca"));
+        let wanted = password("a-new-long-random-text");
+        let value = seal(&entropy, b"key", authority, &wanted);
+
+        assert!(open(b"key", authority, &value).unwrap().equals(&wanted));
+        assert!(open(b"other key", authority, &value).is_none());
+        assert!(open(b"key", AuthorityHash::of(b"other"), &value).is_none());
+        for at in 0..value.len() {
+            let mut bad = value.clone();
+            bad[at] ^= 1;
+            assert!(open(b"key", authority, &bad).is_none(), "byte {at}");
+            assert!(open(b"key", authority, &value[..at]).is_none(), "cut at {at}");
+        }
+        assert_ne!(value, seal(&entropy, b"key", authority, &wanted));
+    }
+
+    #[tokio::test]
+    async fn configuration_with_a_former_token_is_still_good() {
+        let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
+        let (first, second) = (password("the-first-password"), password("the-second-password"));
+        let authority = AuthorityHash::of(b"ca");
+        let configured = Token { authority: None, password: first.clone() };
+        crate::token::establish(&env, dir.path(), Some(&configured), authority).await.unwrap();
+
+        for _ in 0..2 {
+            let new = Token::full(authority, second.clone());
+            replace(&env, dir.path(), &first, new).await.unwrap();
+        }
+
+        let kept =
+            crate::token::establish(&env, dir.path(), Some(&configured), authority).await.unwrap();
+        assert!(kept.password.equals(&second));
+        let wrong = Token { authority: None, password: password("never-the-clusters") };
+        assert!(crate::token::establish(&env, dir.path(), Some(&wrong), authority).await.is_err());
+    }
+}

@@ -1,0 +1,90 @@
+//! Seals a secret with the token's password, for files that leave the card: a backup carries the
+//! cluster's authority in this way.
+//!
+//! Whoever has the file can try passwords for as long as he likes, so each try is made to cost a
+//! Pi about a second. A token that the cluster has made itself is beyond guessing anyhow.
+
+use std::num::NonZeroU32;
+
+use prost::Message;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::pbkdf2;
+use thiserror::Error;
+
+use super::Password;
+use k3s_server_base::env::Env;
+use k3s_server_base::proto::node::Sealed;
+
+/// Rounds of PBKDF2 with SHA-256, as recommended for passwords.
+const ROUNDS: u32 = 600_000;
+/// A file that asks for more was not written by us, and would keep a board busy for minutes.
+const ROUNDS_MAX: u32 = 10_000_000;
+const SALT_BYTES: usize = 16;
+
+/// Why a seal stays closed.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum NotOpened {
+    /// Another password, or a file that was changed.
+    #[error("the token does not open it")]
+    Password,
+    /// Nothing that this release has written.
+    #[error("it is damaged, or sealed by a later release")]
+    Unknown,
+}
+
+fn key(password: &Password, salt: &[u8], rounds: NonZeroU32) -> Option<LessSafeKey> {
+    let mut key = [0; 32];
+    let secret = password.expose().as_bytes();
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, secret, &mut key);
+    UnboundKey::new(&CHACHA20_POLY1305, &key).ok().map(LessSafeKey::new)
+}
+
+/// Seals `secret`. `about` is not secret, and the seal opens only beside it. Takes a second.
+pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<u8> {
+    let (mut salt, mut nonce) = ([0; SALT_BYTES], [0; NONCE_LEN]);
+    env.entropy.fill(&mut salt);
+    env.entropy.fill(&mut nonce);
+    let rounds = NonZeroU32::MIN.saturating_add(ROUNDS - 1);
+    let mut sealed = secret.to_vec();
+    let done = key(password, &salt, rounds).and_then(|key| {
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        key.seal_in_place_append_tag(nonce, Aad::from(about), &mut sealed).ok()
+    });
+    assert!(done.is_some(), "a key of 32 bytes seals a few kilobytes");
+    let (salt, nonce) = (salt.to_vec().into(), nonce.to_vec().into());
+    Sealed { rounds: ROUNDS, salt, nonce, sealed: sealed.into() }.encode_to_vec()
+}
+
+/// Opens what [`seal`] has sealed.
+pub fn open(password: &Password, about: &[u8], sealed: &[u8]) -> Result<Vec<u8>, NotOpened> {
+    let Sealed { rounds, salt, nonce, sealed } =
+        Sealed::decode(sealed).map_err(|_| NotOpened::Unknown)?;
+    let mut sealed = sealed.to_vec();
+    let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX);
+    let nonce = Nonce::try_assume_unique_for_key(&nonce).map_err(|_| NotOpened::Unknown)?;
+    let key = key(password, &salt, rounds.ok_or(NotOpened::Unknown)?).ok_or(NotOpened::Unknown)?;
+    let secret = key.open_in_place(nonce, Aad::from(about), &mut sealed);
+    secret.map(|secret| secret.to_vec()).map_err(|_| NotOpened::Password)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Token;
+    use super::*;
+    use k3s_server_base::env::host;
+
+    #[test]
+    fn only_the_password_opens_it_and_only_as_it_was() {
+        let password = |text| Token::parse(text).unwrap().password;
+        let right = password("a-password-of-somebody");
+        let sealed = seal(&host::env(), &right, b"cluster", b"secret");
+        assert!(!sealed.windows(6).any(|part| part == b"secret"));
+        assert_eq!(open(&right, b"cluster", &sealed).unwrap(), b"secret");
+        let wrong = open(&password("another-password"), b"cluster", &sealed);
+        assert_eq!(wrong, Err(NotOpened::Password));
+        assert_eq!(open(&right, b"another", &sealed), Err(NotOpened::Password));
+        assert_eq!(open(&right, b"cluster", &sealed[..9]), Err(NotOpened::Unknown));
+        let greedy = Sealed { rounds: u32::MAX, ..Sealed::decode(&sealed[..]).unwrap() };
+        assert_eq!(open(&right, b"cluster", &greedy.encode_to_vec()), Err(NotOpened::Unknown));
+    }
+}

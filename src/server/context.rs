@@ -1,0 +1,76 @@
+//! What outlasts the lives of a node, and is shared by them.
+
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::error::RunError;
+use super::host::dbus::DbusState;
+use super::metrics_server::MetricsServer;
+use k3s_server_appliance::telemetry::repeat::Repeats;
+use k3s_server_base::env::Env;
+use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
+use k3s_server_cluster::listen::Inherited;
+use k3s_server_settings::config::Loaded;
+
+/// What every life of a server shares.
+pub(super) struct ProcessContext {
+    pub(super) env: Env,
+    pub(super) notifier: Notifier,
+    pub(super) shutdown: Shutdown,
+    pub(super) phases: Phases,
+    pub(super) dbus_state: Arc<DbusState>,
+    pub(super) metrics_server: MetricsServer,
+    pub(super) repeats: Repeats,
+    /// Of the process before this one; for the first life.
+    pub(super) inherited: Inherited,
+    /// For the process after this one.
+    pub(super) sockets: Sockets,
+}
+
+/// The sockets for clients once more, from the moment when they listen.
+#[derive(Default)]
+pub(super) struct Sockets(Mutex<Vec<OwnedFd>>);
+
+impl Sockets {
+    pub(super) fn hold(&self, sockets: Vec<OwnedFd>) {
+        *self.held() = sockets;
+    }
+
+    pub(super) fn take(&self) -> Vec<OwnedFd> {
+        std::mem::take(&mut *self.held())
+    }
+
+    fn held(&self) -> MutexGuard<'_, Vec<OwnedFd>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ProcessContext {
+    pub(super) fn new(
+        loaded: &Loaded,
+        env: Env,
+        notifier: Notifier,
+        phases: Phases,
+        repeats: Repeats,
+    ) -> Result<Self, RunError> {
+        let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases)?);
+        let (shutdown, metrics_server) = (Shutdown::new(), MetricsServer::new(&env, &phases));
+        let (inherited, sockets) = (Inherited::default(), Sockets::default());
+        Ok(Self {
+            env,
+            notifier,
+            shutdown,
+            phases,
+            dbus_state,
+            metrics_server,
+            repeats,
+            inherited,
+            sockets,
+        })
+    }
+
+    /// The same, with sockets that clients know already.
+    pub(super) fn inheriting(self, inherited: Inherited) -> Self {
+        Self { inherited, ..self }
+    }
+}

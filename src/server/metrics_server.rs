@@ -1,0 +1,179 @@
+//! The port for metrics and health, from the first second of the process to its last.
+//!
+//! A server may wait for others for hours, or begin anew. Whoever looks at it hears that, and not
+//! nothing: it is alive, and not ready, for this reason.
+//!
+//! # Shape
+//!
+//! [`MetricsServer::open`] takes the port, and takes another one when the server has moved. What is
+//! shown comes from whichever node runs now ([`MetricsServer::show`]); before there is one, from
+//! the phase of the start.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::wiring::health::Health;
+use super::wiring::metrics::{NodeMetrics, nobody_leads};
+use k3s_server_api::etcd;
+use k3s_server_appliance::data_dir::scrub::ScrubMetrics;
+use k3s_server_appliance::telemetry::http::{self, Version};
+use k3s_server_base::env::Env;
+use k3s_server_base::metrics::{Metrics, Page, Versions};
+use k3s_server_base::systemd::Phases;
+use k3s_server_cluster::listen::{Caps, ListenError, Listeners, Security};
+use k3s_server_cluster::peers::Peers;
+use k3s_server_settings::config::Config;
+
+/// A part of the page that comes and goes with its node.
+struct Slot<T>(Arc<Mutex<Option<T>>>);
+
+impl<T> Clone for Slot<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Default for Slot<T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<T> fmt::Debug for Slot<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Slot")
+    }
+}
+
+impl<T: Clone> Slot<T> {
+    fn put(&self, part: Option<T>) {
+        *self.lock() = part;
+    }
+
+    /// A copy, so that nobody waits for a page that is being written.
+    fn part(&self) -> Option<T> {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T: Collector + Clone> Collector for Slot<T> {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.part().map_or(Ok(()), |part| part.encode(encoder))
+    }
+}
+
+/// The node's part: without a node nobody leads.
+#[derive(Debug)]
+struct OfNode(Slot<NodeMetrics>);
+
+impl Collector for OfNode {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        match self.0.part() {
+            Some(node) => node.encode(encoder),
+            None => nobody_leads(&mut Page::new(encoder)),
+        }
+    }
+}
+
+/// A port that is served.
+struct Open {
+    addresses: Vec<SocketAddr>,
+    _stop: oneshot::Sender<()>,
+    serving: JoinHandle<()>,
+}
+
+/// See the module documentation.
+pub(super) struct MetricsServer {
+    pub(super) metrics: Arc<Metrics>,
+    node: Slot<NodeMetrics>,
+    peers: Slot<Peers>,
+    scrub: Slot<ScrubMetrics>,
+    health: Arc<Health>,
+    open: tokio::sync::Mutex<Option<Open>>,
+}
+
+impl MetricsServer {
+    pub(super) fn new(env: &Env, phases: &Phases) -> Self {
+        let versions =
+            Versions { server: etcd::VERSION, cluster: "3.6", daemon: env!("CARGO_PKG_VERSION") };
+        let mut metrics = Metrics::new(versions, env.clock.wall());
+        let (node, peers, scrub) = (Slot::default(), Slot::default(), Slot::default());
+        metrics.collect(OfNode(node.clone()));
+        metrics.collect(peers.clone());
+        metrics.collect(scrub.clone());
+        let health = Arc::new(Health::new(phases.watch()));
+        let (metrics, open) = (Arc::new(metrics), tokio::sync::Mutex::default());
+        Self { metrics, node, peers, scrub, health, open }
+    }
+
+    /// Takes the port that the configuration names, unless this process has it already.
+    pub(super) async fn open(&self, config: &Config) -> Result<(), ListenError> {
+        let addresses = config.metrics_listen.addresses(&config.node_ips);
+        let mut open = self.open.lock().await;
+        if open.as_ref().is_some_and(|open| open.addresses == addresses) {
+            return Ok(());
+        }
+        if let Some(former) = open.take() {
+            former.serving.abort();
+            // Its port is free when it is gone.
+            drop(former.serving.await);
+        }
+        let listeners = Listeners::bind(&addresses, Security::PlainReadOnly, "metrics and health")?;
+        let incoming = listeners.accept(Caps::OBSERVERS, self.metrics.connections.clone());
+        let (stop, stopped) = oneshot::channel();
+        // Also when the sender is dropped, with this.
+        let serving =
+            tokio::spawn(http::serve(incoming, self.pages(), async { drop(stopped.await) }));
+        *open = Some(Open { addresses, _stop: stop, serving });
+        Ok(())
+    }
+
+    /// What the port shows. The client port has the same pages.
+    pub(super) fn pages(&self) -> axum::Router {
+        let version = Version {
+            server: etcd::VERSION,
+            cluster: etcd::CLUSTER_VERSION,
+            storage: etcd::CLUSTER_VERSION,
+        };
+        let health = Arc::<Health>::clone(&self.health);
+        http::router(health, Arc::clone(&self.metrics), version)
+    }
+
+    /// The way to the other servers is shown from now on.
+    pub(super) fn meets(&self, peers: &Peers) {
+        self.peers.put(Some(peers.clone()));
+    }
+
+    /// This node is shown from now on.
+    pub(super) fn show(&self, node: NodeMetrics, scrub: ScrubMetrics) {
+        self.health.show(Some(node.node.clone()));
+        self.node.put(Some(node));
+        self.scrub.put(Some(scrub));
+    }
+
+    /// The node that was shown ends.
+    pub(super) fn clear(&self) {
+        self.health.show(None);
+        self.node.put(None);
+        self.scrub.put(None);
+        self.peers.put(None);
+    }
+}
+
+impl Drop for MetricsServer {
+    fn drop(&mut self) {
+        if let Some(open) = self.open.get_mut().take() {
+            open.serving.abort();
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! One life of a node after the other, within one process.
+//!
+//! # Shape
+//!
+//! A node that has to become another one, or whose host has moved, ends its life and begins the
+//! next; [`ProcessContext`] outlasts them.
+
+use std::net::IpAddr;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::context::ProcessContext;
+use super::error::RunError;
+use super::host::address;
+use super::host::upstream;
+use super::instance::{End, Running, begin, save, stop, wait};
+use super::upkeep::backoff::Backoff;
+use k3s_server_appliance::healing::ending::Next;
+use k3s_server_base::announce;
+use k3s_server_base::env::host;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::systemd::{Phase, StopReason, extend_while_moving};
+use k3s_server_cluster::listen::ListenError;
+use k3s_server_settings::config::Config;
+
+/// How long tasks of the life before may take to let go of its ports.
+const CLOSING_MAX: Duration = Duration::from_secs(10);
+const CLOSING_POLL: Duration = Duration::from_millis(50);
+
+/// One life after the other, and what lasts longer than one.
+pub(super) struct RestartLoop<'a> {
+    context: &'a ProcessContext,
+    /// As it was read, and where this host is now.
+    config: Config,
+    rejoins: Backoff,
+    moves: Backoff,
+    /// Ports of the life or the process before may still be taken for so long.
+    closing_until: Option<Instant>,
+}
+
+impl<'a> RestartLoop<'a> {
+    pub(super) fn new(config: &Config, context: &'a ProcessContext) -> Self {
+        Self {
+            context,
+            config: config.clone(),
+            rejoins: Backoff::rejoining(),
+            moves: Backoff::moving(),
+            // systemd may still hold sockets of the process before this one.
+            closing_until: context
+                .inherited
+                .is_some()
+                .then(|| context.env.clock.now() + CLOSING_MAX),
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), RunError> {
+        let context = self.context;
+        loop {
+            let lived = live(&self).await;
+            // However it ended: the next life listens anew.
+            drop(context.sockets.take());
+            let next = tokio::select! {
+                biased;
+                // The life's own end comes first: a service that fails also asks the process to
+                // stop.
+                next = self.next(lived) => next,
+                _reason = context.shutdown.begun() => Some(Ok(())),
+            };
+            if let Some(ended) = next {
+                return ended;
+            }
+        }
+    }
+
+    /// This host is at another address now, or has none.
+    fn move_to(&mut self, address: Option<IpAddr>) -> Result<(), RunError> {
+        self.config = self.config.at_address(address);
+        self.context.dbus_state.moved(&self.config)
+    }
+
+    /// After one life: how the process ends, or nothing if another life begins.
+    async fn next(&mut self, lived: Result<Next, RunError>) -> Option<Result<(), RunError>> {
+        let clock = Arc::clone(&self.context.env.clock);
+        let closing = self.closing_until.is_some_and(|until| clock.now() < until);
+        match lived {
+            Ok(Next::Stop) => return Some(Ok(())),
+            Ok(Next::Done(guidance)) => {
+                tracing::info!("{guidance}");
+                return Some(Ok(()));
+            }
+            Ok(Next::BeginAnew) => {
+                let pause = self.rejoins.pause(clock.now());
+                if !pause.is_zero() {
+                    tracing::info!("beginning anew in {} s", pause.as_secs());
+                    clock.sleep(pause).await;
+                }
+                self.rejoins.count(clock.now());
+            }
+            Ok(Next::JoinThrough(server)) => {
+                self.config = self.config.joining(server);
+                self.rejoins.count(clock.now());
+            }
+            Ok(Next::MoveTo(address)) => {
+                if let Err(error) = self.move_to(Some(address)) {
+                    return Some(Err(error));
+                }
+                self.moves.count(clock.now());
+            }
+            Err(RunError::Listen(ListenError::InUse { .. })) if closing => {
+                clock.sleep(CLOSING_POLL).await;
+                return None;
+            }
+            Err(RunError::Listen(error @ ListenError::InUse { .. })) => {
+                return Some(Err(upstream::explain(error).await));
+            }
+            // An address that was found, and has gone again before it was taken.
+            Err(RunError::Listen(ListenError::NoSuchAddress { .. }))
+                if address::is_found(&self.config) =>
+            {
+                clock.sleep(CLOSING_POLL).await;
+                return self.move_to(address::of_default_route()).err().map(Err);
+            }
+            Err(error) => return Some(Err(error)),
+        }
+        self.closing_until = Some(clock.now() + CLOSING_MAX);
+        None
+    }
+}
+
+/// One life of a node: from taking the ports to the end.
+async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
+    let context = lives.context;
+    let mut running = tokio::select! {
+        started = start(lives) => match started? {
+            ControlFlow::Continue(running) => running,
+            ControlFlow::Break(next) => return Ok(next),
+        },
+        // A node that waits for others, perhaps for hours, can be told to stop.
+        reason = context.shutdown.begun() => {
+            announce!(
+                EventId::Stopping,
+                { fields::REASON } = %reason,
+                "stopping before this node took part: {reason}"
+            );
+            if reason.is_asked() {
+                context.notifier.keep(&context.sockets.take());
+            }
+            return Ok(Next::Stop);
+        }
+        () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
+            unreachable!("asks for time until it is dropped")
+        }
+    };
+    let end = wait(&mut running).await;
+    let reason = match &end {
+        End::Next(_) => None,
+        End::Asked(reason) => Some(reason.clone()),
+        End::Failed(error) => Some(StopReason::Failed(error.to_string())),
+    };
+    if let Some(reason) = reason {
+        context.notifier.stopping();
+        context.phases.set(Phase::Stopping, reason.to_string());
+        announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
+    }
+    running.node.will_stop(true);
+    // Closed here before the port is: nobody shall wait for a process that does not come.
+    let sockets = context.sockets.take();
+    if matches!(&end, End::Asked(reason) if reason.is_asked()) {
+        context.notifier.keep(&sockets);
+        save(&running).await;
+    }
+    drop(sockets);
+    context.dbus_state.show(None);
+    context.metrics_server.clear();
+    let stopped = tokio::select! {
+        stopped = stop(running) => stopped,
+        () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
+            unreachable!("asks for time until it is dropped")
+        }
+    };
+    match end {
+        End::Next(next) => Ok(next),
+        End::Failed(error) => Err(error),
+        End::Asked(StopReason::Failed(what)) => Err(RunError::Failed(what)),
+        End::Asked(_) => {
+            stopped?;
+            announce!(EventId::Stopped, "stopped; everything is on the card");
+            Ok(Next::Stop)
+        }
+    }
+}
+
+async fn start(lives: &RestartLoop<'_>) -> Result<ControlFlow<Next, Running>, RunError> {
+    let pause = lives.moves.pause(lives.context.env.clock.now());
+    let (mut running, unsettled) = match begin(&lives.config, lives.context, pause).await? {
+        ControlFlow::Continue(begun) => begun,
+        ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
+    };
+    let follower = unsettled.follower;
+    running.serving.spawn(async move { Ok(follower.run().await) });
+    running.serving.spawn(unsettled.settling.run(unsettled.settled, unsettled.stopping));
+    Ok(ControlFlow::Continue(running))
+}

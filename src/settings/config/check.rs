@@ -1,0 +1,77 @@
+//! The settings while they are validated: typed access, and the problems found so far.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use super::key::Key;
+use super::keys::find;
+use super::kinds;
+use super::layer::Item;
+use super::merge::Settings;
+use super::origin::Origin;
+use super::problem::{Problem, Problems, Severity};
+
+/// What is being checked. Rules between values are in `network` and `datastore`.
+pub(super) struct Check<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) problems: Problems,
+    /// Keys with an error of their own.
+    pub(super) wrong: BTreeSet<&'static str>,
+}
+
+impl Check<'_> {
+    /// The text of a key that has a default.
+    pub(super) fn text(&self, name: &'static str) -> &str {
+        self.settings
+            .one(name)
+            .filter(|_| !self.wrong.contains(name))
+            .map_or_else(|| find(name).map_or("", |key| key.default), |item| &item.text)
+    }
+
+    /// The keys whose names begin like this, if their values are right.
+    pub(super) fn right(&self, prefix: &str) -> Vec<(&'static str, String)> {
+        let right = |(key, _): &(&'static Key, &[Item])| {
+            key.name.starts_with(prefix) && !self.wrong.contains(key.name)
+        };
+        let found = self.settings.set().filter(right);
+        found.filter_map(|(key, items)| Some((key.name, items.last()?.text.clone()))).collect()
+    }
+
+    pub(super) fn boolean(&self, name: &'static str) -> bool {
+        kinds::boolean(self.text(name)).unwrap_or(false)
+    }
+
+    pub(super) fn addresses(&self, name: &'static str) -> Vec<IpAddr> {
+        self.settings
+            .items(name)
+            .iter()
+            .filter_map(|item| kinds::address(&item.text).ok())
+            .collect()
+    }
+
+    /// A directory; relative ones would depend on where the daemon was started.
+    pub(super) fn directory(&mut self, name: &'static str) -> PathBuf {
+        let path = PathBuf::from(self.text(name));
+        if !path.is_absolute() {
+            let shown = path.display().to_string();
+            if self.settings.origin(name) == Origin::CommandLine {
+                // Typed by somebody who sees the working directory it is relative to.
+                return path;
+            }
+            // Upstream k3s is at home in data-dir, this daemon is not.
+            let severity = if name == "data-dir" { Severity::Warning } else { Severity::Error };
+            self.problems.push(
+                Problem::error(
+                    self.settings.origin(name),
+                    format!("{name} is not an absolute path"),
+                )
+                .at(severity)
+                .fix(format!("write `{name}: /…/{}`", shown.trim_start_matches(['.', '/', '~'])))
+                .found(shown)
+                .expected("a path that begins with /"),
+            );
+        }
+        path
+    }
+}

@@ -1,0 +1,211 @@
+//! The networks of a cluster: their defaults, and the rules between them.
+//!
+//! Upstream k3s uses them, this daemon only has all servers agree on them. So what K3s starts with
+//! is accepted here; where it would have trouble, there is a warning.
+
+use std::net::IpAddr;
+
+use super::check::Check;
+use super::cidr::{Cidr, Family, default_dns};
+use super::origin::Origin;
+use super::problem::Problem;
+use super::values::Network;
+use super::{Host, kinds};
+
+impl Check<'_> {
+    /// Networks with their defaults, and the rules between them.
+    pub(super) fn network(&mut self, host: &Host) -> Network {
+        let first = self.node_ips(host).first().copied();
+        let six = self.addresses("node-ip").first().is_some_and(IpAddr::is_ipv6);
+        self.networks_of_ipv6_host(host);
+        let (cluster_default, service_default) =
+            if six { ("fd00:42::/56", "fd00:43::/112") } else { ("10.42.0.0/16", "10.43.0.0/16") };
+        let cluster_cidrs = self.cidrs("cluster-cidr", cluster_default);
+        let service_cidrs = self.cidrs("service-cidr", service_default);
+        self.families_once("cluster-cidr", &cluster_cidrs);
+        self.families_once("service-cidr", &service_cidrs);
+        let networks_right =
+            !self.wrong.contains("cluster-cidr") && !self.wrong.contains("service-cidr");
+        if networks_right {
+            self.same_families(&cluster_cidrs, &service_cidrs);
+            self.no_overlap(&cluster_cidrs, &service_cidrs);
+            self.node_family(first, &cluster_cidrs);
+        }
+        let cluster_dns = if networks_right {
+            self.cluster_dns(&service_cidrs)
+        } else {
+            self.addresses("cluster-dns")
+        };
+        Network { cluster_cidrs, service_cidrs, cluster_dns }
+    }
+
+    /// K3s would choose IPv6 networks on such a host. Here only what is written decides: the
+    /// cluster's networks may not depend on which of the host's addresses came up first at this
+    /// boot.
+    fn networks_of_ipv6_host(&mut self, host: &Host) {
+        let said = ["node-ip", "cluster-cidr", "service-cidr"];
+        let silent = said.iter().all(|name| self.settings.items(name).is_empty());
+        if let Some(IpAddr::V6(address)) = host.address
+            && silent
+        {
+            self.problems.push(
+                Problem::warning(
+                    Origin::Default,
+                    "cluster-cidr and service-cidr are IPv4 by default, and this host has only an IPv6 address now",
+                )
+                .found(address.to_string())
+                .fix(format!("if that is meant to be, write `node-ip: \"{address}\"`; the networks follow it")),
+            );
+        }
+    }
+
+    fn cidrs(&self, name: &'static str, default: &str) -> Vec<Cidr> {
+        let given: Vec<Cidr> = self
+            .settings
+            .items(name)
+            .iter()
+            .filter_map(|item| Cidr::parse(&item.text).ok())
+            .collect();
+        if given.is_empty() { Cidr::parse(default).into_iter().collect() } else { given }
+    }
+
+    fn families_once(&mut self, name: &'static str, networks: &[Cidr]) {
+        for (index, network) in networks.iter().enumerate() {
+            let earlier = networks[..index].iter().find(|other| other.family() == network.family());
+            if let Some(earlier) = earlier {
+                self.wrong.insert(name);
+                self.problems.push(
+                    Problem::error(
+                        self.settings.origin(name),
+                        format!("{name} has two {} networks", network.family()),
+                    )
+                    .found(format!("{earlier} and {network}"))
+                    .fix(format!("remove one of them from `{name}`"))
+                    .expected("at most one of each IP family"),
+                );
+            }
+        }
+    }
+
+    fn same_families(&mut self, cluster: &[Cidr], service: &[Cidr]) {
+        let families =
+            |networks: &[Cidr]| networks.iter().map(|n| n.family()).collect::<Vec<Family>>();
+        let (pods, services) = (families(cluster), families(service));
+        if pods == services {
+            return;
+        }
+        let name = |families: &[Family]| {
+            families.iter().map(ToString::to_string).collect::<Vec<_>>().join(" then ")
+        };
+        let what = if pods.len() == services.len()
+            && pods.iter().all(|family| services.contains(family))
+        {
+            "service-cidr and cluster-cidr name the IP families in different order"
+        } else {
+            "service-cidr and cluster-cidr are of different IP families"
+        };
+        self.problems.push(
+            Problem::warning(self.written_network(), what)
+                .found(format!("{} for services", name(&services)))
+                .expected(format!("{}, as cluster-cidr", name(&pods)))
+                .fix("write both lists with the same families in the same order"),
+        );
+    }
+
+    /// Kubernetes gives no node a part of the pods' network that services have, so such a cluster
+    /// works until it is large. K3s' own instructions had a service network inside that of the pods
+    /// for years.
+    fn no_overlap(&mut self, cluster: &[Cidr], service: &[Cidr]) {
+        for pods in cluster {
+            for services in service.iter().filter(|services| services.overlaps(*pods)) {
+                self.problems.push(
+                    Problem::warning(
+                        self.written_network(),
+                        "service-cidr and cluster-cidr overlap",
+                    )
+                    .found(format!("{services} and {pods}"))
+                    .expected("networks without a common address")
+                    .fix("choose another network for one of them; a cluster that runs with them keeps both"),
+                );
+            }
+        }
+    }
+
+    /// The place to change when the two networks do not fit.
+    fn written_network(&self) -> Origin {
+        let is_default = self.settings.items("service-cidr").is_empty();
+        self.settings.origin(if is_default { "cluster-cidr" } else { "service-cidr" })
+    }
+
+    fn node_family(&mut self, first: Option<IpAddr>, cluster: &[Cidr]) {
+        if self.settings.items("node-ip").is_empty() {
+            return;
+        }
+        if let (Some(address), Some(network)) = (first, cluster.first())
+            && Family::of(address) != network.family()
+        {
+            self.problems.push(
+                Problem::warning(
+                    self.settings.origin("cluster-cidr"),
+                    "cluster-cidr begins with another IP family than node-ip",
+                )
+                .found(format!("{network} for pods and {address} for the node"))
+                .expected(format!("an {} network first", Family::of(address)))
+                .fix("change the order of `cluster-cidr` and `service-cidr`, or of `node-ip`"),
+            );
+        }
+    }
+
+    /// Only the packaged CoreDNS asks for these addresses. Who runs another DNS knows where it is.
+    fn cluster_dns(&mut self, services: &[Cidr]) -> Vec<IpAddr> {
+        let given = self.addresses("cluster-dns");
+        if given.is_empty() {
+            return default_dns(services);
+        }
+        if self.settings.items("disable").iter().any(|item| item.text == "coredns") {
+            return given;
+        }
+        self.dns_families_once(&given);
+        let networks: Vec<String> = services.iter().map(ToString::to_string).collect();
+        for item in self.settings.items("cluster-dns") {
+            let Ok(address) = kinds::address(&item.text) else { continue };
+            let is_first =
+                |network: &Cidr| network.nth(1) == Some(address) || network.address() == address;
+            let problem = Problem::warning(
+                item.origin.clone(),
+                "CoreDNS cannot have the address in cluster-dns",
+            )
+            .found(&item.text)
+            .fix("remove `cluster-dns` to get the tenth address");
+            match services.iter().find(|network| network.contains(address)) {
+                None => self.problems.push(problem.expected(format!(
+                    "an address inside service-cidr ({}), unless `disable` names coredns",
+                    networks.join(", ")
+                ))),
+                Some(network) if is_first(network) => self
+                    .problems
+                    .push(problem.expected("another address: the API server takes this one")),
+                Some(_) => {}
+            }
+        }
+        given
+    }
+
+    fn dns_families_once(&mut self, given: &[IpAddr]) {
+        for (index, address) in given.iter().enumerate() {
+            let family = Family::of(*address);
+            if let Some(earlier) = given[..index].iter().find(|other| Family::of(**other) == family)
+            {
+                self.problems.push(
+                    Problem::warning(
+                        self.settings.origin("cluster-dns"),
+                        format!("cluster-dns has two {family} addresses, and CoreDNS takes one"),
+                    )
+                    .found(format!("{earlier} and {address}"))
+                    .fix("remove one of them from `cluster-dns`")
+                    .expected("at most one of each IP family"),
+                );
+            }
+        }
+    }
+}

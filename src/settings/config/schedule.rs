@@ -1,0 +1,354 @@
+//! Reads a schedule as K3s does (`etcd-snapshot-schedule-cron`), and says when it is due next.
+//!
+//! Five fields: minute, hour, day of the month, month, day of the week; or a word such as `@daily`,
+//! or `@every 6h`. Times are this host's, unless the schedule begins with `CRON_TZ=Europe/Berlin `.
+//!
+//! K3s takes no backups at all if it cannot read the schedule, and does not say so. Here that is an
+//! error with the field that is wrong. A time that a change to summer time skips is made up for an
+//! hour later, where K3s leaves it out.
+
+use std::time::{Duration, SystemTime};
+
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan};
+
+use super::primitives::{self, Wrong};
+
+/// 29 February comes every four years, but for most turns of a century.
+const DAYS_MAX: u32 = 366 * 8;
+
+const MONTHS: &[&str] =
+    &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+
+/// Words for whole schedules.
+const WORDS: &[(&str, &str)] = &[
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+    ("@monthly", "0 0 1 * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@hourly", "0 * * * *"),
+];
+
+const EXPECTED: &str = "minute, hour, day of the month, month and day of the week, such as \"0 */12 * * *\", or a word such as @daily";
+
+/// See the module documentation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Schedule(Kind);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Kind {
+    /// So long after the last time.
+    Every(Duration),
+    /// At these times, in this zone; `None` is the host's.
+    At(Fields, Option<TimeZone>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Fields {
+    minutes: u64,
+    hours: u64,
+    days: u64,
+    months: u64,
+    weekdays: u64,
+    /// One of the two day fields is `*`: then both must match, else one is enough. As in cron.
+    both: bool,
+}
+
+/// What a field may hold.
+struct Bounds {
+    what: &'static str,
+    min: u8,
+    max: u8,
+    names: &'static [&'static str],
+}
+
+const BOUNDS: [Bounds; 5] = [
+    Bounds { what: "a minute from 0 to 59 in its first field", min: 0, max: 59, names: &[] },
+    Bounds { what: "an hour from 0 to 23 in its second field", min: 0, max: 23, names: &[] },
+    Bounds { what: "a day from 1 to 31 in its third field", min: 1, max: 31, names: &[] },
+    Bounds {
+        what: "a month from 1 to 12, or jan to dec, in its fourth field",
+        min: 1,
+        max: 12,
+        names: MONTHS,
+    },
+    Bounds {
+        what: "a day of the week from 0 (Sunday) to 6, or sun to sat, in its fifth field",
+        min: 0,
+        max: 6,
+        names: DAYS,
+    },
+];
+
+impl Schedule {
+    /// Reads one.
+    pub fn parse(text: &str) -> Result<Self, Wrong> {
+        parse(text).map_err(|expected| {
+            let wrong = Wrong::new("is not a schedule", expected);
+            match meant(text) {
+                Some(meant) => wrong.value(format!("\"{meant}\"")),
+                None => wrong.advice("write `etcd-snapshot-schedule-cron: \"0 */12 * * *\"` for every noon and midnight"),
+            }
+        })
+    }
+
+    /// The first moment of the schedule after this one. `None` only beyond the end of the calendar.
+    pub fn after(&self, time: SystemTime) -> Option<SystemTime> {
+        match &self.0 {
+            Kind::Every(pause) => time.checked_add(*pause),
+            Kind::At(fields, zone) => {
+                let zone = zone.clone().unwrap_or_else(TimeZone::system);
+                let time = Timestamp::try_from(time).ok()?;
+                let mut from = time.to_zoned_datetime(zone.clone()).datetime();
+                loop {
+                    from = fields.after(from)?;
+                    let found = zone.to_zoned_datetime(from).ok()?.timestamp();
+                    // An hour that is there twice in autumn counts once.
+                    if time < found {
+                        return SystemTime::try_from(found).ok();
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn parse(text: &str) -> Result<Schedule, String> {
+    let (zone, text) = match text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ=")) {
+        None => (None, text),
+        Some(rest) => {
+            let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
+            let zone = TimeZone::get(name).map_err(|_| {
+                "the name of a time zone that this host knows, such as Europe/Berlin, behind `CRON_TZ=`"
+            })?;
+            (Some(zone), rest)
+        }
+    };
+    let text = text.trim();
+    if let Some(pause) = text.strip_prefix("@every ") {
+        let pause = primitives::duration(pause.trim()).map_err(|wrong| wrong.expected)?;
+        // As K3s: whole seconds, and at least one.
+        return Ok(Schedule(Kind::Every(Duration::from_secs(pause.as_secs().max(1)))));
+    }
+    let text = match WORDS.iter().find(|(word, _)| *word == text) {
+        Some((_, fields)) => fields,
+        None if text.starts_with('@') => {
+            let words: Vec<&str> = WORDS.iter().map(|(word, _)| *word).collect();
+            return Err(format!("{} or @every 6h", words.join(", ")));
+        }
+        None => text,
+    };
+    let fields = Fields::parse(text)?;
+    let begin = DateTime::constant(2024, 1, 1, 0, 0, 0, 0);
+    if fields.after(begin).is_none() {
+        return Err("a day that there is, unlike 31 February".to_owned());
+    }
+    Ok(Schedule(Kind::At(fields, zone)))
+}
+
+/// What somebody wrote who knows another kind of schedule.
+fn meant(text: &str) -> Option<String> {
+    let lower = text.trim().to_ascii_lowercase();
+    let fields: Vec<&str> = lower.split_whitespace().collect();
+    let every = lower.strip_prefix("every").unwrap_or(&lower).trim().replace(' ', "");
+    let mut ways = vec![format!("@{lower}"), format!("@every {every}")];
+    if let [seconds, rest @ ..] = fields.as_slice()
+        && rest.len() == 5
+        && !seconds.contains('=')
+    {
+        ways.push(rest.join(" "));
+    }
+    if let [first @ .., "7"] = fields.as_slice() {
+        ways.push(format!("{} 0", first.join(" ")));
+    }
+    ways.into_iter().find(|way| parse(way).is_ok())
+}
+
+impl Fields {
+    fn parse(text: &str) -> Result<Self, String> {
+        let texts: Vec<&str> = text.split_whitespace().collect();
+        let Ok(texts) = <[&str; 5]>::try_from(texts) else { return Err(EXPECTED.to_owned()) };
+        let mut bits = [0; 5];
+        for ((text, bounds), bits) in texts.iter().zip(&BOUNDS).zip(&mut bits) {
+            *bits = field(text, bounds).ok_or(bounds.what)?;
+        }
+        let [minutes, hours, days, months, weekdays] = bits;
+        let is_open = |text: &str| text.split(',').any(|part| matches!(part, "*" | "?" | "*/1"));
+        let both = is_open(texts[2]) || is_open(texts[4]);
+        Ok(Self { minutes, hours, days, months, weekdays, both })
+    }
+
+    fn has_day(&self, date: Date) -> bool {
+        let has = |bits: u64, number: i8| bits & 1 << number != 0;
+        let day = has(self.days, date.day());
+        let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
+        has(self.months, date.month()) && if self.both { day && weekday } else { day || weekday }
+    }
+
+    /// The first time of a day that is not before this one.
+    fn time_from(&self, from: Time) -> Option<Time> {
+        (from.hour()..24).find_map(|hour| {
+            let first = if hour == from.hour() { from.minute() } else { 0 };
+            let minute = (first..60).find(|minute| self.minutes & 1 << minute != 0)?;
+            (self.hours & 1 << hour != 0).then_some(Time::constant(hour, minute, 0, 0))
+        })
+    }
+
+    fn after(&self, from: DateTime) -> Option<DateTime> {
+        let minute = Time::constant(from.hour(), from.minute(), 0, 0);
+        let mut from = from.date().to_datetime(minute).checked_add(1.minute()).ok()?;
+        for _ in 0..DAYS_MAX {
+            if self.has_day(from.date())
+                && let Some(time) = self.time_from(from.time())
+            {
+                return Some(from.date().to_datetime(time));
+            }
+            from = from.date().tomorrow().ok()?.to_datetime(Time::midnight());
+        }
+        None
+    }
+}
+
+/// A list of `*`, `n`, `n-m`, each perhaps with `/step`, as bits.
+fn field(text: &str, bounds: &Bounds) -> Option<u64> {
+    let number = |text: &str| -> Option<u8> {
+        let named = bounds.names.iter().position(|name| text.eq_ignore_ascii_case(name));
+        let number = match named {
+            Some(at) => u8::try_from(at).ok()? + bounds.min,
+            None if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().ok()?,
+            None => return None,
+        };
+        (bounds.min..=bounds.max).contains(&number).then_some(number)
+    };
+    let mut bits = 0;
+    for part in text.split(',') {
+        let (range, step) = match part.split_once('/') {
+            Some((range, step)) => (range, Some(step.parse::<u8>().ok().filter(|step| 0 < *step)?)),
+            None => (part, None),
+        };
+        let (first, last) = match range.split_once('-') {
+            _ if matches!(range, "*" | "?") => (bounds.min, bounds.max),
+            Some((first, last)) => (number(first)?, number(last)?),
+            // `5/15` is from 5 to the end.
+            None if step.is_some() => (number(range)?, bounds.max),
+            None => (number(range)?, number(range)?),
+        };
+        if last < first {
+            return None;
+        }
+        for number in (first..=last).step_by(usize::from(step.unwrap_or(1))) {
+            bits |= 1 << number;
+        }
+    }
+    Some(bits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(text: &str) -> SystemTime {
+        text.parse::<Timestamp>().unwrap().try_into().unwrap()
+    }
+
+    fn next(schedule: &str, from: &str, times: usize) -> Vec<String> {
+        let schedule = Schedule::parse(schedule).unwrap();
+        let mut time = at(from);
+        let mut next = || {
+            time = schedule.after(time).unwrap();
+            Timestamp::try_from(time).unwrap().to_string()
+        };
+        (0..times).map(|_| next()).collect()
+    }
+
+    #[test]
+    fn schedules_mean_what_they_mean_in_k3s() {
+        for (schedule, from, expected) in [
+            (
+                "0 */12 * * *",
+                "2026-01-01T00:00:00Z",
+                ["2026-01-01T12:00:00Z", "2026-01-02T00:00:00Z"],
+            ),
+            (
+                "*/15 3 * * *",
+                "2026-01-01T03:20:59Z",
+                ["2026-01-01T03:30:00Z", "2026-01-01T03:45:00Z"],
+            ),
+            (
+                "5/25 3 * * ?",
+                "2026-01-01T03:20:59Z",
+                ["2026-01-01T03:30:00Z", "2026-01-01T03:55:00Z"],
+            ),
+            (
+                "0 0 29 feb *",
+                "2026-01-01T00:00:00Z",
+                ["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"],
+            ),
+            // Two day fields: either is enough. With a star in one of them, both must match.
+            (
+                "0 0 13 * fri",
+                "2026-02-01T00:00:00Z",
+                ["2026-02-06T00:00:00Z", "2026-02-13T00:00:00Z"],
+            ),
+            (
+                "0 0 */2 * MON",
+                "2026-02-01T00:00:00Z",
+                ["2026-02-02T00:00:00Z", "2026-02-03T00:00:00Z"],
+            ),
+            ("@weekly", "2026-02-01T00:00:00Z", ["2026-02-08T00:00:00Z", "2026-02-15T00:00:00Z"]),
+            (
+                "@every 90m",
+                "2026-02-01T00:00:00Z",
+                ["2026-02-01T01:30:00Z", "2026-02-01T03:00:00Z"],
+            ),
+        ] {
+            let schedule = if schedule.starts_with("@every") {
+                schedule.to_owned()
+            } else {
+                format!("CRON_TZ=UTC {schedule}")
+            };
+            assert_eq!(next(&schedule, from, 2), expected, "{schedule}");
+        }
+    }
+
+    #[test]
+    fn an_hour_that_is_skipped_or_repeated_counts_once() {
+        if TimeZone::get("Europe/Berlin").is_err() {
+            return;
+        }
+        let nightly = "CRON_TZ=Europe/Berlin 30 2 * * *";
+        let spring = ["2026-03-28T01:30:00Z", "2026-03-29T01:30:00Z", "2026-03-30T00:30:00Z"];
+        assert_eq!(next(nightly, "2026-03-27T12:00:00Z", 3), spring);
+        let autumn = ["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"];
+        assert_eq!(next(nightly, "2026-10-24T12:00:00Z", 2), autumn);
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_told_by_its_field_and_what_was_meant() {
+        for (text, expected, meant) in [
+            ("", "minute, hour", None),
+            ("0 12 * *", "minute, hour", None),
+            ("60 * * * *", "a minute from 0 to 59", None),
+            ("0 24 * * *", "an hour from 0 to 23", None),
+            ("0 0 0 * *", "a day from 1 to 31", None),
+            ("0 0 31 2 *", "a day that there is", None),
+            ("0 0 5-1 * *", "a day from 1 to 31", None),
+            ("*/0 * * * *", "a minute", None),
+            ("0 0 * * 7", "a day of the week from 0 (Sunday)", Some("\"0 0 * * 0\"")),
+            ("0 0 */12 * * *", "minute, hour", Some("\"0 */12 * * *\"")),
+            ("daily", "minute, hour", Some("\"@daily\"")),
+            ("every 12h", "minute, hour", Some("\"@every 12h\"")),
+            ("@dayly", "@yearly", None),
+            ("@every day", "a number with a unit", None),
+            ("CRON_TZ=Mars/Base 0 0 * * *", "time zone", None),
+        ] {
+            let wrong = Schedule::parse(text).unwrap_err();
+            assert!(wrong.expected.contains(expected), "{text}: {wrong:?}");
+            assert_eq!(wrong.value.as_deref(), meant, "{text}");
+        }
+    }
+}

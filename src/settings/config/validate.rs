@@ -1,0 +1,424 @@
+//! Checks merged settings and turns them into [`Values`]: first each value alone, then values
+//! against others.
+//!
+//! # Invariants
+//!
+//! - All problems are reported, not only the first; a rule that needs a value which is itself wrong
+//!   is silent.
+//! - `Values` exist only for settings without an error.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::check::Check;
+use super::key::{Key, Kind, Repeat, Role};
+use super::keys::KEYS;
+use super::kinds::{self, Wrong};
+use super::layer::Item;
+use super::merge::Settings;
+use super::odd;
+use super::origin::Origin;
+use super::problem::{Problem, Problems, Severity};
+use super::secret::Secret;
+use super::url::{CLIENT_PORT, ServerUrl};
+use super::values::{Listen, Passthrough, Start, StorageMedium, TokenSource, Values};
+use super::{Host, etcd_args};
+
+/// Longest linger: lease clients give up after 5 to 10 s.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+
+/// Most names in this server's certificates, its own included.
+const CERTIFICATE_NAMES_MAX: usize = 64;
+
+/// Checks everything. `None` exactly if there is an error among the problems.
+pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
+    let mut check = Check { settings, problems: Problems::default(), wrong: BTreeSet::new() };
+    check.each_alone();
+    let network = check.network(host);
+    let start = check.start();
+    let token = check.token(host);
+    let node_name = check.node_name(host);
+    let datastore_arguments = check.datastore(host);
+    check.contradictions();
+    let backups = check.backups();
+    check.absent_addresses(host);
+    check.certificate_names(host, &node_name);
+    let etcd = etcd_args::read(settings.items("etcd-arg"), &mut check.problems);
+    let insecure_http = check.boolean("insecure-http");
+    let values = Values {
+        db_dir: check.directory("db-dir"),
+        data_dir: check.directory("data-dir"),
+        node_name,
+        node_ips: check.node_ips(host),
+        node_external_ips: check.addresses("node-external-ip"),
+        tls_sans: settings.items("tls-san").iter().map(|item| item.text.clone()).collect(),
+        start,
+        datastore_arguments,
+        token,
+        client_listen: check.client_listen(insecure_http),
+        peer_listen: check.listen("peer-listen", 2380, true),
+        metrics_listen: check.listen("metrics-listen", 2381, check.boolean("etcd-expose-metrics")),
+        insecure_http,
+        etcd,
+        wal_linger: check.linger(),
+        storage_medium: match check.text("storage-medium") {
+            "sd" => StorageMedium::Sd,
+            "ssd" => StorageMedium::Ssd,
+            _ => StorageMedium::Auto,
+        },
+        network,
+        backups,
+        debug: check.boolean("debug"),
+        passthrough: passthrough(settings),
+    };
+    let ok = !check.problems.has_errors();
+    (ok.then_some(values), check.problems)
+}
+
+fn passthrough(settings: &Settings) -> Passthrough {
+    let theirs = |role| matches!(role, Role::Both | Role::Upstream);
+    let texts = |items: &[Item]| items.iter().map(|item| item.text.clone()).collect();
+    Passthrough(
+        settings
+            .set()
+            .filter(|(key, _)| theirs(key.role))
+            .map(|(key, items)| (key, texts(items)))
+            .collect(),
+    )
+}
+
+impl Check<'_> {
+    /// Every value against the kind of its key.
+    fn each_alone(&mut self) {
+        for (key, items) in self.settings.set() {
+            for item in items {
+                let result = if item.text.is_empty() {
+                    empty(key)
+                } else {
+                    kinds::check(key.kind, &item.text)
+                };
+                let problem = match result {
+                    Err(wrong) => Some(problem(key, item, wrong)),
+                    Ok(()) => unseen(key, item),
+                };
+                if problem.as_ref().is_some_and(|problem| problem.severity == Severity::Error) {
+                    self.wrong.insert(key.name);
+                }
+                self.problems.extend(problem);
+                if key.is_secret() && item.origin == Origin::CommandLine && !item.text.is_empty() {
+                    self.problems.push(
+                        Problem::warning(
+                            Origin::CommandLine,
+                            format!("{} is readable by every user of this host (ps)", key.name),
+                        )
+                        .fix(advice_for_secret(key)),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Configured, else detected.
+    pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
+        let configured = self.addresses("node-ip");
+        if configured.is_empty() { host.address.into_iter().collect() } else { configured }
+    }
+
+    /// Addresses that are written and that this host does not have: the ports there cannot be
+    /// opened.
+    fn absent_addresses(&mut self, host: &Host) {
+        if host.addresses.is_empty() {
+            return;
+        }
+        for name in ["node-ip", "client-listen", "peer-listen", "metrics-listen"] {
+            for item in self.settings.items(name) {
+                let socket = kinds::socket_address(&item.text).map(|address| address.ip());
+                let Ok(address) = kinds::address(&item.text).or(socket) else { continue };
+                if address.is_loopback()
+                    || address.is_unspecified()
+                    || host.addresses.contains(&address)
+                {
+                    continue;
+                }
+                let others = host.addresses.iter().filter(|address| !address.is_loopback());
+                let others: Vec<String> = others.map(ToString::to_string).collect();
+                let expected = if others.is_empty() {
+                    "an address of this host, which has none now".to_owned()
+                } else {
+                    format!("one of {}", others.join(", "))
+                };
+                self.problems.push(
+                    Problem::warning(
+                        item.origin.clone(),
+                        format!("no interface of this host has the address in {name}"),
+                    )
+                    .found(address.to_string())
+                    .expected(expected)
+                    .fix(format!(
+                        "correct `{name}`, or give the address to an interface before the start"
+                    )),
+                );
+            }
+        }
+    }
+
+    /// A certificate holds so many names.
+    fn certificate_names(&mut self, host: &Host, node_name: &str) {
+        let mut names: BTreeSet<String> =
+            ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
+        names.insert(node_name.to_owned());
+        names.extend(self.node_ips(host).iter().map(ToString::to_string));
+        names.extend(self.addresses("node-external-ip").iter().map(ToString::to_string));
+        names.extend(self.settings.items("tls-san").iter().map(|item| item.text.to_lowercase()));
+        if CERTIFICATE_NAMES_MAX < names.len() {
+            self.problems.push(
+                Problem::error(
+                    self.settings.origin("tls-san"),
+                    "tls-san has too many names for a certificate",
+                )
+                .found(format!("{} names, those of this server among them", names.len()))
+                .expected(format!("at most {CERTIFICATE_NAMES_MAX}"))
+                .fix("use a wildcard such as `*.example.net`"),
+            );
+        }
+    }
+
+    /// As K3s: the configured name or the host's, lower case.
+    fn node_name(&mut self, host: &Host) -> String {
+        let configured = self.settings.one("node-name").map(|item| item.text.to_lowercase());
+        let Some(name) = configured.or_else(|| host.name.as_ref().map(|name| name.to_lowercase()))
+        else {
+            return "localhost".to_owned();
+        };
+        let is_usable = |kind| kinds::check(kind, &name).is_ok();
+        if !is_usable(Kind::Domain) || !is_usable(Kind::Host) {
+            self.problems.push(
+                Problem::error(
+                    self.settings.origin("node-name"),
+                    "node-name is not usable in Kubernetes",
+                )
+                .found(name.clone())
+                .expected("a letter, then letters, digits, `-` and `.`, such as pi-1")
+                .fix("write such a name as `node-name`"),
+            );
+        }
+        name
+    }
+
+    fn linger(&mut self) -> Option<Duration> {
+        let linger = kinds::duration(self.text("wal-linger")).ok()?;
+        if LINGER_MAX < linger {
+            self.problems.push(
+                Problem::error(self.settings.origin("wal-linger"), "wal-linger is too long")
+                    .found(self.text("wal-linger").to_owned())
+                    .expected("at most 1s, because lease holders give up after a few seconds")
+                    .fix("write `wal-linger: 1s` or less"),
+            );
+        }
+        Some(linger)
+    }
+
+    fn listen(&self, name: &'static str, port: u16, node_addresses: bool) -> Listen {
+        let given: Vec<_> = self
+            .settings
+            .items(name)
+            .iter()
+            .filter_map(|item| kinds::socket_address(&item.text).ok())
+            .collect();
+        if given.is_empty() { Listen::Port { port, node_addresses } } else { Listen::At(given) }
+    }
+
+    fn client_listen(&mut self, insecure_http: bool) -> Listen {
+        let listen = self.listen("client-listen", CLIENT_PORT, !insecure_http);
+        if insecure_http && let Listen::At(addresses) = &listen {
+            for address in addresses.iter().filter(|address| !address.ip().is_loopback()) {
+                self.problems.push(
+                    Problem::error(
+                        self.settings.origin("client-listen"),
+                        "client-listen is not loopback, and insecure-http is on",
+                    )
+                    .found(address.to_string())
+                    .expected("127.0.0.1:PORT or [::1]:PORT")
+                    .fix("turn `insecure-http` off"),
+                );
+            }
+        }
+        listen
+    }
+
+    /// Which of the ways to begin was asked for. What contradicts it may be ignored: that depends
+    /// on the disk.
+    fn start(&mut self) -> Start {
+        let init = self.boolean("cluster-init");
+        let reset = self.boolean("cluster-reset");
+        let server = self.settings.one("server").and_then(|item| {
+            ServerUrl::parse(&item.text).ok().map(|url| (url, item.origin.clone()))
+        });
+        let restore =
+            self.settings.one("cluster-reset-restore-path").map(|item| PathBuf::from(&item.text));
+        if restore.is_some() && !reset {
+            let origin = self.settings.origin("cluster-reset-restore-path");
+            self.problems.push(
+                Problem::error(origin, "cluster-reset-restore-path needs cluster-reset")
+                    .fix("remove `cluster-reset-restore-path`"),
+            );
+        }
+        if let Some((url, origin)) = &server
+            && url.is_for_clients()
+        {
+            let text = "server names the port where etcd's clients are served";
+            self.problems.push(
+                Problem::warning(origin.clone(), text)
+                    .found(url.to_string())
+                    .fix("write 6443 instead of 2379, or no port"),
+            );
+        }
+        match (server, reset, init) {
+            (Some((_, origin)), true, _) => {
+                self.problems.push(
+                    Problem::error(origin, "server and cluster-reset contradict each other: a reset keeps this server only")
+                        .fix("remove `server` while resetting"),
+                );
+                Start::Standalone
+            }
+            (Some((url, _)), false, _) => Start::Join(url),
+            (None, true, _) => Start::Reset { restore },
+            (None, false, true) => Start::Found,
+            (None, false, false) => Start::Standalone,
+        }
+    }
+
+    /// `token-file` wins over `token`, and both over a credential of the unit.
+    fn token(&mut self, host: &Host) -> Option<TokenSource> {
+        let inline = self.settings.one("token");
+        let file = self.settings.one("token-file");
+        if inline.is_some()
+            && let Some(file) = file
+        {
+            self.problems.push(
+                Problem::warning(file.origin.clone(), "token-file wins over token, as in K3s")
+                    .fix("remove `token`"),
+            );
+        }
+        match (file, inline) {
+            (Some(file), _) => Some(TokenSource::File(PathBuf::from(&file.text))),
+            (None, Some(item)) => Some(TokenSource::Inline(Secret::new(item.text.clone()))),
+            (None, None) => host.token_credential.clone().map(TokenSource::Credential),
+        }
+    }
+
+    /// Switches that leave nothing to do, or much to fear.
+    fn contradictions(&mut self) {
+        if self.boolean("disable-etcd") {
+            self.problems.push(
+                Problem::error(self.settings.origin("disable-etcd"), "disable-etcd leaves k3s-server nothing to do")
+                    .fix("run upstream k3s alone on this server, with `datastore-endpoint` naming the others"),
+            );
+        }
+        if self.boolean("insecure-http") {
+            let text = "insecure-http serves the datastore to every user of this host without a certificate";
+            self.problems.push(Problem::warning(self.settings.origin("insecure-http"), text));
+        }
+    }
+}
+
+/// An empty value means "not set" where there is nothing to fall back to. K3s cannot begin with an
+/// empty number or switch.
+fn empty(key: &Key) -> Result<(), Wrong> {
+    if key.default.is_empty() {
+        return Ok(());
+    }
+    let ends_k3s = matches!(key.kind, Kind::Bool | Kind::Int(..) | Kind::Duration | Kind::Schedule);
+    let severity = if ends_k3s { Severity::Error } else { Severity::Warning };
+    Err(Wrong::new("is empty", "a value")
+        .advice("remove the line to get the default")
+        .tolerated(severity))
+}
+
+fn problem(key: &Key, item: &Item, wrong: Wrong) -> Problem {
+    let severity =
+        if key.is_used() { wrong.severity } else { wrong.severity.max(Severity::Warning) };
+    let mut problem = Problem::error(item.origin.clone(), format!("{} {}", key.name, wrong.what))
+        .at(severity)
+        .expected(wrong.expected);
+    if !key.is_secret() && !item.text.is_empty() {
+        problem = problem.found(&item.text);
+    }
+    if odd::is_unfilled(&item.text) {
+        return problem.fix(UNFILLED);
+    }
+    match (wrong.value.or_else(|| meant(key, &item.text)), wrong.advice) {
+        (Some(value), _) => problem.fix(written(key, item, &value)),
+        (None, Some(advice)) => problem.fix(advice),
+        (None, None) if key.default.is_empty() && key.default_note.is_empty() => {
+            problem.fix(format!("correct the value of `{}`", key.name))
+        }
+        (None, None) => problem
+            .fix(format!("correct the value of `{}`, or remove it to get the default", key.name)),
+    }
+}
+
+const UNFILLED: &str = "write the value itself: nothing fills in variables here";
+
+/// The right value inside of a wrong one: without quotes that are none, or several in one.
+fn meant(key: &Key, text: &str) -> Option<String> {
+    let is_right = |text: &str| kinds::check(key.kind, text).is_ok();
+    let clean = odd::cleaned(text);
+    let words: Vec<&str> = clean
+        .as_deref()
+        .unwrap_or(text)
+        .split(|c: char| c.is_whitespace() || matches!(c, ';' | '|'))
+        .map(|word| word.trim_matches(['"', '\'']))
+        .filter(|word| !word.is_empty())
+        .collect();
+    if key.repeat == Repeat::Split && 1 < words.len() && words.iter().copied().all(is_right) {
+        return Some(words.join(","));
+    }
+    clean.filter(|clean| !key.is_secret() && is_right(clean))
+}
+
+/// Something in a value that is right as far as its kind goes, and that its writer did not see or
+/// did not mean. What is wrong with a token is said where it is used.
+fn unseen(key: &Key, item: &Item) -> Option<Problem> {
+    if key.name == "token" || key.name == "datastore-endpoint" {
+        return None;
+    }
+    let problem = |what| Problem::warning(item.origin.clone(), format!("{} {what}", key.name));
+    if odd::is_unfilled(&item.text) {
+        return Some(problem("holds a variable that nobody has filled in").fix(UNFILLED));
+    }
+    let name = odd::disguised(&item.text)?;
+    let problem = problem("holds a character that looks like another").found(name);
+    Some(match odd::cleaned(&item.text).filter(|_| !key.is_secret()) {
+        Some(clean) => problem.fix(written(key, item, &clean)),
+        None => problem.fix(format!("type the value of `{}` anew", key.name)),
+    })
+}
+
+/// How to write the right value in the place of the wrong one.
+fn written(key: &Key, item: &Item, value: &str) -> String {
+    match &item.origin {
+        Origin::File(_) if key.is_list() && value.contains(',') => {
+            format!("write `{}: [{}]`", key.name, value.replace(',', ", "))
+        }
+        Origin::File(_) if key.is_list() => format!("write `{value}` in `{}`", key.name),
+        Origin::File(_) | Origin::Default => format!("write `{}: {value}`", key.name),
+        Origin::CommandLine => format!("write --{}={value}", key.name),
+        Origin::Environment(name) => format!("write {name}={value}"),
+    }
+}
+
+fn advice_for_secret(key: &Key) -> String {
+    let file_key = format!("{}-file", key.name);
+    let file = KEYS.iter().find(|other| other.name == file_key);
+    match (file, key.environment.first()) {
+        (Some(file), _) => {
+            let name = file.name;
+            format!("put it into a file with group k3s-server and mode 0640, and use --{name}")
+        }
+        (None, Some(variable)) => format!("use the configuration file or {variable}"),
+        (None, None) => "use the configuration file".to_owned(),
+    }
+}

@@ -1,0 +1,70 @@
+//! The records of all nodes in memory, for answers that must not wait for the card: every
+//! heartbeat and every vote asks whether its sender was removed, and a leader looks at all nodes
+//! before it hands over.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::cluster;
+use crate::mvcc::{Store, StoreError};
+use k3s_server_base::proto::node::NodeRecord;
+use k3s_server_base::types::NodeId;
+
+type Records = Arc<[(NodeId, NodeRecord)]>;
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct KnownNodes {
+    store: Store,
+    /// With the version of the store's records from before they were read.
+    read: Mutex<Option<(u64, Records)>>,
+}
+
+impl KnownNodes {
+    /// Reads nothing yet.
+    pub const fn new(store: Store) -> Self {
+        Self { store, read: Mutex::new(None) }
+    }
+
+    /// What the store has of a node now.
+    pub fn node(&self, id: NodeId) -> Result<Option<NodeRecord>, StoreError> {
+        Ok(self.all()?.iter().find(|(known, _)| *known == id).map(|(_, record)| record.clone()))
+    }
+
+    /// Every node that ever started. Reads the store only if a record has changed.
+    pub fn all(&self) -> Result<Records, StoreError> {
+        let lock = || self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = self.store.records_version();
+        if let Some((_, nodes)) = lock().as_ref().filter(|(read, _)| *read == version) {
+            return Ok(Arc::clone(nodes));
+        }
+        let nodes = cluster::nodes(&self.store.read()?)?.into();
+        Ok(Arc::clone(&lock().insert((version, nodes)).1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::tests::Machine;
+    use crate::command::Command;
+    use k3s_server_base::proto::node::cluster_change::Change;
+    use k3s_server_base::proto::node::{ClusterChange, Retire};
+
+    #[tokio::test]
+    async fn follows_commands_and_snapshots_and_reads_nothing_in_between() {
+        let (mut machine, mut snapshot) = (Machine::new(), Vec::new());
+        machine.store.dump(&mut snapshot).unwrap();
+        let known = KnownNodes::new(machine.store.clone());
+        let is_retired = || known.node(NodeId::new(7)).unwrap().is_some_and(|node| node.retired);
+        assert!(!is_retired());
+
+        let change = Some(Change::Retire(Retire { node: 7, ..Retire::default() }));
+        machine.apply(Command::Cluster(ClusterChange { change }));
+        assert!(is_retired());
+        machine.store.restore(&mut &snapshot[..]).await.unwrap();
+        assert!(!is_retired());
+
+        machine.store.close().await.unwrap();
+        assert!(!is_retired(), "a read would fail");
+    }
+}

@@ -1,0 +1,142 @@
+//! Ranges in the bytes that their clients get, for answers that may be long: each value is copied
+//! once, from its page into the answer.
+
+use std::panic::resume_unwind;
+use std::thread;
+
+use bytes::Bytes;
+
+use crate::mvcc::{ReadTxn, Stored};
+use k3s_server_base::proto::etcdserverpb as pb;
+
+use super::range::{Chosen, Found, choose, known};
+use super::{Counting, Room, Step, Stop};
+
+/// Answers are made in pieces of about this size, so that their memory is given back while they are
+/// sent.
+const PIECE_BYTES: usize = 96 << 10;
+
+/// For fewer keys a second thread takes longer to start than it saves.
+const KEYS_ALONE_MAX: usize = 200;
+
+/// `kvs` in a `RangeResponse`: field 2, with a length.
+const KVS_TAG: u8 = 2 << 3 | 2;
+
+/// A `RangeResponse` without its header.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct List {
+    /// The encoding of `kvs`, cut between two keys.
+    pub pieces: Vec<Vec<u8>>,
+    /// How many keys these are.
+    pub keys: usize,
+    /// The last one.
+    pub last: Bytes,
+    /// Whether there are more than the limit.
+    pub more: bool,
+    /// Whether it ends before the limit, because it would get too long.
+    pub is_cut: bool,
+    /// Keys in the whole range, if they were counted.
+    pub count: i64,
+}
+
+/// Half of a list ends before it is longer than `half_max`, unless by its first key.
+pub(super) fn list(
+    view: &ReadTxn,
+    request: &pb::RangeRequest,
+    counting: Counting,
+    half_max: usize,
+    room: &(impl Room + Sync),
+) -> Step<List> {
+    let known = known(view, request, counting)?;
+    let Chosen { found, more, count } = choose(view, request, known, room)?;
+    let encode = |found: &[Found]| encode(view, request.keys_only, found, half_max, room);
+    let Encoded { pieces, keys } = if found.len() <= KEYS_ALONE_MAX {
+        encode(&found)?
+    } else {
+        let (front, back) = found.split_at(found.len() / 2);
+        let (first, second) = both(|| encode(front), || encode(back));
+        let mut whole = first?;
+        if whole.keys == front.len() {
+            let mut second = second?;
+            whole.pieces.append(&mut second.pieces);
+            whole.keys += second.keys;
+        }
+        whole
+    };
+    let last = found[..keys].last().map(|found| found.key.clone()).unwrap_or_default();
+    Ok(List { pieces, keys, last, more, is_cut: keys < found.len(), count })
+}
+
+/// Some keys, cut between two of them.
+struct Encoded {
+    pieces: Vec<Vec<u8>>,
+    keys: usize,
+}
+
+/// Does both at the same time, or one after the other where no thread can be had.
+fn both<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T) {
+    thread::scope(|scope| {
+        let helper = thread::Builder::new().name("list".to_owned()).spawn_scoped(scope, &other);
+        let one = one();
+        let other = match helper {
+            Ok(helper) => helper.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            Err(_) => other(),
+        };
+        (one, other)
+    })
+}
+
+fn encode(
+    view: &ReadTxn,
+    keys_only: bool,
+    found: &[Found],
+    bytes_max: usize,
+    room: &impl Room,
+) -> Step<Encoded> {
+    let (mut pieces, mut bytes_left) = (Vec::new(), bytes_max);
+    for (keys, Found { key, entry, .. }) in found.iter().enumerate() {
+        let mut add = |stored: &Stored<'_>| {
+            let length = stored.encoded_len();
+            let bytes = 1 + prost::length_delimiter_len(length) + length;
+            if 0 < keys && bytes_left < bytes {
+                return Ok(false);
+            }
+            bytes_left = bytes_left.saturating_sub(bytes);
+            if !room.keep(stored.value.len()) {
+                return Err(Stop::NoRoom);
+            }
+            append(stored, length, bytes, found.len() - keys, &mut pieces);
+            Ok(true)
+        };
+        let fits = if keys_only {
+            add(&Stored { key, value: &[], entry })?
+        } else {
+            view.look(key, entry, add)??
+        };
+        if !fits {
+            return Ok(Encoded { pieces, keys });
+        }
+    }
+    Ok(Encoded { pieces, keys: found.len() })
+}
+
+/// Appends one key of those that are left, which takes so many bytes. A new piece has room for as
+/// many like it as it can take.
+fn append(
+    stored: &Stored<'_>,
+    length: usize,
+    bytes: usize,
+    left: usize,
+    pieces: &mut Vec<Vec<u8>>,
+) {
+    let is_full = |piece: &Vec<u8>| piece.capacity() - piece.len() < bytes;
+    if pieces.last().is_none_or(is_full) {
+        let all = bytes.saturating_mul(left);
+        pieces.push(Vec::with_capacity(all.min(PIECE_BYTES).max(bytes)));
+    }
+    if let Some(piece) = pieces.last_mut() {
+        piece.push(KVS_TAG);
+        prost::encoding::encode_varint(length as u64, piece);
+        stored.encode(piece);
+    }
+}

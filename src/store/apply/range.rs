@@ -1,0 +1,226 @@
+//! Ranges: which keys, in which order, how many.
+//!
+//! Filtering and sorting look at what the index says of a key; values are fetched last, for what is
+//! really answered. Only a sort by value needs them earlier.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use pb::range_request::{SortOrder, SortTarget};
+
+use crate::mvcc::{Entry, KeyRange, ReadTxn, View};
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::types::Revision;
+
+use super::{Room, Step, Stop, inner_header};
+
+/// What a key costs beside its own bytes, as [`Found`] and in the answer.
+const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
+
+/// Whether an answer's `count` is wanted, which takes a walk through the whole range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counting {
+    /// `count` is the number of all keys in the range.
+    Whole,
+    /// The same, and so many there were once.
+    Since(Counted),
+    /// The walk ends with the last key that is answered; `count` is then of no use.
+    Skipped,
+}
+
+/// How many keys a range had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Counted {
+    /// When.
+    pub revision: Revision,
+    /// How many.
+    pub count: i64,
+}
+
+/// One change takes as long to read as so many keys to count.
+const KEYS_PER_CHANGE: usize = 4;
+
+/// One key of the answer, as far as it is known.
+pub(super) struct Found {
+    pub(super) key: Bytes,
+    pub(super) entry: Entry,
+    /// Fetched early only to sort by it.
+    value: Bytes,
+}
+
+/// How many keys the range has, if that takes no walk through all of it.
+pub(super) fn known(
+    view: &ReadTxn,
+    request: &pb::RangeRequest,
+    counting: Counting,
+) -> Step<Option<i64>> {
+    let counted = match counting {
+        Counting::Whole => return Ok(None),
+        Counting::Skipped => return Ok(Some(0)),
+        Counting::Since(counted) => counted,
+    };
+    let at = view.resolve(request.revision)?;
+    let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
+    let worth = usize::try_from(counted.count).unwrap_or(0) / KEYS_PER_CHANGE;
+    let growth = view.growth(&keys, counted.revision, at, worth)?;
+    Ok(growth.map(|growth| counted.count + growth))
+}
+
+/// What an answer consists of, without the values.
+pub(super) struct Chosen {
+    pub(super) found: Vec<Found>,
+    pub(super) more: bool,
+    pub(super) count: i64,
+}
+
+pub(super) fn range(
+    view: &impl View,
+    request: &pb::RangeRequest,
+    known: Option<i64>,
+    room: &impl Room,
+) -> Step<pb::RangeResponse> {
+    let Chosen { found, more, count } = choose(view, request, known, room)?;
+    let kvs = found
+        .into_iter()
+        .map(|found| answer(view, request, found, room))
+        .collect::<Step<Vec<KeyValue>>>()?;
+    Ok(pb::RangeResponse { header: inner_header(view.revision()), kvs, more, count })
+}
+
+/// Finds the keys that are answered, in order, and counts the range unless that is [`known`].
+pub(super) fn choose(
+    view: &impl View,
+    request: &pb::RangeRequest,
+    known: Option<i64>,
+    room: &impl Room,
+) -> Step<Chosen> {
+    let at = view.resolve(request.revision)?;
+    let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
+    let (mut found, count) = collect(view, request, &keys, at, known, room)?;
+    sort(request, &mut found);
+    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let more = 0 < limit && limit < found.len();
+    if more {
+        found.truncate(limit);
+    }
+    Ok(Chosen { found, more, count })
+}
+
+/// Keys that pass the filters, no more than can be needed, and the count of all in the range if it
+/// is not known.
+fn collect(
+    view: &impl View,
+    request: &pb::RangeRequest,
+    keys: &KeyRange,
+    at: Revision,
+    known: Option<i64>,
+    room: &impl Room,
+) -> Step<(Vec<Found>, i64)> {
+    let most = if request.count_only { 0 } else { fetched_max(request) };
+    if let Some(count) = known.filter(|_| most == 0) {
+        return Ok((Vec::new(), count));
+    }
+    let by_value = sort_target(request) == Some(SortTarget::Value);
+    let (mut found, mut count, mut full) = (Vec::new(), 0_i64, false);
+    view.visit(keys, at, &mut |key, entry| {
+        count += 1;
+        if found.len() < most && passes(request, entry) {
+            let value = if by_value { view.load(key, entry)?.value } else { Bytes::new() };
+            full = !room.keep(KEY_BYTES + 2 * key.len() + value.len());
+            found.push(Found { key: Bytes::copy_from_slice(key), entry: *entry, value });
+        }
+        let enough = known.is_some() && found.len() == most;
+        Ok(if full || enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    if full { Err(Stop::NoRoom) } else { Ok((found, known.unwrap_or(count))) }
+}
+
+/// One more than asked for, to see whether there are more; everything, if an order or a filter was
+/// asked for. A sort target without an order is not enough: etcd then sorts only what the limit let
+/// through.
+fn fetched_max(request: &pb::RangeRequest) -> usize {
+    match usize::try_from(request.limit) {
+        Ok(limit) if 0 < limit && has_natural_order(request) && !has_filters(request) => {
+            limit.saturating_add(1)
+        }
+        _ => usize::MAX,
+    }
+}
+
+/// Whether the limit lets the first keys through.
+pub fn has_natural_order(request: &pb::RangeRequest) -> bool {
+    request.sort_order == SortOrder::None as i32
+        || request.sort_order == SortOrder::Ascend as i32
+            && request.sort_target == SortTarget::Key as i32
+}
+
+/// Whether only keys of some revisions are wanted.
+pub const fn has_filters(request: &pb::RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+const fn passes(request: &pb::RangeRequest, entry: &Entry) -> bool {
+    within(entry.at.main, request.min_mod_revision, request.max_mod_revision)
+        && within(entry.create, request.min_create_revision, request.max_create_revision)
+}
+
+/// A bound of 0 is none.
+const fn within(revision: i64, min: i64, max: i64) -> bool {
+    (min == 0 || min <= revision) && (max == 0 || revision <= max)
+}
+
+/// What to sort by, if keys are not in the order asked for already. Unknown enum values sort
+/// nothing.
+fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
+    let target = SortTarget::try_from(request.sort_target).ok()?;
+    match SortOrder::try_from(request.sort_order).ok()? {
+        SortOrder::None | SortOrder::Ascend if target == SortTarget::Key => None,
+        SortOrder::None | SortOrder::Ascend | SortOrder::Descend => Some(target),
+    }
+}
+
+fn sort(request: &pb::RangeRequest, found: &mut [Found]) {
+    let Some(target) = sort_target(request) else {
+        return;
+    };
+    let compare = |a: &Found, b: &Found| -> Ordering {
+        match target {
+            SortTarget::Key => a.key.cmp(&b.key),
+            SortTarget::Version => a.entry.version.cmp(&b.entry.version),
+            SortTarget::Create => a.entry.create.cmp(&b.entry.create),
+            SortTarget::Mod => a.entry.at.main.cmp(&b.entry.at.main),
+            SortTarget::Value => a.value.cmp(&b.value),
+        }
+    };
+    if request.sort_order == SortOrder::Descend as i32 {
+        found.sort_by(|a, b| compare(b, a));
+    } else {
+        found.sort_by(compare);
+    }
+}
+
+fn answer(
+    view: &impl View,
+    request: &pb::RangeRequest,
+    found: Found,
+    room: &impl Room,
+) -> Step<KeyValue> {
+    if request.keys_only {
+        let Found { key, entry, .. } = found;
+        return Ok(KeyValue {
+            key,
+            create_revision: entry.create,
+            mod_revision: entry.at.main,
+            version: entry.version,
+            value: Bytes::new(),
+            lease: entry.lease,
+        });
+    }
+    let kv = view.load(&found.key, &found.entry)?;
+    if room.keep(kv.value.len()) { Ok(kv) } else { Err(Stop::NoRoom) }
+}

@@ -1,0 +1,295 @@
+//! What is written to the replicated log: etcd's own requests, encoded once.
+//!
+//! The bytes made here are the bytes on the card and on the wire between nodes; the state machine
+//! decodes them when it applies. Everything timed or random (lease ids, expiry, compaction points)
+//! is decided before a command is made, so that applying it is a function of the bytes alone.
+//!
+//! # Invariants
+//!
+//! - The first byte is the format version. A node that meets a version it does not know stops and
+//!   says so.
+//! - `decode(encode(c)) == c`, and the encoding of version 1 never changes (golden bytes in the
+//!   tests).
+
+mod format;
+
+use bytes::Bytes;
+
+use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::node::ClusterChange;
+use k3s_server_base::types::LeaseId;
+use k3s_server_base::versions;
+
+pub use format::DecodeError;
+
+/// One change of the replicated state.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// Write one key.
+    Put(pb::PutRequest),
+    /// Delete a key or a range.
+    DeleteRange(pb::DeleteRangeRequest),
+    /// Compare, then do one of two lists of operations.
+    Txn(pb::TxnRequest),
+    /// Forget history below a revision.
+    Compact(pb::CompactionRequest),
+    /// Grant a lease; the id is always chosen already.
+    LeaseGrant(pb::LeaseGrantRequest),
+    /// Revoke a lease and delete its keys; also how an expiry is written.
+    LeaseRevoke(pb::LeaseRevokeRequest),
+    /// Remember how long leases still have, so that a new leader need not start them afresh.
+    LeaseCheckpoint(pb::LeaseCheckpointRequest),
+    /// Raise or clear an alarm.
+    Alarm(pb::AlarmRequest),
+    /// Change what the cluster knows of itself: critical flags, starts and retirements of nodes.
+    Cluster(ClusterChange),
+}
+
+/// How long an entry may wait for company before its barrier starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// Somebody is waiting: the barrier starts at once.
+    Urgent,
+    /// Only keeps leases going, ends one that ran out, or is a step of a compaction while others
+    /// write: may wait `wal-linger`.
+    Lease,
+}
+
+/// A command's bytes, as they stand in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Encoded(Bytes);
+
+impl std::fmt::Display for Encoded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "command of {} bytes", self.bytes().len())
+    }
+}
+
+impl Encoded {
+    /// Takes bytes that came from the log or a peer; they are checked when decoded.
+    pub const fn from_log(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+
+    /// The bytes.
+    pub const fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// The request alone, as a protobuf message of etcd's API.
+    pub fn message(&self) -> Bytes {
+        format::message_of(&self.0)
+    }
+
+    /// The format, readable without decoding.
+    pub fn format(&self) -> u32 {
+        format::format(&self.0)
+    }
+
+    /// The class, readable without decoding.
+    pub fn class(&self) -> Class {
+        format::class(&self.0)
+    }
+
+    /// The command.
+    pub fn decode(&self) -> Result<Command, DecodeError> {
+        format::decode(&self.0)
+    }
+}
+
+impl Command {
+    /// Encodes for the log, in the format that every release reads.
+    pub fn encode(&self) -> Encoded {
+        self.encode_in(versions::FORMAT_FIRST)
+    }
+
+    /// Encodes for the log in the cluster's format, or in the newest that this release knows if
+    /// that is older.
+    pub fn encode_in(&self, format: u32) -> Encoded {
+        self.encode_as(self.class(), format)
+    }
+
+    /// The same with an urgency that the caller has chosen.
+    pub fn encode_as(&self, class: Class, format: u32) -> Encoded {
+        let format = format.clamp(versions::FORMAT_FIRST, versions::own().format);
+        Encoded(format::encode(self, class, u8::try_from(format).unwrap_or(u8::MAX)))
+    }
+
+    /// The name in `wal dump` and in metrics.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Put(_) => "put",
+            Self::DeleteRange(_) => "delete_range",
+            Self::Txn(_) => "txn",
+            Self::Compact(_) => "compaction",
+            Self::LeaseGrant(_) => "lease_grant",
+            Self::LeaseRevoke(_) => "lease_revoke",
+            Self::LeaseCheckpoint(_) => "lease_checkpoint",
+            Self::Alarm(_) => "alarm",
+            Self::Cluster(_) => "cluster",
+        }
+    }
+
+    /// Whether it may concern any number of keys, and so take long.
+    pub fn is_sweeping(&self) -> bool {
+        match self {
+            Self::Compact(_) | Self::LeaseRevoke(_) => true,
+            Self::DeleteRange(delete) => !delete.range_end.is_empty(),
+            Self::Txn(txn) => has_range(txn),
+            Self::Put(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseCheckpoint(_)
+            | Self::Alarm(_)
+            | Self::Cluster(_) => false,
+        }
+    }
+
+    /// How long this command may wait for company.
+    ///
+    /// Lease renewals of Kubernetes (`/registry/leases/`, `/registry/masterleases/`) are most of an
+    /// idle cluster's writes, and their clients wait 5 seconds and more. An API server renews its
+    /// masterlease with a key under a new lease each time, so the grant of that one is part of the
+    /// renewal; it is known by its length. Other grants are not delayed: the first event of a
+    /// minute waits for one, or a client that wants a lock. Nothing else is ever delayed that a
+    /// client waits for.
+    pub fn class(&self) -> Class {
+        let renews = match self {
+            Self::Put(put) => is_lease_key(&put.key),
+            Self::Txn(txn) => only_renews(txn),
+            Self::LeaseGrant(grant) => grant.ttl == MASTERLEASE_TTL_SECS,
+            Self::LeaseCheckpoint(_) => true,
+            Self::DeleteRange(_)
+            | Self::Compact(_)
+            | Self::LeaseRevoke(_)
+            | Self::Alarm(_)
+            | Self::Cluster(_) => false,
+        };
+        if renews { Class::Lease } else { Class::Urgent }
+    }
+}
+
+const LEASE_PREFIXES: [&[u8]; 2] = [b"/registry/leases/", b"/registry/masterleases/"];
+
+/// What Kubernetes' API servers ask for, every ten seconds: `DefaultEndpointReconcilerTTL`.
+const MASTERLEASE_TTL_SECS: i64 = 15;
+
+fn is_lease_key(key: &[u8]) -> bool {
+    LEASE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Every write in either branch is a put of a lease object.
+fn only_renews(txn: &pb::TxnRequest) -> bool {
+    let mut puts = 0;
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) if is_lease_key(&put.key) => puts += 1,
+            Some(Request::RequestRange(_)) => {}
+            Some(
+                Request::RequestPut(_) | Request::RequestDeleteRange(_) | Request::RequestTxn(_),
+            )
+            | None => return false,
+        }
+    }
+    puts > 0
+}
+
+/// A lease id chosen by the server: positive and never 0, which means "none" on the wire.
+pub fn lease_id_from(random: u64) -> LeaseId {
+    let positive = i64::try_from(random >> 1).unwrap_or(i64::MAX);
+    LeaseId::new(positive.max(1))
+}
+
+/// Whether any part of a transaction names more than one key.
+fn has_range(txn: &pb::TxnRequest) -> bool {
+    let mut requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
+    txn.compare.iter().any(|compare| !compare.range_end.is_empty())
+        || requests.any(|request| match request {
+            Request::RequestPut(_) => false,
+            Request::RequestRange(range) => !range.range_end.is_empty(),
+            Request::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
+            Request::RequestTxn(inner) => has_range(inner),
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(key: &str) -> pb::PutRequest {
+        pb::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() }
+    }
+
+    fn txn(keys: &[&str]) -> Command {
+        let success = keys
+            .iter()
+            .map(|key| pb::RequestOp {
+                request: Some(pb::request_op::Request::RequestPut(put(key))),
+            })
+            .collect();
+        Command::Txn(pb::TxnRequest { success, ..Default::default() })
+    }
+
+    #[test]
+    fn only_lease_renewals_may_wait() {
+        assert_eq!(txn(&["/registry/leases/kube-system/kcm"]).class(), Class::Lease);
+        assert_eq!(txn(&["/registry/masterleases/10.0.0.1"]).class(), Class::Lease);
+        assert_eq!(txn(&["/registry/pods/a"]).class(), Class::Urgent);
+        assert_eq!(txn(&["/registry/leases/a", "/registry/pods/a"]).class(), Class::Urgent);
+        assert_eq!(txn(&[]).class(), Class::Urgent);
+        assert_eq!(Command::Put(put("/registry/leases/a")).class(), Class::Lease);
+    }
+
+    #[test]
+    fn only_the_grant_of_a_masterlease_may_wait() {
+        let grant = |ttl| Command::LeaseGrant(pb::LeaseGrantRequest { ttl, id: 7 }).class();
+        assert_eq!(grant(15), Class::Lease);
+        for ttl in [10, 60, 3_660] {
+            assert_eq!(grant(ttl), Class::Urgent, "{ttl} s: a lock, a session, events");
+        }
+    }
+
+    #[test]
+    fn a_range_is_sweeping_wherever_it_stands() {
+        let around = |request| pb::TxnRequest {
+            failure: vec![pb::RequestOp { request: Some(request) }],
+            ..Default::default()
+        };
+        for (end, sweeps) in [("", false), ("z", true)] {
+            let delete = pb::DeleteRangeRequest { range_end: end.into(), ..Default::default() };
+            let range = pb::RangeRequest { range_end: end.into(), ..Default::default() };
+            let compare = vec![pb::Compare { range_end: end.into(), ..Default::default() }];
+            for command in [
+                Command::DeleteRange(delete.clone()),
+                Command::Txn(around(Request::RequestTxn(around(Request::RequestDeleteRange(
+                    delete,
+                ))))),
+                Command::Txn(around(Request::RequestRange(range))),
+                Command::Txn(pb::TxnRequest { compare, ..Default::default() }),
+            ] {
+                assert_eq!(command.is_sweeping(), sweeps, "{command:?}");
+            }
+        }
+        assert!(!txn(&["/registry/pods/a"]).is_sweeping());
+        assert!(Command::Compact(pb::CompactionRequest::default()).is_sweeping());
+        assert!(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }).is_sweeping());
+    }
+
+    #[test]
+    fn class_survives_encoding() {
+        for command in [txn(&["/registry/leases/a"]), txn(&["/registry/pods/a"])] {
+            assert_eq!(command.encode().class(), command.class());
+        }
+        let revoke = Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 });
+        assert_eq!(revoke.encode().class(), Class::Urgent, "a client waits");
+        let expiry = revoke.encode_as(Class::Lease, versions::FORMAT_FIRST);
+        assert_eq!((expiry.class(), expiry.decode()), (Class::Lease, Ok(revoke)));
+    }
+
+    #[test]
+    fn server_chosen_lease_ids_are_positive() {
+        for random in [0, 1, 2, u64::MAX, 1 << 63] {
+            assert!(LeaseId::new(0) < lease_id_from(random));
+        }
+    }
+}

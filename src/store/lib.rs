@@ -1,0 +1,13 @@
+//! What one server stores: the write-ahead log, the multi-version state, and the commands that
+//! change it.
+//!
+//! The groups of modules below build on each other in this order; see docs/architecture.md.
+
+pub mod command;
+pub mod lease;
+pub mod mvcc;
+pub mod wal;
+
+pub mod watch;
+
+pub mod apply;

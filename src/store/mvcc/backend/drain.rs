@@ -1,0 +1,394 @@
+//! Writes closed epochs to the card, in order, slowly enough not to be in the log's way.
+//!
+//! # Invariants
+//!
+//! - An epoch's last block is durable before its record is written, and the record before the next
+//!   epoch begins.
+//! - Nothing is written where anything is that the newest durable record needs, or the one before
+//!   it, as long as the newest was only read: what `open` finds may be in the page cache only, left
+//!   by a process that was killed.
+//! - The first error ends it. Only a write that was refused for lack of room is tried again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use k3s_server_base::env::Env;
+
+use super::map::{self, COPIES, Record, Root};
+use super::overlay::Writes;
+use super::pack;
+use super::read::{From, read_packed};
+use super::space::{BLOCK_BYTES, Place, Space, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
+use super::turn::Turn;
+use super::{Epoch, Failure, Operation, Shared};
+
+/// The only writer of the file. See [`super`] for the order in which it writes.
+pub struct Drain {
+    pub(super) shared: Arc<Shared>,
+    pub(super) env: Env,
+    pub(super) space: Space,
+    /// The newest one.
+    pub(super) root: Root,
+    /// Which copy of it is on the card for certain. The other one is written first.
+    pub(super) root_copy: usize,
+    /// Where the next record goes in each copy of the map. `None` until the map was written by this
+    /// process.
+    pub(super) map_end: Option<usize>,
+    /// The epoch whose end `open` found.
+    pub(super) found: Epoch,
+    /// Sectors that only the epoch before that one needs.
+    pub(super) doubtful: Vec<Range<u32>>,
+    pub(super) finished: bool,
+}
+
+impl std::fmt::Debug for Drain {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Drain").field("id", &self.shared.id).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Drain {
+    fn drop(&mut self) {
+        if !self.finished {
+            // Nobody will write what is held: say so to whoever waits for it.
+            self.shared.stop(&Failure::Abandoned);
+        }
+    }
+}
+
+impl Drain {
+    /// Runs until the backend is closed and everything is durable, or something fails.
+    ///
+    /// In production this blocks its thread for as long as the card likes: see
+    /// [`Drain::spawn_thread`].
+    pub async fn run(mut self) -> Result<(), Failure> {
+        let mut result = self.drain().await;
+        self.finished = true;
+        if self.shared.lock().retired {
+            // Whoever still reads finds in memory what did not reach the file.
+            result = Ok(());
+        }
+        match &result {
+            Ok(()) => self.shared.progress.send_modify(|progress| progress.finished = true),
+            Err(failure) => self.shared.stop(failure),
+        }
+        result
+    }
+
+    /// Runs on a thread of its own. From now on writes beyond the memory bound, and `close`, wait
+    /// for it.
+    pub fn spawn_thread(self) -> io::Result<JoinHandle<Result<(), Failure>>> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let shared = self.shared.clone();
+        let thread = std::thread::Builder::new()
+            .name("state-drain".to_owned())
+            .spawn(move || runtime.block_on(self.run()))?;
+        shared.lock().threaded = true;
+        Ok(thread)
+    }
+
+    async fn drain(&mut self) -> Result<(), Failure> {
+        self.begin().await?;
+        loop {
+            // Asked before looking, so that a signal in between is not lost.
+            let shared = self.shared.clone();
+            let work = shared.work.notified();
+            let (writes, closing) = {
+                let state = self.shared.lock();
+                if let Some(failure) = &state.stopped {
+                    return Err(failure.clone());
+                }
+                let writes = state.overlay.oldest_sealed().filter(|_| !state.retired);
+                (writes, state.closing || state.retired)
+            };
+            match writes {
+                Some(writes) => self.write_epoch(&writes).await?,
+                None if closing => return Ok(()),
+                None => work.await,
+            }
+        }
+    }
+
+    async fn write_epoch(&mut self, writes: &Writes) -> Result<(), Failure> {
+        let mut row = Row::new(self.turn());
+        let mut changes = BTreeMap::new();
+        let mut packed = Vec::new();
+        for (block, bytes) in &writes.blocks {
+            pack::pack(bytes, &mut packed);
+            row.blocks += 1;
+            changes.insert(*block, self.append(&mut row, &packed).await?);
+        }
+        for (block, place) in self.in_the_way(writes.floor, &changes, row.sectors) {
+            match read_packed(&*self.shared.file, From::Cache, place) {
+                Ok(packed) => {
+                    changes.insert(block, self.append(&mut row, &packed).await?);
+                    self.shared.lock().stats.blocks_moved += 1;
+                }
+                // Whoever needs it will say so, or the weekly check.
+                Err(_) => self.space.mark_stuck(place.zone()),
+            }
+        }
+        self.space.settle();
+        self.write_rest(&mut row).await?;
+        if !changes.is_empty() {
+            self.sync().await?;
+        }
+        let changes = changes.into_iter().collect();
+        let record = Record { epoch: writes.epoch, floor: writes.floor, len: writes.len, changes };
+        self.write_record(&record).await?;
+
+        {
+            let mut state = self.shared.lock();
+            state.overlay.complete(&record, |place| self.space.release(&place.sectors()));
+            state.written_bytes = 0;
+            state.is_hurried &= !state.overlay.is_drained();
+        }
+        self.shared.progress.send_modify(|progress| {
+            // A retired file is as durable as it will ever be needed.
+            progress.durable = progress.durable.max(writes.epoch);
+        });
+        self.shared.drained.notify_all();
+        Ok(())
+    }
+
+    /// Blocks that an epoch of so many sectors should take along, so that their zones become free.
+    fn in_the_way(
+        &self,
+        floor: u32,
+        changes: &BTreeMap<u32, Place>,
+        sectors: u32,
+    ) -> Vec<(u32, Place)> {
+        let zones = self.space.to_empty(sectors);
+        if zones.is_empty() {
+            return Vec::new();
+        }
+        let state = self.shared.lock();
+        (0..floor)
+            .zip(state.overlay.places().iter().copied())
+            .filter(|(block, place)| {
+                *place != Place::NONE
+                    && zones.contains(&place.zone())
+                    && !changes.contains_key(block)
+            })
+            .collect()
+    }
+
+    /// Puts a packed block behind the last one, and writes what has gathered once it is a chunk.
+    async fn append(&mut self, row: &mut Row, packed: &[u8]) -> Result<Place, Failure> {
+        let len = sectors_for(packed.len());
+        let place = Place { at: self.space.take(len), len, crc: crc32c::crc32c(packed) };
+        if place.at != row.end() {
+            self.write_rest(row).await?;
+            row.at = place.at;
+        }
+        row.bytes.extend_from_slice(packed);
+        row.sectors += len;
+        let chunk_bytes = self.shared.options.chunk_bytes;
+        while chunk_bytes <= row.bytes.len() {
+            self.write_from(row, chunk_bytes).await?;
+        }
+        Ok(place)
+    }
+
+    /// Writes what has gathered, up to the end of a block of the card.
+    async fn write_rest(&self, row: &mut Row) -> Result<(), Failure> {
+        if row.bytes.is_empty() {
+            return Ok(());
+        }
+        let len = row.bytes.len().next_multiple_of(BLOCK_BYTES);
+        row.bytes.resize(len, 0);
+        self.write_from(row, len).await
+    }
+
+    /// Writes the first `len` bytes of what has gathered. Before that it is the log's turn, if it
+    /// is.
+    async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), Failure> {
+        if row.turn.is_over() {
+            self.write_out().await?;
+            self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
+            // For whoever waits to write more.
+            self.shared.progress.send_modify(|_| {});
+            row.turn = self.next_turn().await;
+        }
+        self.shared.lock().stats.data_bytes += len as u64;
+        self.write(Operation::Write, &row.bytes[..len], sector_offset(row.at)).await?;
+        row.turn.take(len);
+        row.at += sectors_for(len);
+        row.bytes.drain(..len);
+        Ok(())
+    }
+
+    fn turn(&self) -> Turn {
+        let state = self.shared.lock();
+        let has_time = state.has_time(self.env.clock.now());
+        Turn::new(&self.shared.options, state.waiting_bytes(), has_time)
+    }
+
+    /// Leaves the card to the log first.
+    async fn next_turn(&self) -> Turn {
+        let turn = self.turn();
+        self.env.clock.sleep(turn.pause).await;
+        turn
+    }
+
+    async fn write_record(&mut self, record: &Record) -> Result<(), Failure> {
+        let bytes = record.encode(self.shared.id);
+        let room = self.root.zones[0].len() * ZONE_BYTES;
+        let end = match self.map_end {
+            Some(end) if end + bytes.len() <= room => end,
+            _ => self.renew_map(Epoch::new(record.epoch.get() - 1), bytes.len()).await?,
+        };
+        self.write_map(&bytes, end, Turn::ENDLESS).await?;
+        self.map_end = Some(end + bytes.len());
+        self.sync().await
+    }
+
+    /// Writes the whole map to other zones, with room for a record of `room` bytes and more, and
+    /// says in the root where it is. Returns where records go.
+    async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, Failure> {
+        let (bytes, is_awaited) = {
+            let state = self.shared.lock();
+            let bytes = map::encode_snapshot(self.shared.id, epoch, state.overlay.places());
+            // A start waits for the first one.
+            (bytes, self.map_end.is_none() || state.is_awaited())
+        };
+        let Some(count) = map::zones_for(bytes.len() + room) else {
+            return Err(Failure::io(Operation::Map, io::ErrorKind::FileTooLarge.into()));
+        };
+        let mut zones = || (0..count).map(|_| self.space.take_zone()).collect::<Vec<_>>();
+        let root =
+            Root { id: self.shared.id, number: self.root.number + 1, zones: [zones(), zones()] };
+        let old = std::mem::replace(&mut self.root, root);
+        self.reach(self.root.end()).map_err(|error| Failure::io(Operation::Map, error))?;
+        let turn = if is_awaited { Turn::ENDLESS } else { self.turn() };
+        self.write_map(&bytes, 0, turn).await?;
+        self.sync().await?;
+        self.write_root().await?;
+        old.zones.into_iter().flatten().for_each(|zone| self.space.release(&sectors_of(zone)));
+        Ok(bytes.len())
+    }
+
+    /// Makes the file so long. Records then do not change its length, and one that was cut short is
+    /// noticed.
+    fn reach(&self, len: u64) -> io::Result<()> {
+        if len <= self.shared.file.len()? { Ok(()) } else { self.shared.file.set_len(len) }
+    }
+
+    /// Writes to both copies of the map.
+    async fn write_map(&self, bytes: &[u8], from: usize, mut turn: Turn) -> Result<(), Failure> {
+        self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
+        for zones in &self.root.zones {
+            let mut done = 0;
+            while done < bytes.len() {
+                if turn.is_over() {
+                    self.write_out().await?;
+                    turn = self.next_turn().await;
+                }
+                let at = from + done;
+                let len = turn.take((ZONE_BYTES - at % ZONE_BYTES).min(bytes.len() - done));
+                let zone = sectors_of(zones[at / ZONE_BYTES]);
+                let offset = sector_offset(zone.start) + (at % ZONE_BYTES) as u64;
+                self.write(Operation::Map, &bytes[done..done + len], offset).await?;
+                done += len;
+            }
+        }
+        Ok(())
+    }
+
+    /// One copy is durable before the other one is written. The next barrier, which is never far,
+    /// is the other one's.
+    async fn write_root(&mut self) -> Result<(), Failure> {
+        let bytes = self.root.encode();
+        self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
+        let first = COPIES - 1 - self.root_copy;
+        self.write(Operation::Map, &bytes, Root::OFFSETS[first]).await?;
+        self.sync().await?;
+        let second = std::mem::replace(&mut self.root_copy, first);
+        self.write(Operation::Map, &bytes, Root::OFFSETS[second]).await
+    }
+
+    /// Makes sure, before anything else is written, that what `open` found is on the card, and not
+    /// only in the page cache. A barrier alone would not do: after one that failed the cache shows
+    /// what is not on the card.
+    async fn begin(&mut self) -> Result<(), Failure> {
+        if self.root.number == 0 {
+            self.root.number = 1;
+            return self.write_root().await;
+        }
+        if self.root.zones[0].is_empty() {
+            // Whoever made it was killed; there must be one before the file grows.
+            self.sync().await?;
+        }
+        let found = self.found;
+        self.map_end = Some(self.renew_map(found, 0).await?);
+        self.doubtful.drain(..).for_each(|sectors| self.space.release(&sectors));
+        self.shared.progress.send_modify(|progress| progress.durable = progress.durable.max(found));
+        Ok(())
+    }
+
+    /// Writes, again and again while the card is full: see [`super`] for why that is safe.
+    async fn write(&self, operation: Operation, bytes: &[u8], offset: u64) -> Result<(), Failure> {
+        let mut patience = self.shared.options.starved_max;
+        loop {
+            let failure = match self.shared.file.write_at(bytes, offset) {
+                Ok(()) => break,
+                Err(error) => Failure::io(operation, error),
+            };
+            let (closing, waiting) = {
+                let state = self.shared.lock();
+                (state.closing || state.retired || state.stopped.is_some(), state.waiting)
+            };
+            if !failure.is_full() || closing || (waiting && patience == 0) {
+                return Err(failure);
+            }
+            self.shared.starve(Some(&failure));
+            // Whoever can make room gets a turn, even where sleeping takes no time.
+            tokio::task::yield_now().await;
+            tokio::select! {
+                () = self.env.clock.sleep(self.shared.options.starved_retry) => {
+                    patience = patience.saturating_sub(u32::from(waiting));
+                }
+                () = self.shared.room.notified() => {}
+            }
+        }
+        self.shared.starve(None);
+        Ok(())
+    }
+
+    async fn write_out(&self) -> Result<(), Failure> {
+        self.shared.file.write_out().await.map_err(|error| Failure::io(Operation::Sync, error))
+    }
+
+    async fn sync(&self) -> Result<(), Failure> {
+        self.shared.lock().stats.barriers += 1;
+        self.shared.file.sync().await.map_err(|error| Failure::io(Operation::Sync, error))
+    }
+}
+
+/// An epoch's blocks on their way to the file.
+#[derive(Debug)]
+struct Row {
+    /// The sector where `bytes` go.
+    at: u32,
+    /// Packed blocks that follow each other in the file, and are not written yet.
+    bytes: Vec<u8>,
+    /// Blocks so far that redb wrote.
+    blocks: usize,
+    /// Sectors taken so far.
+    sectors: u32,
+    turn: Turn,
+}
+
+impl Row {
+    const fn new(turn: Turn) -> Self {
+        Self { at: 0, bytes: Vec::new(), blocks: 0, sectors: 0, turn }
+    }
+
+    /// Behind everything in it.
+    fn end(&self) -> u32 {
+        self.at + sectors_for(self.bytes.len())
+    }
+}

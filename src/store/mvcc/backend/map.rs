@@ -1,0 +1,400 @@
+//! The bytes that tell which place of the file holds which block: a snapshot, then a record for
+//! each epoch since.
+//!
+//! # Shape
+//!
+//! All numbers are little-endian; every part begins on a 4 KiB boundary and is padded to one, so
+//! that a torn write can hurt only the part being written. The file begins with two copies of the
+//! *root*, which names the zones of the two copies of the map.
+//!
+//! | root | bytes | | snapshot | bytes | | record | bytes |
+//! |---|---|---|---|---|---|---|---|
+//! | magic `k3sroot1` | 8 | | magic `k3smap2\n` | 8 | | magic `k3sepo3\n` | 8 |
+//! | CRC32C of the rest | 4 | | CRC32C of the rest | 4 | | CRC32C of the rest | 4 |
+//! | zones of a copy | 4 | | number of blocks | 4 | | number of changes | 4 |
+//! | id of the file | 8 | | id of the file | 8 | | id of the file | 8 |
+//! | its own number | 8 | | epoch it describes the end of | 8 | | epoch | 8 |
+//! | reserved | 8 | | reserved | 8 | | floor and length, in blocks | 8 |
+//! | zones, first copy, then second | 4 each | | place and checksum | 8 each | | block, place, checksum | 12 each |
+//!
+//! A place is one number: its first sector times eight, and its length in sectors less one. 0 is a
+//! block that was never written.
+//!
+//! The records continue the snapshot without a gap. Behind the last one may be anything: zones are
+//! used again. The id, which nobody outside knows, keeps a value that a client stored from being
+//! taken for a record.
+//!
+//! # Invariants
+//!
+//! - [`Map::decode`] never believes a damaged part, and tells "the last record was torn while being
+//!   written" from "a record in the middle is gone" by what follows.
+
+use super::Epoch;
+use super::space::{BLOCK_BYTES, Place, ZONE_BYTES, sector_offset, sectors_of};
+
+const ROOT_MAGIC: [u8; 8] = *b"k3sroot1";
+const SNAPSHOT_MAGIC: [u8; 8] = *b"k3smap2\n";
+const RECORD_MAGIC: [u8; 8] = *b"k3sepo3\n";
+
+const FIXED_BYTES: usize = 40;
+const PLACE_BYTES: usize = 8;
+const CHANGE_BYTES: usize = 4 + PLACE_BYTES;
+/// Everything before this offset is not covered by the part's own checksum.
+const CHECKED_FROM: usize = 12;
+
+/// Copies of the root and of the map.
+pub const COPIES: usize = 2;
+
+/// Where the map is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Root {
+    /// The file's id.
+    pub id: u64,
+    /// Roots are numbered; the newest holds.
+    pub number: u64,
+    /// The zones of each copy of the map, in order.
+    pub zones: [Vec<u32>; COPIES],
+}
+
+impl Root {
+    /// Where its copies are.
+    pub const OFFSETS: [u64; COPIES] = [0, BLOCK_BYTES as u64];
+
+    /// The zones that a copy of the map may have: enough for a database of 60 GiB.
+    pub const ZONES_MAX: usize = (BLOCK_BYTES - FIXED_BYTES) / 4 / COPIES;
+
+    /// Where the last zone of the map ends.
+    pub fn end(&self) -> u64 {
+        let last = self.zones.iter().flatten().max();
+        last.map_or(0, |zone| sector_offset(sectors_of(*zone).end))
+    }
+
+    /// One block.
+    pub fn encode(&self) -> Vec<u8> {
+        let [first, second] = &self.zones;
+        assert!(first.len() == second.len() && first.len() <= Self::ZONES_MAX, "{self:?}");
+        let mut bytes = start(ROOT_MAGIC, first.len(), self.id, self.number, [0, 0]);
+        for zone in first.iter().chain(second) {
+            bytes.extend_from_slice(&zone.to_le_bytes());
+        }
+        finish(bytes)
+    }
+
+    /// Reads one block.
+    pub fn decode(block: &[u8]) -> Option<Self> {
+        let part = Part::decode(block, ROOT_MAGIC, 4 * COPIES)?;
+        let zones: Vec<u32> = part.items.chunks_exact(4).map(|item| u32_at(item, 0)).collect();
+        let (first, second) = zones.split_at(zones.len() / COPIES);
+        Some(Self { id: part.id, number: part.number, zones: [first.to_vec(), second.to_vec()] })
+    }
+}
+
+/// What one epoch changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// Its number.
+    pub epoch: Epoch,
+    /// Shortest length during the epoch, in blocks.
+    pub floor: u32,
+    /// Length at its end, in blocks.
+    pub len: u32,
+    /// Blocks, ascending, and where they are now.
+    pub changes: Vec<(u32, Place)>,
+}
+
+/// A map read back.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Map {
+    /// The newest epoch in it.
+    pub epoch: Epoch,
+    /// Where each block is.
+    pub places: Vec<Place>,
+    /// Places that only the epoch before needs.
+    pub before: Vec<Place>,
+}
+
+/// Nothing of it can be believed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unreadable;
+
+/// The bytes of a snapshot, padded.
+pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[Place]) -> Vec<u8> {
+    let mut bytes = start(SNAPSHOT_MAGIC, places.len(), id, epoch.get(), [0, 0]);
+    for place in places {
+        bytes.extend_from_slice(&encode_place(*place));
+    }
+    finish(bytes)
+}
+
+fn encode_place(place: Place) -> [u8; PLACE_BYTES] {
+    let number = if place == Place::NONE { 0 } else { place.at << 3 | (place.len - 1) };
+    let mut bytes = [0; PLACE_BYTES];
+    bytes[..4].copy_from_slice(&number.to_le_bytes());
+    bytes[4..].copy_from_slice(&place.crc.to_le_bytes());
+    bytes
+}
+
+fn decode_place(bytes: &[u8]) -> Place {
+    match u32_at(bytes, 0) {
+        0 => Place::NONE,
+        number => Place { at: number >> 3, len: (number & 7) + 1, crc: u32_at(bytes, 4) },
+    }
+}
+
+impl Record {
+    /// Does to the places what the epoch did. Those that are not needed any more are told.
+    pub fn apply(&self, places: &mut Vec<Place>, mut unneeded: impl FnMut(Place)) {
+        let mut forget = |place: Place| {
+            if place != Place::NONE {
+                unneeded(place);
+            }
+        };
+        places.drain(places.len().min(self.floor as usize)..).for_each(&mut forget);
+        places.resize(self.len as usize, Place::NONE);
+        for (block, place) in &self.changes {
+            forget(std::mem::replace(&mut places[*block as usize], *place));
+        }
+    }
+
+    /// The bytes of the record, padded.
+    pub fn encode(&self, id: u64) -> Vec<u8> {
+        let lens = [self.floor, self.len];
+        let mut bytes = start(RECORD_MAGIC, self.changes.len(), id, self.epoch.get(), lens);
+        for (block, place) in &self.changes {
+            bytes.extend_from_slice(&block.to_le_bytes());
+            bytes.extend_from_slice(&encode_place(*place));
+        }
+        finish(bytes)
+    }
+
+    /// The record at the start of `bytes` and its padded size, if it is whole and makes sense.
+    fn decode(bytes: &[u8], id: u64) -> Option<(Self, usize)> {
+        let part = Part::decode(bytes, RECORD_MAGIC, CHANGE_BYTES)?;
+        let [floor, len] = part.lens;
+        let change = |item: &[u8]| (u32_at(item, 0), decode_place(&item[4..]));
+        let changes: Vec<_> = part.items.chunks_exact(CHANGE_BYTES).map(change).collect();
+        let sound = part.id == id
+            && changes.iter().all(|(block, _)| *block < len)
+            && changes.is_sorted_by(|a, b| a.0 < b.0);
+        let record = Self { epoch: Epoch::new(part.number), floor, len, changes };
+        sound.then_some((record, part.padded))
+    }
+}
+
+impl Map {
+    /// Reads one copy of the map of the file with this id.
+    pub fn decode(bytes: &[u8], id: u64) -> Result<Self, Unreadable> {
+        let part = Part::decode(bytes, SNAPSHOT_MAGIC, PLACE_BYTES)
+            .filter(|part| part.id == id)
+            .ok_or(Unreadable)?;
+        let mut map = Self {
+            epoch: Epoch::new(part.number),
+            places: part.items.chunks_exact(PLACE_BYTES).map(decode_place).collect(),
+            before: Vec::new(),
+        };
+        let mut at = part.padded;
+        while let Some((record, padded)) = bytes.get(at..).and_then(|rest| Record::decode(rest, id))
+            && record.epoch == map.epoch.next()
+        {
+            map.before.clear();
+            record.apply(&mut map.places, |place| map.before.push(place));
+            map.epoch = record.epoch;
+            at += padded;
+        }
+        // A record of a later epoch: then the one that should come first is damaged, not torn,
+        // because only one is ever being written.
+        let goes_on = (at..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
+            Record::decode(&bytes[at..], id).is_some_and(|(record, _)| map.epoch < record.epoch)
+        });
+        if goes_on { Err(Unreadable) } else { Ok(map) }
+    }
+}
+
+/// Zones that a copy of the map needs for a snapshot of so many bytes, with room for records behind
+/// it. `None` if a root cannot name so many.
+///
+/// The room grows with the snapshot. So the snapshots cost the card no more than the records
+/// between them, however large the file is.
+pub fn zones_for(snapshot_bytes: usize) -> Option<usize> {
+    let least = (snapshot_bytes + ZONE_BYTES / 2).div_ceil(ZONE_BYTES);
+    let ample = (2 * snapshot_bytes).div_ceil(ZONE_BYTES);
+    (least <= Root::ZONES_MAX).then(|| ample.clamp(least, Root::ZONES_MAX))
+}
+
+/// The common shape of all parts.
+struct Part<'a> {
+    id: u64,
+    number: u64,
+    lens: [u32; 2],
+    items: &'a [u8],
+    padded: usize,
+}
+
+impl<'a> Part<'a> {
+    fn decode(bytes: &'a [u8], magic: [u8; 8], item_bytes: usize) -> Option<Self> {
+        let fixed = bytes.get(..FIXED_BYTES)?;
+        if fixed[..8] != magic {
+            return None;
+        }
+        let items_bytes = (u32_at(fixed, 12) as usize).checked_mul(item_bytes)?;
+        let size = FIXED_BYTES.checked_add(items_bytes)?;
+        let whole = bytes.get(..size)?;
+        if crc32c::crc32c(&whole[CHECKED_FROM..]) != u32_at(fixed, 8) {
+            return None;
+        }
+        Some(Self {
+            id: u64_at(fixed, 16),
+            number: u64_at(fixed, 24),
+            lens: [u32_at(fixed, 32), u32_at(fixed, 36)],
+            items: &whole[FIXED_BYTES..],
+            padded: size.next_multiple_of(BLOCK_BYTES),
+        })
+    }
+}
+
+fn start(magic: [u8; 8], count: usize, id: u64, number: u64, lens: [u32; 2]) -> Vec<u8> {
+    let Ok(count) = u32::try_from(count) else {
+        unreachable!("block numbers have 32 bits");
+    };
+    let mut bytes = Vec::with_capacity(BLOCK_BYTES);
+    bytes.extend_from_slice(&magic);
+    bytes.extend_from_slice(&[0; 4]);
+    bytes.extend_from_slice(&count.to_le_bytes());
+    bytes.extend_from_slice(&id.to_le_bytes());
+    bytes.extend_from_slice(&number.to_le_bytes());
+    bytes.extend_from_slice(&lens[0].to_le_bytes());
+    bytes.extend_from_slice(&lens[1].to_le_bytes());
+    bytes
+}
+
+fn finish(mut bytes: Vec<u8>) -> Vec<u8> {
+    let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
+    bytes[8..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+    bytes
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    let mut number = [0; 4];
+    number.copy_from_slice(&bytes[at..at + 4]);
+    u32::from_le_bytes(number)
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    let mut number = [0; 8];
+    number.copy_from_slice(&bytes[at..at + 8]);
+    u64::from_le_bytes(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: u64 = 0xfeed;
+
+    fn place(at: u32) -> Place {
+        Place { at, len: 1 + at % 8, crc: at * 3 }
+    }
+
+    fn record(epoch: u64, changes: &[(u32, u32)]) -> Record {
+        let changes = changes.iter().map(|(block, at)| (*block, place(*at))).collect();
+        Record { epoch: Epoch::new(epoch), floor: 3, len: 4, changes }
+    }
+
+    /// A snapshot of epoch 5 and records of 6 and 7.
+    fn file() -> Vec<u8> {
+        let mut bytes = encode_snapshot(ID, Epoch::new(5), &[10, 11, 12].map(place));
+        bytes.extend(record(6, &[(0, 20), (2, 22)]).encode(ID));
+        bytes.extend(record(7, &[(3, 33)]).encode(ID));
+        bytes
+    }
+
+    #[test]
+    fn map_reads_back_with_its_records_applied() {
+        let map = Map::decode(&file(), ID).unwrap();
+
+        assert_eq!(map.epoch, Epoch::new(7));
+        assert_eq!(map.places, [20, 11, 22, 33].map(place));
+        assert!(map.before.is_empty(), "the last record took a block's place for the first time");
+        assert_eq!(Map::decode(&file(), ID + 1), Err(Unreadable));
+    }
+
+    #[test]
+    fn record_torn_while_being_written_counts_as_not_there() {
+        let whole = file();
+        for cut in (2 * BLOCK_BYTES..whole.len()).step_by(7) {
+            let map = Map::decode(&whole[..cut], ID).unwrap();
+            let expected = if cut < 2 * BLOCK_BYTES + FIXED_BYTES + 12 { 6 } else { 7 };
+            assert_eq!(map.epoch, Epoch::new(expected), "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn what_the_zone_held_before_is_ignored() {
+        let mut bytes = file();
+        bytes.extend(record(4, &[(1, 99)]).encode(ID));
+        bytes.extend(record(8, &[(1, 99)]).encode(ID + 1));
+        assert_eq!(Map::decode(&bytes, ID), Map::decode(&file(), ID));
+    }
+
+    #[test]
+    fn damaged_record_with_a_later_one_behind_it_is_not_taken_for_a_torn_tail() {
+        let mut bytes = file();
+        bytes[BLOCK_BYTES + 30] ^= 1;
+        assert_eq!(Map::decode(&bytes, ID), Err(Unreadable));
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_what_is_read() {
+        let good = file();
+        let whole = Map::decode(&good, ID).unwrap();
+        let without_last = Map::decode(&good[..2 * BLOCK_BYTES], ID).unwrap();
+        for bit in 0..good.len() * 8 {
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            match Map::decode(&bytes, ID) {
+                Err(Unreadable) => {}
+                Ok(map) if map == whole || map == without_last => {}
+                Ok(map) => panic!("bit {bit}: {map:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn root_reads_back_and_no_flipped_bit_changes_it() {
+        let root = Root { id: ID, number: 9, zones: [vec![1, 7], vec![3, 2]] };
+        let good = root.encode();
+        assert_eq!(good.len(), BLOCK_BYTES);
+        for bit in 0..good.len() * 8 {
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(Root::decode(&bytes).is_none_or(|found| found == root), "bit {bit}");
+        }
+        assert_eq!(Root::decode(&good), Some(root));
+        assert_eq!(Root::decode(&[0; BLOCK_BYTES]), None);
+    }
+
+    #[test]
+    fn random_bytes_are_refused() {
+        let mut seed = 1_u64;
+        let mut bytes = vec![0; 3 * BLOCK_BYTES];
+        for _ in 0..2_000 {
+            for byte in &mut bytes {
+                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                *byte = (seed >> 56) as u8;
+            }
+            bytes[..8].copy_from_slice(&SNAPSHOT_MAGIC);
+            assert_eq!(Map::decode(&bytes, ID), Err(Unreadable));
+        }
+    }
+
+    #[test]
+    fn copy_of_the_map_has_room_for_as_much_again_and_half_a_zone_at_least() {
+        assert_eq!(
+            [1, 32, 33, 64, 65, 640].map(|blocks| zones_for(blocks * BLOCK_BYTES)),
+            [1, 1, 2, 2, 3, 20].map(Some)
+        );
+        assert_eq!(zones_for((Root::ZONES_MAX - 1) * ZONE_BYTES), Some(Root::ZONES_MAX));
+        assert_eq!(zones_for(Root::ZONES_MAX * ZONE_BYTES), None);
+    }
+}

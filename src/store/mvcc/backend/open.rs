@@ -1,0 +1,310 @@
+//! Decides what of the state file may be believed after a clean stop, a crash or damage.
+//!
+//! # Shape
+//!
+//! | found | then |
+//! |---|---|
+//! | no file, or hardly more than a root that is not whole | its creation was cut off, or never began: a new one |
+//! | a root, and a whole copy of the map | the state at the end of the newest epoch in it |
+//! | neither copy of the root, or of the map | refused |
+//! | a file that ends before the last block of the map | refused |
+//!
+//! Nothing is written here: see [`Drain`].
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex};
+
+use thiserror::Error;
+use tokio::sync::{Notify, watch};
+
+use k3s_server_base::announce;
+use k3s_server_base::env::{DiskFile, Env, Open};
+use k3s_server_base::events::EventId;
+
+use super::map::{COPIES, Map, Root};
+use super::overlay::{Overlay, Source};
+use super::read::{From, read_place};
+use super::space::{BLOCK_BYTES, Space, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
+use super::{Backend, Drain, Options, Progress, Reports, Shared, State, Stats, parent};
+
+/// How a redb file begins. redb writes this last when it makes one.
+const REDB_MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
+
+/// Why the state file cannot be opened.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    /// The kernel said no.
+    #[error("cannot open the state file: {0}")]
+    Io(#[from] io::Error),
+    /// The file is shorter than its map says.
+    #[error("state file damaged: {found} bytes long, expected {expected} or more")]
+    Length {
+        /// Bytes found.
+        found: u64,
+        /// Where the last thing ends that is needed.
+        expected: u64,
+    },
+    /// Neither copy of the root is whole.
+    #[error("state file damaged: it does not begin as one")]
+    Root,
+    /// Neither copy of the map is whole.
+    #[error("state file damaged: both copies of its map cannot be read")]
+    Map,
+}
+
+/// What `open` worked out.
+struct Found {
+    root: Root,
+    /// Which copy of the root says so.
+    root_copy: usize,
+    map: Map,
+    /// Sectors that are not free before the drain has written the map anew.
+    doubtful: Vec<Range<u32>>,
+}
+
+/// See [`Backend::open`].
+pub(super) fn open(
+    env: &Env,
+    path: &Path,
+    options: Options,
+    reports: Reports,
+) -> Result<(Backend, Drain), OpenError> {
+    let how = if env.disk.exists(path)? { Open::Write } else { Open::Create };
+    let file = env.disk.open(path, how)?;
+    let Found { root, root_copy, map, doubtful } = match find(&*file)? {
+        Some(found) => found,
+        None => {
+            // Also of a file that is there: whoever made it may have been killed before this.
+            env.disk.sync_dir(parent(path))?;
+            Found {
+                root: Root { id: env.entropy.next_u64(), number: 0, zones: Default::default() },
+                // So that the first copy is written first.
+                root_copy: 1,
+                map: Map::default(),
+                doubtful: Vec::new(),
+            }
+        }
+    };
+    let roots = 0..sectors_for(COPIES * BLOCK_BYTES);
+    let blocks = map.places.iter().map(|place| place.sectors()).filter(|place| !place.is_empty());
+    let of_map = root.zones.iter().flatten().copied().map(sectors_of);
+    let in_use = [roots].into_iter().chain(blocks).chain(of_map).chain(doubtful.iter().cloned());
+    let space = Space::new(in_use, options.spare_zones);
+
+    let found = map.epoch;
+    let mut overlay = Overlay::new(map.places, found);
+    if is_unborn(&*file, &overlay) {
+        overlay.set_len(0);
+    }
+    let shared = shared(file, root.id, overlay, options, reports);
+    let drain = Drain {
+        shared: Arc::clone(&shared),
+        env: env.clone(),
+        space,
+        root,
+        root_copy,
+        map_end: None,
+        found,
+        doubtful,
+        finished: false,
+    };
+    Ok((Backend { shared }, drain))
+}
+
+/// Whether the power went while redb made the database, which redb itself does not recover from.
+fn is_unborn(file: &dyn DiskFile, overlay: &Overlay) -> bool {
+    let mut header = vec![0; BLOCK_BYTES];
+    match overlay.source(0) {
+        // What cannot be read is not what redb left; it will be met, and said.
+        Source::File(place) => {
+            read_place(file, From::Cache, place, &mut header).is_ok()
+                && !header.starts_with(&REDB_MAGIC)
+        }
+        Source::Zero => !overlay.is_empty(),
+        Source::Held(_) => false,
+    }
+}
+
+fn shared(
+    file: Arc<dyn DiskFile>,
+    id: u64,
+    overlay: Overlay,
+    options: Options,
+    reports: Reports,
+) -> Arc<Shared> {
+    Arc::new(Shared {
+        options,
+        id,
+        file,
+        state: Mutex::new(State {
+            overlay,
+            stats: Stats::default(),
+            closing: false,
+            threaded: false,
+            waiting: false,
+            unhurried_until: None,
+            is_hurried: false,
+            is_flushed: false,
+            written_bytes: 0,
+            retired: false,
+            stopped: None,
+        }),
+        drained: Condvar::new(),
+        work: Notify::new(),
+        room: Notify::new(),
+        progress: watch::Sender::new(Progress::default()),
+        reports,
+    })
+}
+
+/// `None`: the file was never finished.
+fn find(file: &dyn DiskFile) -> Result<Option<Found>, OpenError> {
+    let len = file.len()?;
+    // From the card: after a barrier that failed, the page cache may show in both places what is in
+    // one, and the next root would be written over that one.
+    let read_root = |copy: usize| {
+        let place = [(Root::OFFSETS[copy], BLOCK_BYTES)];
+        read_twice(file, len, [From::Card, From::Cache], &place, Root::decode)
+            .map(|root| (copy, root))
+    };
+    let mut roots: Vec<(usize, Root)> = (0..COPIES).filter_map(read_root).collect();
+    roots.sort_by_key(|(_, root)| root.number);
+    let Some((root_copy, root)) = roots.pop() else {
+        // The first copy is durable before anything behind it is written.
+        return if len <= BLOCK_BYTES as u64 { Ok(None) } else { Err(OpenError::Root) };
+    };
+    let map = find_map(file, len, &root)?;
+    let end = map.places.iter().map(|place| place.sectors().end).max();
+    let expected = sector_offset(end.unwrap_or(0)).max(root.end());
+    if len < expected {
+        return Err(OpenError::Length { found: len, expected });
+    }
+    // A root that is not on the card yet leaves the older one there, with its map.
+    let older = roots.into_iter().map(|(_, older)| older).filter(|older| *older != root);
+    let doubtful = older.flat_map(|older| older.zones.into_iter().flatten()).map(sectors_of);
+    let doubtful = doubtful.chain(map.before.iter().map(|place| place.sectors())).collect();
+    Ok(Some(Found { root, root_copy, map, doubtful }))
+}
+
+/// The newest copy of the map. One that was being written when the power went has an epoch less.
+fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, OpenError> {
+    let [first, _] = &root.zones;
+    if first.is_empty() {
+        return Ok(Map::default());
+    }
+    let mut newest: Option<Map> = None;
+    let mut unreadable = 0;
+    for zones in &root.zones {
+        let begin = |zone: &u32| sector_offset(sectors_of(*zone).start);
+        let parts: Vec<_> = zones.iter().map(|zone| (begin(zone), ZONE_BYTES)).collect();
+        let decode = |bytes: &[u8]| Map::decode(bytes, root.id).ok();
+        match read_twice(file, len, [From::Cache, From::Card], &parts, decode) {
+            Some(map) if newest.as_ref().is_none_or(|newest| newest.epoch < map.epoch) => {
+                newest = Some(map);
+            }
+            Some(_) => {}
+            None => unreadable += 1,
+        }
+    }
+    let newest = newest.ok_or(OpenError::Map)?;
+    if unreadable != 0 {
+        announce!(
+            EventId::ReadHealed,
+            "one copy of the state file's map is damaged; the other one is whole, and will be written twice again"
+        );
+    }
+    Ok(newest)
+}
+
+/// Reads parts of the file as one, and once more from elsewhere if that makes no sense: the page
+/// cache may be all that is wrong.
+fn read_twice<T>(
+    file: &dyn DiskFile,
+    len: u64,
+    places: [From; 2],
+    parts: &[(u64, usize)],
+    decode: impl Fn(&[u8]) -> Option<T>,
+) -> Option<T> {
+    places.into_iter().find_map(|from| {
+        let mut bytes = Vec::new();
+        for (offset, size) in parts {
+            let begin = bytes.len();
+            bytes.resize(begin + size, 0);
+            // Beyond the end are zeros.
+            let there = usize::try_from(len.saturating_sub(*offset)).unwrap_or(*size).min(*size);
+            from.read(file, &mut bytes[begin..begin + there], *offset).ok()?;
+        }
+        decode(&bytes)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use redb::StorageBackend;
+
+    use super::super::overlay::index;
+    use super::*;
+    use k3s_server_base::testkit::disk::{Failure, Fate, Fault, Operation, Rest};
+    use k3s_server_base::testkit::{self, FaultDisk, ManualClock, wait};
+
+    const FILE: &str = "/db/state";
+
+    /// Opens the file, writes, and closes it, as far as the card allows.
+    fn live(disk: &FaultDisk) {
+        let env = testkit::env(disk, &ManualClock::new(), 1);
+        let Ok((backend, drain)) = Backend::open(&env, Path::new(FILE), Options::default()) else {
+            return;
+        };
+        let write = || {
+            backend.set_len(BLOCK_BYTES as u64)?;
+            backend.write(0, &[7; BLOCK_BYTES])?;
+            backend.sync_data()?;
+            backend.close()
+        };
+        if write().is_ok() {
+            // What went wrong is what the test has planted.
+            drop(wait(drain.run()));
+        }
+    }
+
+    /// The number of the newest root that a power cut now would leave.
+    fn newest(disk: &FaultDisk) -> Option<u64> {
+        let content = disk.durable(Path::new(FILE)).unwrap_or_default();
+        let root = |offset: u64| Root::decode(content.get(index(offset)..)?.get(..BLOCK_BYTES)?);
+        Root::OFFSETS.into_iter().filter_map(root).map(|root| root.number).max()
+    }
+
+    #[test]
+    fn newest_root_on_the_card_is_never_written_over_first() {
+        let mut cuts = 0;
+        for (lives, barrier) in
+            (1..=3).flat_map(|lives| (1..=8).map(move |barrier| (lives, barrier)))
+        {
+            let disk = FaultDisk::with_dir(Path::new("/db"));
+            (0..lives).for_each(|_| live(&disk));
+            disk.fail(Fault {
+                only: |op| op == Operation::Sync,
+                ..Fault::once(barrier, Failure::Eio)
+            });
+            live(&disk);
+            disk.restart();
+            let before = newest(&disk);
+            for operation in 1.. {
+                let torn = disk.fork();
+                torn.fail(Fault::power_loss(operation));
+                live(&torn);
+                let struck = torn.has_failed();
+                torn.power_cut(|_| Fate { kept: 20, rest: Rest::Zeros });
+                let what = format!("{lives} lives, barrier {barrier} failed, cut at {operation}");
+                assert!(before <= newest(&torn), "{what}: {before:?}, then {:?}", newest(&torn));
+                cuts += 1;
+                if !struck {
+                    break;
+                }
+            }
+        }
+        assert!(100 < cuts, "only {cuts} cuts");
+    }
+}

@@ -1,0 +1,320 @@
+//! Knows where the newest bytes of every block are: held in memory, or in the file.
+//!
+//! # Shape
+//!
+//! A queue of epochs, oldest first; the last one is open and takes the writes. A block is looked up
+//! from the newest epoch to the oldest, then in the file. Pure: what is done with an epoch is
+//! [`super::Drain`]'s.
+//!
+//! # Invariants
+//!
+//! - The places are those of the file once every epoch that has left the queue is in it. A block
+//!   that is in no queued epoch is therefore exactly there, with that checksum.
+//! - Epochs leave the queue oldest first, whole, and only when durable.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+
+use super::Epoch;
+use super::map::Record;
+use super::space::{BLOCK_BYTES, Place};
+
+/// One block's bytes.
+pub type Block = Arc<[u8]>;
+
+/// The block that holds this byte.
+pub fn block_at(offset: u64) -> io::Result<u32> {
+    u32::try_from(offset / BLOCK_BYTES as u64).map_err(|_| io::ErrorKind::FileTooLarge.into())
+}
+
+/// A file quantity as an index into memory. Saturates on 32-bit machines, where it is then out of
+/// range.
+pub fn index(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// Everything one epoch changes.
+#[derive(Debug)]
+pub struct Writes {
+    /// Its number.
+    pub epoch: Epoch,
+    /// The shortest the file was during the epoch, in blocks. What was beyond is gone.
+    pub floor: u32,
+    /// The file's length at its end, in blocks.
+    pub len: u32,
+    /// The blocks written, all below `len`.
+    pub blocks: BTreeMap<u32, Block>,
+}
+
+impl Writes {
+    fn new(epoch: Epoch, len: u32) -> Self {
+        Self { epoch, floor: len, len, blocks: BTreeMap::new() }
+    }
+}
+
+/// Where to read a block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// Here.
+    Held(Block),
+    /// The database was extended over it and it was not written since.
+    Zero,
+    /// In the file.
+    File(Place),
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Overlay {
+    places: Vec<Place>,
+    sealed: VecDeque<Arc<Writes>>,
+    open: Writes,
+    /// Length before the open epoch.
+    open_base: u32,
+    held_blocks: usize,
+    /// Blocks that something was written to, of those redb sees.
+    filled_blocks: u32,
+}
+
+impl Overlay {
+    /// Starts with a file that holds these blocks. `last` is the newest epoch used up.
+    pub fn new(places: Vec<Place>, last: Epoch) -> Self {
+        let Ok(len) = u32::try_from(places.len()) else {
+            unreachable!("the map has room for fewer than 2^32 blocks");
+        };
+        let empty = places.iter().filter(|place| **place == Place::NONE).count();
+        let filled_blocks = len - u32::try_from(empty).unwrap_or(len);
+        Self {
+            places,
+            sealed: VecDeque::new(),
+            open: Writes::new(last.next(), len),
+            open_base: len,
+            held_blocks: 0,
+            filled_blocks,
+        }
+    }
+
+    /// The length redb sees, in blocks.
+    pub fn len(&self) -> u32 {
+        self.open.len
+    }
+
+    /// Whether the file has no blocks.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Where the file has each block, without the queued epochs.
+    pub fn places(&self) -> &[Place] {
+        &self.places
+    }
+
+    /// Blocks that redb has written to and not cut off since, whether or not it still needs them.
+    /// It extends the file long before it does, so this is less than the length.
+    pub fn filled_blocks(&self) -> u32 {
+        self.filled_blocks
+    }
+
+    /// Bytes held in memory.
+    pub fn held_bytes(&self) -> usize {
+        self.held_blocks * BLOCK_BYTES
+    }
+
+    /// Of these, in the open epoch.
+    pub fn open_bytes(&self) -> usize {
+        self.open.blocks.len() * BLOCK_BYTES
+    }
+
+    /// The newest closed epoch.
+    pub fn last_sealed(&self) -> Epoch {
+        Epoch::new(self.open.epoch.get() - 1)
+    }
+
+    /// Where the newest bytes of a block are. Beyond the end: zeros.
+    pub fn source(&self, block: u32) -> Source {
+        let newest_first =
+            std::iter::once(&self.open).chain(self.sealed.iter().rev().map(Arc::as_ref));
+        for writes in newest_first {
+            if let Some(bytes) = writes.blocks.get(&block) {
+                return Source::Held(bytes.clone());
+            }
+            if writes.floor <= block {
+                return Source::Zero;
+            }
+        }
+        match self.places.get(block as usize) {
+            Some(place) if *place != Place::NONE => Source::File(*place),
+            _ => Source::Zero,
+        }
+    }
+
+    fn is_filled(&self, block: u32) -> bool {
+        self.source(block) != Source::Zero
+    }
+
+    /// Takes a write into the open epoch, extending the file if it is beyond the end.
+    pub fn write(&mut self, block: u32, bytes: Block) {
+        debug_assert_eq!(bytes.len(), BLOCK_BYTES);
+        self.filled_blocks += u32::from(!self.is_filled(block));
+        self.open.len = self.open.len.max(block + 1);
+        if self.open.blocks.insert(block, bytes).is_none() {
+            self.held_blocks += 1;
+        }
+    }
+
+    /// Cuts or extends the file.
+    pub fn set_len(&mut self, len: u32) {
+        let cut = (len..self.len()).filter(|block| self.is_filled(*block)).count();
+        self.filled_blocks -= u32::try_from(cut).unwrap_or(self.filled_blocks);
+        self.held_blocks -= self.open.blocks.split_off(&len).len();
+        self.open.floor = self.open.floor.min(len);
+        self.open.len = len;
+    }
+
+    /// Closes the open epoch, unless nothing happened in it but that the file grew.
+    ///
+    /// redb asks for a sync each time it extends the file, before it writes the new length into its
+    /// header. Here both reach the card with one record, so the extension needs none of its own.
+    pub fn seal(&mut self) -> bool {
+        let kept = self.open.floor == self.open_base;
+        if self.open.blocks.is_empty() && kept {
+            return false;
+        }
+        let next = Writes::new(self.open.epoch.next(), self.open.len);
+        self.open_base = next.len;
+        self.sealed.push_back(Arc::new(std::mem::replace(&mut self.open, next)));
+        true
+    }
+
+    /// The oldest closed epoch, which stays until it is [`Overlay::complete`].
+    pub fn oldest_sealed(&self) -> Option<Arc<Writes>> {
+        self.sealed.front().cloned()
+    }
+
+    /// The oldest closed epoch is durable, as this record says. Tells the places that nobody needs
+    /// any more.
+    pub fn complete(&mut self, record: &Record, unneeded: impl FnMut(Place)) {
+        let Some(writes) = self.sealed.pop_front() else {
+            unreachable!("an epoch became durable that was never closed");
+        };
+        self.held_blocks -= writes.blocks.len();
+        record.apply(&mut self.places, unneeded);
+    }
+
+    /// Whether nothing is held back.
+    pub fn is_drained(&self) -> bool {
+        self.sealed.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn block(fill: u8) -> Block {
+        vec![fill; BLOCK_BYTES].into()
+    }
+
+    fn place(at: u32) -> Place {
+        Place { at, len: 8, crc: at }
+    }
+
+    fn record(epoch: u64, floor: u32, len: u32, changes: &[(u32, Place)]) -> Record {
+        Record { epoch: Epoch::new(epoch), floor, len, changes: changes.to_vec() }
+    }
+
+    #[test]
+    fn newest_write_wins_over_older_epochs_and_the_file() {
+        let mut overlay = Overlay::new(vec![place(1), place(2)], Epoch::new(0));
+        assert_eq!(overlay.source(0), Source::File(place(1)));
+
+        overlay.write(0, block(3));
+        assert!(overlay.seal());
+        overlay.write(0, block(4));
+
+        assert_eq!(overlay.source(0), Source::Held(block(4)));
+        assert_eq!(overlay.source(1), Source::File(place(2)));
+        assert_eq!(overlay.held_bytes(), 2 * BLOCK_BYTES);
+    }
+
+    #[test]
+    fn durable_epoch_is_read_from_its_new_place_and_the_old_one_is_free() {
+        let mut overlay = Overlay::new(vec![place(1)], Epoch::new(7));
+        overlay.write(0, block(3));
+        overlay.seal();
+        assert_eq!(overlay.last_sealed(), Epoch::new(8));
+
+        let mut unneeded = Vec::new();
+        overlay.complete(&record(8, 1, 1, &[(0, place(3))]), |place| unneeded.push(place.at));
+
+        assert_eq!(overlay.source(0), Source::File(place(3)));
+        assert_eq!(unneeded, [1]);
+        assert_eq!(overlay.held_bytes(), 0);
+        assert!(overlay.is_drained());
+    }
+
+    #[test]
+    fn what_was_cut_off_does_not_come_back_when_the_file_grows_again() {
+        let mut overlay = Overlay::new([1, 2, 3].map(place).to_vec(), Epoch::new(0));
+        overlay.write(2, block(9));
+        overlay.seal();
+
+        overlay.set_len(1);
+        overlay.set_len(3);
+
+        assert_eq!(overlay.source(0), Source::File(place(1)));
+        assert_eq!(overlay.source(1), Source::Zero);
+        assert_eq!(overlay.source(2), Source::Zero);
+        overlay.seal();
+        let mut unneeded = Vec::new();
+        overlay.complete(&record(1, 3, 3, &[(2, place(9))]), |place| unneeded.push(place.at));
+        overlay.complete(&record(2, 1, 3, &[]), |place| unneeded.push(place.at));
+        assert_eq!(overlay.places(), [place(1), Place::NONE, Place::NONE]);
+        assert_eq!(unneeded, [3, 2, 9]);
+    }
+
+    #[test]
+    fn only_blocks_that_were_written_and_not_cut_off_count_as_filled() {
+        let mut overlay = Overlay::new(vec![place(1), Place::NONE, place(3)], Epoch::new(0));
+        assert_eq!(overlay.filled_blocks(), 2);
+        overlay.set_len(100);
+        assert_eq!(overlay.filled_blocks(), 2, "an extension holds nothing");
+
+        for at in [0, 1, 1, 50] {
+            overlay.write(at, block(5));
+        }
+        overlay.seal();
+        overlay.write(50, block(6));
+        assert_eq!(overlay.filled_blocks(), 4);
+        overlay.complete(&record(1, 3, 100, &[0, 1, 50].map(|at| (at, place(at)))), drop);
+        assert_eq!(overlay.filled_blocks(), 4, "the card changes nothing of it");
+
+        overlay.set_len(2);
+        overlay.set_len(100);
+        assert_eq!(overlay.filled_blocks(), 2);
+    }
+
+    #[test]
+    fn cutting_gives_back_the_memory_of_what_is_cut() {
+        let mut overlay = Overlay::new(Vec::new(), Epoch::new(0));
+        overlay.set_len(4);
+        overlay.write(3, block(1));
+        overlay.set_len(2);
+        assert_eq!(overlay.held_bytes(), 0);
+    }
+
+    #[test]
+    fn barrier_with_nothing_to_cover_closes_no_epoch() {
+        let mut overlay = Overlay::new(vec![place(1)], Epoch::new(0));
+        assert!(!overlay.seal());
+        overlay.set_len(5);
+        assert!(!overlay.seal(), "the record of the next write says so, too");
+        overlay.write(1, block(2));
+        assert!(overlay.seal());
+        assert!(!overlay.seal());
+        overlay.set_len(4);
+        assert!(overlay.seal(), "what is cut off gives its place back");
+        assert_eq!(overlay.last_sealed(), Epoch::new(2));
+    }
+}

@@ -1,0 +1,79 @@
+//! A block as it is stored: compressed, if that saves a sector.
+//!
+//! redb's pages are never full, and Kubernetes' objects say the same things again and again: half
+//! of what a checkpoint writes need not reach the card.
+//!
+//! A block that is as long as a block is one. A shorter one begins with its compressed length (u16,
+//! little-endian), then comes LZ4, then zeros up to the next sector.
+
+use super::lz4;
+use super::space::{BLOCK_BYTES, SECTOR_BYTES};
+
+const LENGTH_BYTES: usize = 2;
+
+/// The longest that a compressed block may be: a sector less than a block.
+const PACKED_BYTES_MAX: usize = BLOCK_BYTES - SECTOR_BYTES;
+
+/// Packs a block into `packed`, which is replaced.
+pub fn pack(block: &[u8], packed: &mut Vec<u8>) {
+    packed.resize(LENGTH_BYTES + lz4_flex::block::get_maximum_output_size(block.len()), 0);
+    let compressed = lz4_flex::block::compress_into(block, &mut packed[LENGTH_BYTES..]);
+    match compressed.map(|len| (LENGTH_BYTES + len, u16::try_from(len))) {
+        Ok((end, Ok(len))) if end <= PACKED_BYTES_MAX => {
+            packed[..LENGTH_BYTES].copy_from_slice(&len.to_le_bytes());
+            packed.truncate(end);
+            packed.resize(end.next_multiple_of(SECTOR_BYTES), 0);
+        }
+        _ => {
+            packed.clear();
+            packed.extend_from_slice(block);
+        }
+    }
+}
+
+/// Fills `block`. False if the bytes are none that [`pack`] made.
+pub fn unpack(packed: &[u8], block: &mut [u8]) -> bool {
+    if packed.len() == block.len() {
+        block.copy_from_slice(packed);
+        return true;
+    }
+    let Some((len, rest)) = packed.split_first_chunk::<LENGTH_BYTES>() else { return false };
+    let compressed = rest.get(..usize::from(u16::from_le_bytes(*len)));
+    compressed.and_then(|bytes| lz4::decompress(bytes, block)).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::testkit::Random;
+
+    #[test]
+    fn block_comes_back_and_takes_as_many_sectors_as_it_has_to_say() {
+        let (mut random, mut sizes) = (Random::new(7), Vec::new());
+        for said in [0, 1, 300, 600, 2_000, 3_500, 3_800, BLOCK_BYTES] {
+            let mut block = random.noise(said);
+            block.resize(BLOCK_BYTES, 0);
+            // What was there before does not matter.
+            let mut packed = vec![9; 10_000];
+            pack(&block, &mut packed);
+            let mut found = vec![1; BLOCK_BYTES];
+            assert!(unpack(&packed, &mut found));
+            assert!(found == block, "{said} bytes");
+            sizes.push(packed.len() / SECTOR_BYTES);
+        }
+        assert_eq!(sizes, [1, 1, 1, 2, 4, 7, 8, 8]);
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        let mut block = vec![0; BLOCK_BYTES];
+        assert!(!unpack(&[], &mut block));
+        assert!(!unpack(&[0xff; SECTOR_BYTES], &mut block));
+        assert!(!unpack(&[0; SECTOR_BYTES], &mut block));
+        let mut random = Random::new(7);
+        for round in 0..500 {
+            // Whatever it makes of it: no panic.
+            unpack(&random.noise(SECTOR_BYTES * (1 + round % 7)), &mut block);
+        }
+    }
+}

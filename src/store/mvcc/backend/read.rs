@@ -1,0 +1,160 @@
+//! Reads blocks and holds them against their checksums. What is wrong is read once more from the
+//! card before it counts.
+
+use std::io;
+use std::ops::Range;
+
+use k3s_server_base::announce;
+use k3s_server_base::env::DiskFile;
+use k3s_server_base::events::EventId;
+
+use super::failure::{DamagedBlock, Failure, Operation};
+use super::overlay::{Source, index};
+use super::pack;
+use super::space::{BLOCK_BYTES, Place, SECTOR_BYTES, sector_offset};
+
+/// Where blocks that are not held are read from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum From {
+    /// The page cache, where it has them; what is wrong there, once more from the card.
+    Cache,
+    /// The card, because it is what is asked about.
+    Card,
+}
+
+impl From {
+    /// Reads at `offset`.
+    pub fn read(self, file: &dyn DiskFile, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Self::Cache => file.read_at(bytes, offset),
+            Self::Card => file.read_uncached_at(bytes, offset),
+        }
+    }
+}
+
+/// A block that could not be read as planned.
+#[derive(Debug)]
+pub struct Miss {
+    /// Which of those that were asked for.
+    pub index: usize,
+    /// Where it should have been.
+    pub place: Place,
+    /// What went wrong.
+    pub failure: Failure,
+}
+
+/// Reads these sectors, with all of the file's 4 KiB blocks that they are in: the card is not read
+/// in smaller pieces.
+fn read_sectors(file: &dyn DiskFile, from: From, sectors: &Range<u32>) -> io::Result<Vec<u8>> {
+    let block_bytes = BLOCK_BYTES as u64;
+    let (start, end) = (sector_offset(sectors.start), sector_offset(sectors.end));
+    let offset = start - start % block_bytes;
+    let mut bytes = vec![0; index(end.next_multiple_of(block_bytes) - offset)];
+    from.read(file, &mut bytes, offset)?;
+    bytes.truncate(index(end - offset));
+    bytes.drain(..index(start - offset));
+    Ok(bytes)
+}
+
+/// Reads what is stored at a place, one more time from the card if need be.
+pub fn read_packed(file: &dyn DiskFile, from: From, place: Place) -> Result<Vec<u8>, Failure> {
+    let sectors = place.sectors();
+    let failure = match read_sectors(file, from, &sectors) {
+        Ok(packed) => match crc32c::crc32c(&packed) {
+            found if found == place.crc => return Ok(packed),
+            found => DamagedBlock { offset: place.offset(), found, expected: place.crc }.into(),
+        },
+        Err(error) => Failure::io(Operation::Read, error),
+    };
+    if from == From::Cache
+        && let Ok(packed) = read_sectors(file, From::Card, &sectors)
+        && crc32c::crc32c(&packed) == place.crc
+    {
+        announce!(
+            EventId::ReadHealed,
+            "the state file was read wrong at offset {}, and right when read again from the card",
+            place.offset()
+        );
+        return Ok(packed);
+    }
+    Err(failure)
+}
+
+/// Reads one block, one more time from the card if need be.
+pub fn read_place(
+    file: &dyn DiskFile,
+    from: From,
+    place: Place,
+    block: &mut [u8],
+) -> Result<(), Failure> {
+    unpack(&read_packed(file, from, place)?, place, block)
+}
+
+/// Of bytes whose checksum is right, so that only a mistake of this program makes it fail.
+fn unpack(packed: &[u8], place: Place, block: &mut [u8]) -> Result<(), Failure> {
+    let crc = place.crc;
+    let damaged = DamagedBlock { offset: place.offset(), found: crc, expected: crc };
+    if pack::unpack(packed, block) { Ok(()) } else { Err(damaged.into()) }
+}
+
+/// Fills `out` as planned, one read per run of blocks that follow each other in the file.
+pub fn fill(file: &dyn DiskFile, from: From, plan: &[Source], out: &mut [u8]) -> Result<(), Miss> {
+    let mut index = 0;
+    while index < plan.len() {
+        let block = &mut out[index * BLOCK_BYTES..][..BLOCK_BYTES];
+        match &plan[index] {
+            Source::Held(bytes) => block.copy_from_slice(bytes),
+            Source::Zero => block.fill(0),
+            Source::File(_) => {
+                let run = run_of(&plan[index..]);
+                let blocks = out[index * BLOCK_BYTES..].chunks_exact_mut(BLOCK_BYTES);
+                fill_run(file, from, &run, blocks).map_err(|(nth, failure)| Miss {
+                    index: index + nth,
+                    place: run[nth],
+                    failure,
+                })?;
+                index += run.len();
+                continue;
+            }
+        }
+        index += 1;
+    }
+    Ok(())
+}
+
+/// Reads blocks that follow each other in the file. An error says which of them is at fault.
+fn fill_run<'a>(
+    file: &dyn DiskFile,
+    from: From,
+    run: &[Place],
+    blocks: impl Iterator<Item = &'a mut [u8]>,
+) -> Result<(), (usize, Failure)> {
+    let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(()) };
+    let together = match run.len() {
+        1 => Vec::new(),
+        _ => read_sectors(file, from, &(first.at..last.sectors().end)).unwrap_or_default(),
+    };
+    let mut rest = &together[..];
+    for (nth, (place, block)) in run.iter().zip(blocks).enumerate() {
+        let len = place.len as usize * SECTOR_BYTES;
+        let packed = rest.split_off(..len).filter(|packed| crc32c::crc32c(packed) == place.crc);
+        let filled = match packed {
+            Some(packed) => unpack(packed, *place, block),
+            // One by one what cannot be read together, to name the one that is at fault.
+            None => read_place(file, from, *place, block),
+        };
+        filled.map_err(|failure| (nth, failure))?;
+    }
+    Ok(())
+}
+
+/// The blocks at the beginning of the plan that follow each other in the file.
+fn run_of(plan: &[Source]) -> Vec<Place> {
+    let mut run: Vec<Place> = Vec::new();
+    while let Some(Source::File(place)) = plan.get(run.len())
+        && run.last().is_none_or(|last| last.sectors().end == place.at)
+    {
+        run.push(*place);
+    }
+    run
+}

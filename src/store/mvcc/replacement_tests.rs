@@ -1,0 +1,116 @@
+//! A file that takes another one's place, while that is still used.
+
+use std::path::Path;
+
+use futures_util::FutureExt;
+use redb::StorageBackend;
+
+use super::backend::{self, Backend};
+use super::damage_tests::{MIB, options, put, state};
+use super::memory_disk::MemoryDisk;
+use super::*;
+use k3s_server_base::env::Disk;
+
+/// The old engine still has writes to do after its name was given to another file.
+#[test]
+fn file_that_was_replaced_is_never_written_under_its_old_name() {
+    let disk = MemoryDisk::new(64 * MIB);
+    let env = disk.env();
+    let open = |path: &Path| {
+        let (backend, drain) = Backend::open(&env, path, backend::Options::default()).unwrap();
+        (backend, drain.spawn_thread().unwrap())
+    };
+    let write = |backend: &Backend, rounds: u8| {
+        for round in 0..rounds {
+            backend.write(0, &[round; 4096]).unwrap();
+            backend.sync_data().unwrap();
+        }
+    };
+    let incoming = Path::new("db/state.redb.incoming");
+    let (old, old_drain) = open(&state());
+    write(&old, 3);
+    let (new, new_drain) = open(incoming);
+    write(&new, 3);
+    new.close().unwrap();
+    new_drain.join().unwrap().unwrap();
+    backend::install(&env, incoming, &state()).unwrap();
+    let files = || {
+        let names = disk.list(Path::new("db")).unwrap();
+        names.into_iter().map(|name| (disk.bytes(&name), name)).collect::<Vec<_>>()
+    };
+    let installed = files();
+
+    // More records than the map has room for, twice.
+    write(&old, 200);
+    old.close().unwrap();
+    old_drain.join().unwrap().unwrap();
+
+    assert_eq!(installed.len(), 1);
+    assert!(files() == installed, "the new file's bytes were changed");
+}
+
+#[tokio::test]
+async fn write_that_overtakes_a_replacement_is_not_lost() {
+    let disk = MemoryDisk::new(64 * MIB);
+    let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
+    put(&store, "a", b"1");
+    let mut stream = Vec::new();
+    store.dump(&mut stream).unwrap();
+
+    struct Meddling<'a>(&'a [u8], Store);
+    impl std::io::Read for Meddling<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+            put(&self.1, "b", b"2");
+            self.0.read(buffer)
+        }
+    }
+    let mut input = Meddling(&stream, store.clone());
+    let error = store.restore(&mut input).await.unwrap_err();
+
+    assert!(matches!(error, StoreError::Overtaken), "{error}");
+    assert!(store.read().unwrap().get(b"b", None).unwrap().is_some());
+    put(&store, "c", b"3");
+    store.restore(&mut stream.as_slice()).await.unwrap();
+    assert!(store.read().unwrap().get(b"c", None).unwrap().is_none());
+}
+
+#[tokio::test]
+async fn two_replacements_at_once_take_turns() {
+    let disk = MemoryDisk::new(64 * MIB);
+    let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
+    put(&store, "a", b"1");
+
+    let (first, second) = tokio::join!(store.defragment(), store.defragment());
+
+    first.unwrap();
+    second.unwrap();
+    assert!(store.read().unwrap().get(b"a", None).unwrap().is_some());
+}
+
+#[tokio::test]
+async fn close_waits_for_readers_but_not_with_their_data() {
+    let disk = MemoryDisk::new(64 * MIB);
+    let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
+    put(&store, "a", b"1");
+    let reader = store.read().unwrap();
+    let failed = store.failed();
+
+    let closing = store.clone();
+    let closing = tokio::spawn(async move { closing.close().await });
+    while !store.is_closed() {
+        tokio::task::yield_now().await;
+    }
+    for _ in 0..1_000 {
+        tokio::task::yield_now().await;
+    }
+
+    assert!(!closing.is_finished(), "closed under a reader");
+    assert!(matches!(store.write(|_| Ok(())), Err(StoreError::Closed)));
+    assert_eq!(reader.get(b"a", None).unwrap().unwrap().value, "1");
+    let image = Store::open(&disk.copy().env(), &state(), &options(DrainOn::Task)).unwrap();
+    assert!(image.read().unwrap().get(b"a", None).unwrap().is_some());
+    drop(reader);
+    closing.await.unwrap().unwrap();
+    assert!(matches!(store.close().await, Err(StoreError::Closed)));
+    assert!(failed.now_or_never().is_none(), "an orderly close is no failure");
+}

@@ -1,0 +1,101 @@
+//! Encodes a key and its value for clients straight from the page that holds them.
+
+use bytes::BufMut;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+
+use super::view::Entry;
+
+/// What [`super::View::load`] would copy. The encoding is that of `mvccpb.KeyValue`.
+#[derive(Clone, Copy, Debug)]
+pub struct Stored<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// Its value, or nothing where only keys are wanted.
+    pub value: &'a [u8],
+    /// The rest.
+    pub entry: &'a Entry,
+}
+
+impl Stored<'_> {
+    /// How long the encoding is.
+    pub fn encoded_len(&self) -> usize {
+        let Entry { at, create, version, lease } = *self.entry;
+        let numbers = [create, at.main, version, lease].map(number_len);
+        bytes_len(self.key) + bytes_len(self.value) + numbers.iter().sum::<usize>()
+    }
+
+    /// Appends the encoding. Like every encoder of protobuf it leaves out what is empty or 0.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        put_bytes(1, self.key, out);
+        put_number(2, self.entry.create, out);
+        put_number(3, self.entry.at.main, out);
+        put_number(4, self.entry.version, out);
+        put_bytes(5, self.value, out);
+        put_number(6, self.entry.lease, out);
+    }
+}
+
+/// Fields below 16 have a tag of one byte.
+const TAG_BYTES: usize = 1;
+
+const fn bytes_len(bytes: &[u8]) -> usize {
+    match bytes.len() {
+        0 => 0,
+        len => TAG_BYTES + encoded_len_varint(len as u64) + len,
+    }
+}
+
+const fn number_len(number: i64) -> usize {
+    match number {
+        0 => 0,
+        number => TAG_BYTES + encoded_len_varint(number.cast_unsigned()),
+    }
+}
+
+fn put_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    if !bytes.is_empty() {
+        encode_key(field, WireType::LengthDelimited, out);
+        encode_varint(bytes.len() as u64, out);
+        out.put_slice(bytes);
+    }
+}
+
+fn put_number(field: u32, number: i64, out: &mut Vec<u8>) {
+    if number != 0 {
+        encode_key(field, WireType::Varint, out);
+        encode_varint(number.cast_unsigned(), out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::mvcc::Position;
+    use k3s_server_base::proto::mvccpb::KeyValue;
+
+    #[test]
+    fn encoding_is_that_of_the_message() {
+        let long = vec![b'v'; 70_000];
+        for (key, value) in [("k", &long[..]), ("/registry/pods/a", b"x"), ("k", b""), ("", b"")] {
+            for number in [0, 1, 127, 128, 1 << 40, i64::MAX, -1] {
+                let at = Position::new(number, 7);
+                let entry = Entry { at, create: 5, version: number, lease: number };
+                let stored = Stored { key: key.as_bytes(), value, entry: &entry };
+                let mut bytes = Vec::new();
+                stored.encode(&mut bytes);
+                assert_eq!(bytes.len(), stored.encoded_len());
+                let message = KeyValue {
+                    key: key.into(),
+                    create_revision: 5,
+                    mod_revision: number,
+                    version: number,
+                    value: value.to_vec().into(),
+                    lease: number,
+                };
+                assert!(bytes == message.encode_to_vec(), "{key:?} {number}");
+            }
+        }
+    }
+}

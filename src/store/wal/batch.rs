@@ -1,0 +1,526 @@
+//! Decides when records are written, and which of them share one barrier.
+//!
+//! On an SD card the barrier is the cost, not the bytes: one barrier for ten records costs about as
+//! much as one for one. An idle cluster writes almost only lease renewals, whose clients wait for
+//! seconds; those may wait for company.
+//!
+//! # Company for urgent entries
+//!
+//! Clients that were answered together come back together, a moment later. The first of them would
+//! start a barrier of its own, and keep the others waiting for all of it. So right after a barrier
+//! a batch waits for company: until it has half as many urgent records as that barrier answered and
+//! left waiting, but for no more than a quarter of the time it took. A lone client never waits, and
+//! one that comes at random hardly ever does: half of such records came while the barrier ran.
+//! PostgreSQL knows this as `commit_delay`. Waiting for all of them made every client as slow as
+//! the slowest one, and half of the barrier's time saved no more barriers than a quarter.
+//!
+//! # A card that need not hurry
+//!
+//! An entry is answered when a majority has it, and for that the leader's own card is one too many:
+//! its followers write the same entry at the same time. So while a majority of other cards answers
+//! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`Policy::grace`]).
+//! Normally it hears within that time that they have the entry, and then its own copy has time
+//! ([`Policy::spared`]): most often something urgent takes it along. If they do not write in time,
+//! this card does, and the client has waited for the grace more.
+//!
+//! Nothing is called durable for this: `Durable` still means this card, and openraft counts it as
+//! one. What changes is that for some seconds a renewal, and nothing else, is on a majority of
+//! cards and not on all of them.
+//!
+//! # Shape
+//!
+//! A pure state machine. `handle` tells it what was appended and when, `writer` asks for the next
+//! [`Step`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every timing
+//! case is an ordinary unit test.
+//!
+//! # Invariants
+//!
+//! - A record becomes [`Durable`] only when a barrier that started *after* it was written returns.
+//! - Order is the order of appending ([`WriteSeq`], one per record), never the log index: votes and
+//!   truncations are records too, and after a truncation indexes go back.
+//! - At most one barrier is in flight. What arrives meanwhile forms the next batch: the slower the
+//!   card, the larger the batch, without tuning.
+//! - An urgent record, a vote or an explicit flush releases everything before it, after
+//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `Policy::linger` from
+//!   the oldest of its batch, and `Policy::grace` where others write it too, unless a barrier is in
+//!   flight.
+//! - What others have waits for `Policy::spared` at most, and not at all once they are no majority
+//!   any more.
+//! - `RideAlong` alone never causes a barrier.
+//!
+//! # Not here
+//!
+//! Bytes (`frame`), and what happens when a barrier fails: that is final, see `writer`.
+
+use std::time::{Duration, Instant};
+
+use k3s_server_base::types::WriteSeq;
+
+/// Longest time that an urgent record waits for company, however long the barrier before it took.
+const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
+
+/// When a batch that is not urgent is ready. Whichever is hit first starts it.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy {
+    /// Longest time the oldest lease-class record may wait for company.
+    pub linger: Duration,
+    /// How much longer it may wait for word that a majority of other cards has it.
+    pub grace: Duration,
+    /// Longest time it may wait for company after that word.
+    pub spared: Duration,
+    /// Most bytes to gather.
+    pub bytes_max: u64,
+}
+
+/// How soon a record must be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// With whatever is written next: knowledge that may be lost, or whose loss only repeats work.
+    RideAlong,
+    /// Somebody waits, but patiently: a lease renewal.
+    Lease,
+    /// Somebody waits.
+    Urgent,
+}
+
+/// What the writer should do next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Nothing must be written: wait until something is appended.
+    Idle,
+    /// Wait for company, but not past this instant.
+    WaitUntil(Instant),
+    /// Write the batch now.
+    Write,
+    /// A barrier is running.
+    InFlight,
+}
+
+/// Proof that a barrier covering this record, and all before it, has returned.
+///
+/// The field is private and only [`Batcher::finished`] makes a new one, so code that acknowledges a
+/// write takes a `Durable` and cannot be called too early.
+#[must_use = "whoever waits for this write must be told"]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Durable(WriteSeq);
+
+impl Durable {
+    /// The last durable record. Counts from the opening of the log.
+    pub const fn upto(self) -> WriteSeq {
+        self.0
+    }
+}
+
+/// Gathers records into batches. See the module documentation.
+#[derive(Debug)]
+pub struct Batcher {
+    policy: Policy,
+    /// A majority of other cards is given the same entries, and answers.
+    backed: bool,
+    /// Records that no barrier has been started for.
+    pending: Option<Pending>,
+    in_flight: Option<InFlight>,
+    durable: Durable,
+    company: Option<Company>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Pending {
+    /// When the first record arrived that somebody waits for.
+    waiting_since: Option<Instant>,
+    /// When the first word came that others have what had arrived.
+    spared_since: Option<Instant>,
+    bytes: u64,
+    /// Urgent records.
+    urgent: u32,
+    release: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    last: WriteSeq,
+    since: Instant,
+    /// Urgent records that it answers.
+    urgent: u32,
+}
+
+/// What a batch may wait for after a barrier.
+#[derive(Clone, Copy, Debug)]
+struct Company {
+    /// So many urgent records.
+    records: u32,
+    until: Instant,
+}
+
+impl Batcher {
+    /// Starts with nothing pending and everything that was recovered durable: opening ends with a
+    /// barrier.
+    pub const fn new(policy: Policy) -> Self {
+        let durable = Durable(WriteSeq::new(0));
+        Self { policy, backed: false, pending: None, in_flight: None, durable, company: None }
+    }
+
+    /// A record of this size was appended.
+    pub fn accepted(&mut self, now: Instant, bytes: u64, urgency: Urgency) {
+        let pending = self.pending.get_or_insert_default();
+        pending.bytes = pending.bytes.saturating_add(bytes);
+        if urgency != Urgency::RideAlong {
+            pending.waiting_since.get_or_insert(now);
+        }
+        pending.urgent += u32::from(urgency == Urgency::Urgent);
+        pending.release |= self.policy.bytes_max <= pending.bytes;
+    }
+
+    /// Whether a majority of other cards is given the same entries and answers. Once it does not,
+    /// this card is needed at once.
+    pub fn set_backed(&mut self, backed: bool) {
+        self.backed = backed;
+        if let Some(pending) = &mut self.pending {
+            pending.release |= !backed && pending.spared_since.is_some();
+        }
+    }
+
+    /// A majority of cards has everything appended so far, but for what arrived at `rest` and
+    /// later. Where this card is not needed for that majority, nobody waits for it any more.
+    pub fn committed(&mut self, now: Instant, rest: Option<Instant>) {
+        if let Some(pending) = self.pending.as_mut().filter(|_| self.backed)
+            && let Some(since) = pending.waiting_since
+            && rest.is_none_or(|rest| since < rest)
+        {
+            pending.waiting_since = rest;
+            pending.spared_since.get_or_insert(now);
+        }
+    }
+
+    /// Somebody waits for everything appended so far.
+    pub const fn flush(&mut self, now: Instant) {
+        if let Some(pending) = &mut self.pending {
+            pending.release = true;
+            if pending.waiting_since.is_none() {
+                pending.waiting_since = Some(now);
+            }
+        }
+    }
+
+    /// What to do at `now`.
+    pub fn step(&self, now: Instant) -> Step {
+        if self.in_flight.is_some() {
+            return Step::InFlight;
+        }
+        let Some(pending) = self.pending else {
+            return Step::Idle;
+        };
+        if pending.release {
+            return Step::Write;
+        }
+        if 0 < pending.urgent {
+            let company = self.company.filter(|company| pending.urgent < company.records);
+            return match company {
+                Some(company) if now < company.until => Step::WaitUntil(company.until),
+                _ => Step::Write,
+            };
+        }
+        let Policy { linger, grace, spared, .. } = self.policy;
+        let patience = if self.backed { linger + grace } else { linger };
+        let needed = pending.waiting_since.map(|since| since + patience);
+        let spared = pending.spared_since.map(|since| since + spared);
+        match needed.into_iter().chain(spared).min() {
+            None => Step::Idle,
+            Some(deadline) if deadline <= now => Step::Write,
+            Some(deadline) => Step::WaitUntil(deadline),
+        }
+    }
+
+    /// The writer starts on records up to `last`. If `rest_bytes` remain, because they do not fit
+    /// the frame, they follow without lingering: somebody has waited for them long enough.
+    pub fn started(&mut self, now: Instant, last: WriteSeq, rest_bytes: u64) {
+        assert!(self.in_flight.is_none(), "a second barrier while one is in flight");
+        assert!(self.durable.0 < last, "barrier for {last}, which is durable");
+        let urgent = self.pending.map_or(0, |pending| pending.urgent);
+        self.pending = (0 < rest_bytes).then_some(Pending {
+            waiting_since: Some(now),
+            spared_since: None,
+            bytes: rest_bytes,
+            urgent: 0,
+            release: true,
+        });
+        self.in_flight = Some(InFlight { last, since: now, urgent });
+    }
+
+    /// The running barrier returned success.
+    pub fn finished(&mut self, now: Instant) -> Durable {
+        let Some(in_flight) = self.in_flight.take() else {
+            unreachable!("a barrier returned that this batcher never started");
+        };
+        let took = now.saturating_duration_since(in_flight.since);
+        let waiting = self.pending.map_or(0, |pending| pending.urgent);
+        self.company = Some(Company {
+            records: (in_flight.urgent + waiting) / 2,
+            until: now + COMPANY_WAIT_MAX.min(took / 4),
+        });
+        self.durable = Durable(in_flight.last);
+        self.durable
+    }
+
+    /// The newest proof there is.
+    pub const fn durable(&self) -> Durable {
+        self.durable
+    }
+
+    /// Whether a barrier is running.
+    pub const fn is_in_flight(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// Whether nothing waits for a barrier to start.
+    pub const fn is_empty(&self) -> bool {
+        self.pending.is_none()
+    }
+
+    /// Bytes that no started write covers.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.pending.as_ref().map_or(0, |pending| pending.bytes)
+    }
+
+    /// Since when the running barrier, segment switch included, keeps everybody waiting.
+    pub fn stalled_since(&self) -> Option<Instant> {
+        self.in_flight.map(|in_flight| in_flight.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINGER: Duration = Duration::from_millis(250);
+
+    const GRACE: Duration = Duration::from_millis(200);
+    const SPARED: Duration = Duration::from_secs(5);
+
+    fn batcher() -> Batcher {
+        Batcher::new(Policy { linger: LINGER, grace: GRACE, spared: SPARED, bytes_max: 100 })
+    }
+
+    /// Of a leader with followers that answer.
+    fn backed() -> Batcher {
+        let mut batcher = batcher();
+        batcher.set_backed(true);
+        batcher
+    }
+
+    fn seq(raw: u64) -> WriteSeq {
+        WriteSeq::new(raw)
+    }
+
+    #[test]
+    fn urgent_record_is_written_at_once_and_takes_everything_along() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        assert_eq!(batcher.step(start), Step::Idle);
+
+        batcher.accepted(start, 10, Urgency::Lease);
+        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+        batcher.accepted(start, 10, Urgency::Urgent);
+        assert_eq!(batcher.step(start), Step::Write);
+    }
+
+    #[test]
+    fn linger_counts_from_the_oldest_lease() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 10, Urgency::Lease);
+        batcher.accepted(start + LINGER / 2, 10, Urgency::Lease);
+
+        assert_eq!(batcher.step(start + LINGER / 2), Step::WaitUntil(start + LINGER));
+        assert_eq!(batcher.step(start + LINGER), Step::Write);
+    }
+
+    #[test]
+    fn records_that_ride_along_never_cause_a_barrier_and_do_not_start_the_linger() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 10, Urgency::RideAlong);
+        assert_eq!(batcher.step(start + LINGER * 100), Step::Idle);
+
+        batcher.accepted(start + LINGER, 10, Urgency::Lease);
+        assert_eq!(batcher.step(start + LINGER), Step::WaitUntil(start + LINGER * 2));
+    }
+
+    #[test]
+    fn flush_releases_what_only_rides_along() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.flush(start);
+        assert_eq!(batcher.step(start), Step::Idle);
+
+        batcher.accepted(start, 10, Urgency::RideAlong);
+        batcher.flush(start);
+        assert_eq!(batcher.step(start), Step::Write);
+    }
+
+    #[test]
+    fn full_batch_does_not_wait() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 99, Urgency::Lease);
+        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+        batcher.accepted(start, 1, Urgency::Lease);
+        assert_eq!(batcher.step(start), Step::Write);
+    }
+
+    #[test]
+    fn record_appended_during_a_barrier_is_not_released_by_it() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 10, Urgency::Urgent);
+        batcher.started(start, seq(1), 0);
+
+        batcher.accepted(start, 10, Urgency::Urgent);
+        assert_eq!(batcher.step(start), Step::InFlight);
+        assert_eq!(batcher.finished(start).upto(), seq(1));
+        assert_eq!(batcher.step(start), Step::Write);
+    }
+
+    #[test]
+    fn who_was_answered_with_others_is_waited_for_a_moment() {
+        let start = Instant::now();
+        let (took, moment) = (Duration::from_millis(8), Duration::from_millis(2));
+        let mut batcher = batcher();
+        let append = |batcher: &mut Batcher, count| {
+            (0..count).for_each(|_| batcher.accepted(start, 1, Urgency::Urgent));
+        };
+        append(&mut batcher, 6);
+        batcher.started(start, seq(6), 0);
+        append(&mut batcher, 1);
+        let end = start + took;
+        assert_eq!(batcher.finished(end).upto(), seq(6));
+        assert_eq!(batcher.step(end), Step::WaitUntil(end + moment), "for two more of the six");
+        append(&mut batcher, 1);
+        assert_eq!(batcher.step(end), Step::WaitUntil(end + moment));
+        assert_eq!(batcher.step(end + moment), Step::Write);
+        append(&mut batcher, 1);
+        assert_eq!(batcher.step(end), Step::Write);
+
+        batcher.started(end, seq(9), 0);
+        append(&mut batcher, 3);
+        assert_eq!(batcher.finished(end + took).upto(), seq(9));
+        assert_eq!(batcher.step(end + took), Step::Write, "as many came meanwhile");
+    }
+
+    #[test]
+    fn lone_client_and_whoever_comes_late_wait_for_nobody_and_a_flush_neither() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 1, Urgency::Urgent);
+        batcher.started(start, seq(1), 0);
+        let end = start + Duration::from_secs(7);
+        assert_eq!(batcher.finished(end).upto(), seq(1));
+        batcher.accepted(end, 1, Urgency::Urgent);
+        assert_eq!(batcher.step(end), Step::Write);
+
+        (0..9).for_each(|_| batcher.accepted(end, 1, Urgency::Urgent));
+        batcher.started(end, seq(11), 0);
+        let later = end + Duration::from_secs(7);
+        assert_eq!(batcher.finished(later).upto(), seq(11));
+        batcher.accepted(later, 1, Urgency::Urgent);
+        assert_eq!(batcher.step(later), Step::WaitUntil(later + COMPANY_WAIT_MAX));
+        assert_eq!(batcher.step(later + COMPANY_WAIT_MAX), Step::Write);
+        batcher.flush(later);
+        assert_eq!(batcher.step(later), Step::Write);
+    }
+
+    #[test]
+    fn what_did_not_fit_the_frame_follows_without_lingering() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 500, Urgency::Lease);
+        batcher.started(start, seq(3), 200);
+        assert_eq!(batcher.finished(start).upto(), seq(3));
+        assert_eq!(batcher.step(start), Step::Write);
+        assert!(!batcher.is_empty());
+    }
+
+    #[test]
+    fn card_that_others_stand_in_for_waits_a_little_longer_for_their_word() {
+        let start = Instant::now();
+        let mut batcher = backed();
+        batcher.accepted(start, 10, Urgency::Lease);
+        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER + GRACE));
+        assert_eq!(batcher.step(start + LINGER + GRACE), Step::Write, "no word came");
+
+        batcher.accepted(start, 10, Urgency::Urgent);
+        assert_eq!(batcher.step(start), Step::Write, "nothing urgent waits for anybody");
+    }
+
+    #[test]
+    fn what_others_have_waits_for_something_urgent_but_not_for_ever() {
+        let start = Instant::now();
+        let mut batcher = backed();
+        batcher.accepted(start, 10, Urgency::Lease);
+        let word = start + LINGER;
+        batcher.committed(word, None);
+        assert_eq!(batcher.step(word), Step::WaitUntil(word + SPARED));
+
+        // The next ones have their own time, and do not prolong that of the first.
+        let next = word + SPARED / 2;
+        batcher.accepted(next, 10, Urgency::Lease);
+        assert_eq!(batcher.step(next), Step::WaitUntil(next + LINGER + GRACE));
+        batcher.committed(next + LINGER, None);
+        assert_eq!(batcher.step(next + LINGER), Step::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(word + SPARED), Step::Write);
+
+        batcher.accepted(next, 10, Urgency::Urgent);
+        batcher.committed(next, None);
+        assert_eq!(batcher.step(next), Step::Write, "what was released stays released");
+    }
+
+    #[test]
+    fn what_arrives_while_the_word_is_on_its_way_waits_for_its_own() {
+        let start = Instant::now();
+        let (late, word) = (start + LINGER, start + LINGER + GRACE / 2);
+        let mut batcher = backed();
+        batcher.accepted(start, 10, Urgency::Lease);
+        batcher.accepted(late, 10, Urgency::Lease);
+        batcher.committed(word, Some(start));
+        assert_eq!(batcher.step(word), Step::WaitUntil(start + LINGER + GRACE), "of older ones");
+        batcher.committed(word, Some(late));
+        assert_eq!(batcher.step(word), Step::WaitUntil(late + LINGER + GRACE));
+        batcher.committed(late + LINGER, None);
+        assert_eq!(batcher.step(late + LINGER), Step::WaitUntil(word + SPARED));
+    }
+
+    #[test]
+    fn card_is_needed_at_once_when_the_others_are_no_majority_any_more() {
+        let start = Instant::now();
+        let mut batcher = backed();
+        batcher.accepted(start, 10, Urgency::Lease);
+        batcher.set_backed(false);
+        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER), "as without others");
+
+        batcher.set_backed(true);
+        batcher.committed(start, None);
+        batcher.set_backed(false);
+        assert_eq!(batcher.step(start), Step::Write);
+    }
+
+    #[test]
+    fn word_of_a_majority_that_may_need_this_card_changes_nothing() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 10, Urgency::Lease);
+        batcher.committed(start, None);
+        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+    }
+
+    #[test]
+    fn stall_is_measured_from_the_start_of_the_running_barrier() {
+        let start = Instant::now();
+        let mut batcher = batcher();
+        batcher.accepted(start, 10, Urgency::Urgent);
+        assert_eq!(batcher.stalled_since(), None);
+        batcher.started(start + LINGER, seq(1), 0);
+        assert_eq!(batcher.stalled_since(), Some(start + LINGER));
+        assert_eq!(batcher.finished(start).upto(), seq(1));
+        assert_eq!(batcher.stalled_since(), None);
+    }
+}
