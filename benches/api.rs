@@ -1,9 +1,10 @@
 //! What the whole path costs: put, range, lists and watch through gRPC, against the real program.
 //! `cargo bench --bench api -- lists` measures lists only, with `BENCH_OBJECTS` instead of 50,000.
 //!
-//! With a real etcd unpacked by `.ci/setup`, both are measured in turn, in one run, and the ratio is what counts: absolute
-//! figures belong to the machine. `BENCH_SECONDS` (default 3) is the length of each measurement; the data lies in the system's
-//! temporary directory, so point `TMPDIR` at the card.
+//! With a real etcd unpacked by `.ci/setup`, both are measured in turn, in one run, and the ratio
+//! is what counts: absolute figures belong to the machine. `BENCH_SECONDS` (default 3) is the
+//! length of each measurement; the data is in the system's temporary directory, so point `TMPDIR`
+//! at the card.
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "a bench prints")]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed step ends the bench")]
 #![allow(clippy::let_underscore_must_use, reason = "the shared test support drops what is gone")]

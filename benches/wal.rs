@@ -1,4 +1,4 @@
-//! What a write to the log costs: barriers and bytes per write, batch sizes, latencies.
+//! What a write to the log costs: fsyncs and bytes per write, batch sizes, latencies.
 //!
 //!     cargo bench --bench wal -- /mnt/card/bench
 //!

@@ -187,7 +187,7 @@ fn run_worker(config: &Config) -> Result<(), Failure> {
     worker::run(config, &*env.clock).map_err(failed)
 }
 
-/// Asks on the terminal. Where there is none, nobody has agreed.
+/// Asks on the terminal. Where there is none, the answer is no.
 fn confirm(question: &str) -> bool {
     let (input, mut terminal) = (io::stdin(), io::stderr());
     if !input.is_terminal() {

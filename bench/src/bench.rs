@@ -299,7 +299,8 @@ async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, R
         Who::Follower => vec![(before.leader + 1) % cluster.len()],
         Who::All => (0..cluster.len()).collect(),
     };
-    // Should a second of three cards pause, nobody could acknowledge anything: that is the case `all`.
+    // Should a second of three cards pause, no server could acknowledge anything: that is the case
+    // `all`.
     for medium in &cluster.media {
         medium.tidy(false)?;
     }
@@ -353,7 +354,7 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
     const LENGTH: Duration = Duration::from_secs(15);
     let before = cluster.look().await?;
     let (mut others, mut own, mut last) = (0.0_f64, 0.0_f64, None);
-    // The leader last: whoever leads then has seen no restart yet.
+    // The leader last: the next leader has seen no restart yet.
     let order = (1..=cluster.len()).map(|step| (before.leader + step) % cluster.len());
     for restarts in order.collect::<Vec<_>>() {
         let connections = cluster.connections(cluster.len(), PATIENCE).await?;

@@ -306,7 +306,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The highest term anybody knows, and who leads.
+    /// The highest term that any server knows, and the leader.
     pub async fn term_and_leader(&self) -> Result<(u64, usize), Box<dyn Error>> {
         let (mut term, mut leader) = (0, 0);
         for index in 0..self.len() {

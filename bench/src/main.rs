@@ -153,7 +153,7 @@ fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
     options.get("results").map_or_else(usual, PathBuf::from)
 }
 
-/// Writes what is made from the results anew, under the heading that is there.
+/// Writes what is made from the results again, under the heading that is there.
 fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let results = results_directory(&options(arguments)?);
     let text = fs::read_to_string(results.join("table.md"))?;

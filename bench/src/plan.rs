@@ -35,7 +35,8 @@ pub enum Work {
     Idle,
     /// Memory when idle, with 100 MB of data, with 10,000 watchers. On clusters of its own.
     Memory,
-    /// What clients notice of checkpoints, compactions, backups and refilled servers. On clusters of its own.
+    /// What clients notice of checkpoints, compactions, backups and resynchronised servers. On
+    /// clusters of its own.
     Upkeep,
     /// Start with 256 MB of data, after a clean stop and after a kill. On clusters of its own.
     Restart,

@@ -152,7 +152,7 @@ impl Subject {
     }
 
     /// The command that starts node `number` (from 1) of those at `addresses`, with its data in
-    /// `data`. The cluster was founded by the first `founders`.
+    /// `data`. The cluster was bootstrapped by the first `founders`.
     pub fn command(
         &self,
         number: usize,
@@ -283,7 +283,7 @@ fn corrupt_check(version: &str) -> &'static str {
     }
 }
 
-/// An authority, and one certificate for everything it signs.
+/// A CA, and one certificate for everything it signs.
 fn make_certificates(dir: &Path, addresses: &[String]) -> Result<ClientFiles, Box<dyn Error>> {
     let authority_key = KeyPair::generate()?;
     let mut authority = CertificateParams::new(Vec::new())?;

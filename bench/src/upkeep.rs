@@ -31,8 +31,8 @@ const REFILL: Duration = Duration::from_secs(30);
 /// Longer than it takes to one that joins.
 const JOIN: Duration = Duration::from_secs(300);
 
-/// A new cluster's first minute, and with 100 MB of data: a quiet time, a checkpoint, a compaction, backups, a server that was away and
-/// gets the whole state anew, and one that joins.
+/// A new cluster's first minute, and with 100 MB of data: a quiet time, a checkpoint, a compaction,
+/// backups, a server that was away and gets the whole state again, and one that joins.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     let mut measures = Measures::new();
     cluster.slow(true)?;

@@ -6,8 +6,8 @@
 //!
 //! # Not here
 //!
-//! Whether the configuration is right by itself (`config`), reading a datastore that nobody runs on
-//! (`server`).
+//! Whether the configuration is right by itself (`config`), reading a datastore that no server runs
+//! on (`server`).
 
 use std::sync::Arc;
 
@@ -158,7 +158,7 @@ pub struct Sources<'a> {
     pub on_disk: Option<Identity>,
     /// Where other members answered clients when this server saw them last.
     pub others: Vec<String>,
-    /// Reads the record from a datastore on which nobody runs, without writing to it. `None`: it
+    /// Reads the record from a datastore on which no server runs, without writing to it. `None`: it
     /// holds none.
     pub disk: Source<'a>,
     /// Proves the token to the server that `server` names, and gets the record. `None`: that
@@ -348,8 +348,8 @@ fn compare(
     }
 }
 
-/// The disk may be behind: what differs from it may be what the cluster has now. Where nobody can
-/// say, a start waits for a majority, and is not refused before.
+/// The disk may be behind: what differs from it may be what the cluster has now. Where no server
+/// can say, a start waits for a quorum, and is not refused before.
 fn on_disk(config: &Config, own: &CriticalFlags, sources: &Sources<'_>) -> Compared {
     let source = format!("the datastore in {}", config.db_dir.display());
     let local = outcome(own, source, (sources.disk)());

@@ -22,7 +22,7 @@ pub struct Known {
     pub own: ClusterFlags,
     /// Its name.
     pub name: String,
-    /// Without a leader nobody can say that there is no newer record.
+    /// Without a leader no server can say that there is no newer record.
     pub may_be_old: bool,
 }
 

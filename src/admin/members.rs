@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Which member is meant cannot be told.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MemberError {
-    /// Nobody has that name or id.
+    /// No member has that name or id.
     #[error("no member is called {0:?}, and none has it as its id")]
     Unknown(String),
     /// Several have that name.
@@ -64,7 +64,7 @@ struct Row {
 #[derive(Clone, Debug)]
 pub(super) struct Roll {
     rows: Vec<Row>,
-    /// The answering server could not make sure with a majority.
+    /// The answering server could not make sure with a quorum.
     may_be_old: bool,
 }
 
@@ -140,7 +140,7 @@ impl Roll {
         }
     }
 
-    /// Entries that somebody has and a member lacks.
+    /// Entries that another member has and a member lacks.
     fn lag(&self, row: &Row) -> Option<Lag> {
         let last = self.rows.iter().filter_map(|row| row.answer).map(|answer| answer.last).max()?;
         let Answer { last: received, applied, .. } = row.answer?;

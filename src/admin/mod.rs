@@ -86,7 +86,7 @@ pub enum AdminError {
     /// A server said no.
     #[error("{0}")]
     Refused(String),
-    /// It would wait for a majority that is not there.
+    /// It would wait for a quorum that is not there.
     #[error("nothing was changed: {why}")]
     Waits {
         /// For whom, and since when.
@@ -97,7 +97,7 @@ pub enum AdminError {
     /// There is no such member, or it cannot be told which is meant.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// Somebody thought better of it.
+    /// The operator did not confirm.
     #[error("nothing was changed")]
     NotConfirmed,
     /// The output cannot be written, or a runtime cannot be had.
@@ -127,7 +127,7 @@ impl From<tonic::Status> for AdminError {
     }
 }
 
-/// Refuses at once what would wait for a majority in vain, as the server knows already.
+/// Refuses at once what would wait for a quorum in vain, as the server knows already.
 async fn majority(channel: &Channel) -> Result<(), AdminError> {
     let status = AdminClient::new(channel.clone()).status(ServerStatusRequest {}).await;
     match status.map(Response::into_inner) {

@@ -1,9 +1,9 @@
-//! What lies in the data directory (`db-dir`), and the names that several modules use. A name that
-//! one module uses stands there.
+//! What is stored in the data directory (`db-dir`), and the names that several modules use. A name
+//! that one module uses stands there.
 //!
 //! ```text
 //! <db-dir>/lock              held while a server runs
-//!          node.json         who this server is; written first, at founding
+//!          node.json         who this server is; written first, at the bootstrap
 //!          token             what others join with; token.former: those that it had before
 //!          tls/              certificates and keys
 //!          wal/              the log since the last checkpoint
@@ -25,7 +25,7 @@
 //!          quarantine-*/     log and state of a voter that had forgotten what it promised
 //!          given-up/         those of a learner that the leader has given up
 //!          former-*/         everything of a cluster that this server has left
-//!          wal.damaged-*/    a log before it began anew
+//!          wal.damaged-*/    a log before it started over
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub const GIVEN_UP: &str = "given-up";
 /// Begins the name of what a former cluster left.
 pub const FORMER: &str = "former-";
 
-/// Begins the name of a log that began anew.
+/// Begins the name of a log that started over.
 pub const DAMAGED_LOG: &str = "wal.damaged-";
 
 /// The log's directory inside a data directory.

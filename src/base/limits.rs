@@ -11,9 +11,9 @@ pub const HEARTBEAT: Duration = Duration::from_millis(500);
 
 /// Shorter than K3s' 5 s, which is there for cards that pause: here no heartbeat waits for a card.
 /// A follower trusts a silent leader for the longest election timeout ([`election_max`]), and then
-/// waits once more, by chance between the shortest and the longest. So a silence of 3.2 s is borne
-/// by everybody, and one of 3.4 s by nobody: docs/decisions.md tells why there is so little between
-/// them.
+/// waits once more, for a random time between the shortest and the longest. So a silence of 3.2 s
+/// starts no election, and one of 3.4 s always does: docs/decisions.md tells why there is so little
+/// between them.
 pub const ELECTION_MIN: Duration = election_min(HEARTBEAT);
 
 /// The shortest election timeout that goes with a heartbeat interval.
@@ -63,7 +63,7 @@ pub const TXN_OPS_MAX: usize = 128;
 /// level must hold an operation, and nested levels get what is left of `max-txn-ops`, so there it
 /// is 129 at most. Here it is what the protobuf decoder accepts, which stops at 100 messages within
 /// each other, two of them for a level: without that limit, 2 MiB of nested prefixes would be
-/// 250,000 calls of it on one stack. Nobody is known to nest deeper than two or three.
+/// 250,000 calls of it on one stack. No client is known to nest deeper than two or three.
 pub const TXN_DEPTH_MAX: usize = 50;
 
 /// Calls that one connection may have open (`max-concurrent-streams`). etcd has no limit; but each
@@ -86,9 +86,9 @@ pub const ANSWER_BYTES_PER_CONNECTION_MAX: u64 = 16 * MIB;
 /// connections there can be have 32 MiB of it together.
 pub const ANSWER_BYTES_PER_CONNECTION_MIN: u64 = 16 * KIB;
 
-/// Connections that may gather what they write in 64 KiB each, at a time. Nobody else counts these
-/// 4 MiB, and clients that do not read can take them up. The other connections then write frame by
-/// frame.
+/// Connections that may gather what they write in 64 KiB each, at a time. No other budget counts
+/// these 4 MiB, and clients that do not read can take them up. The other connections then write
+/// frame by frame.
 pub const GATHERING_CONNECTIONS_MAX: usize = 64;
 
 /// A single answer may take this much while it is made; the message is about half of it. gRPC stops
@@ -143,13 +143,13 @@ pub const QUOTA_BACKEND_BYTES: u64 = 2 * 1024 * MIB;
 pub const APPLY_BACKLOG_MAX: u64 = 5_000;
 
 /// One card block. Every frame starts and ends on this boundary, so a torn write can only hurt a
-/// frame that nobody was promised.
+/// frame that was never acknowledged.
 pub const WAL_BLOCK_BYTES: u64 = 4 * KIB;
 
 /// Size a segment file is preallocated to, so that appending never changes file metadata.
 pub const WAL_SEGMENT_BYTES: u64 = 8 * MIB;
 
-/// Largest gathered batch before a barrier starts at once.
+/// Largest gathered batch before an fsync starts at once.
 pub const WAL_BATCH_BYTES_MAX: u64 = 256 * KIB;
 
 /// Largest record: one request plus the entry's own fields.
@@ -231,21 +231,22 @@ pub const SCRUB_SETTLE: Duration = Duration::from_secs(600);
 /// left to requests that wait for it, and the clock has time to be set.
 pub const BACKUP_SETTLE: Duration = Duration::from_secs(600);
 
-/// A card that was found damaged, and whose server was filled again, gets no second chance within
+/// A card that was found damaged, and whose server was resynchronised, gets no second resync within
 /// this time: it is failing.
 pub const REFILL_REST: Duration = Duration::from_secs(21 * 24 * 3600);
 
-/// How often it is tried to have a damaged card filled again, while the others cannot spare the
-/// server.
+/// How often it is tried to have a server with a damaged card resynchronised, while the others
+/// cannot spare the server.
 pub const REFILL_RETRY: Duration = Duration::from_secs(600);
 
 /// How fast the card is read to check it. A card reads twenty times as fast.
 pub const SCRUB_BYTES_PER_SECOND: u64 = MIB;
 
 /// Writes to the state machine's file that may be held in memory while the card is slow, or full.
+/// Half as much again does not improve the p99 of writes.
 pub const STATE_HELD_BYTES_MAX: usize = 2 * STATE_CACHE_BYTES;
 
-/// Nodes that may be on their way in at a time. Each is filled from the leader's card.
+/// Nodes that may be on their way in at a time. Each gets its data from the leader's card.
 pub const LEARNERS_MAX: usize = 4;
 
 /// A learner that has not answered for so long is given up; its place is for others.
@@ -255,7 +256,7 @@ pub const LEARNER_SILENT_MAX: Duration = Duration::from_secs(300);
 /// than any snapshot takes.
 pub const LEARNER_STUCK_MAX: Duration = Duration::from_secs(1_800);
 
-/// A card that keeps a barrier waiting for so long is no card to lead with.
+/// A card that keeps an fsync waiting for so long is no card to lead with.
 pub const CARD_SLOW: Duration = Duration::from_secs(1);
 
 /// A leader whose card keeps it waiting for so long hands over: not sooner, because the others
@@ -271,22 +272,22 @@ pub const HAND_OVER_BYTES: u64 = 32 * MIB;
 /// Rest between two attempts to hand over.
 pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
 
-/// A card that has not answered a barrier for so long will not: the node exits, and systemd starts
+/// A card that has not answered an fsync for so long will not: the node exits, and systemd starts
 /// it again.
 pub const CARD_HUNG_EXIT: Duration = Duration::from_secs(20);
 
 const _: () = {
-    // A leader may be held up for so long, wherever in its beat that begins, without anybody
+    // A leader may be held up for so long, wherever in its beat that begins, without a follower
     // standing for election.
     let silence = ELECTION_MIN.as_millis() + election_max(ELECTION_MIN).as_millis();
     assert!(2_700 <= silence - HEARTBEAT.as_millis());
-    // Nobody votes while it trusts the leader.
+    // No follower votes while it trusts the leader.
     assert!(election_max(ELECTION_MIN).as_millis() < host_silent(ELECTION_MIN).as_millis());
     assert!(HAND_OVER_STALL_MIN.as_secs() < HAND_OVER_STALL.as_secs());
     // A look a second, a hand-over within two elections' pre-vote and vote.
     assert!(HAND_OVER_STALL.as_secs() + 3 <= CARD_HUNG_EXIT.as_secs());
     assert!(LEARNER_SILENT_MAX.as_secs() < LEARNER_STUCK_MAX.as_secs());
-    // The next check after a refill must not refill again.
+    // The next check after a resync must not start another one again.
     assert!(SCRUB_INTERVAL.as_secs() < REFILL_REST.as_secs());
     assert!(REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES <= WAL_RECORD_BYTES_MAX);
     // Two connections that never read must leave the others more than they take.

@@ -26,11 +26,11 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// An appended entry is acknowledged before its barrier.
+    /// An appended entry is acknowledged before its fsync.
     AckEarly = "ack-early",
-    /// A vote is answered before its barrier.
+    /// A vote is answered before its fsync.
     VoteNotSynced = "vote-not-synced",
-    /// A barrier that failed counts as one that returned.
+    /// An fsync that failed counts as one that returned.
     SyncErrorIgnored = "sync-error-ignored",
     /// A damaged frame in the middle of the log ends the log, as if it were torn.
     DamageTakenForTear = "damage-taken-for-tear",
@@ -54,7 +54,7 @@ mutants! {
     NameNotSynced = "name-not-synced",
     /// A command whose outcome is unknown is proposed again.
     UnknownProposedAgain = "unknown-proposed-again",
-    /// A linearizable read does not ask a majority.
+    /// A linearizable read does not ask a quorum.
     ReadWithoutQuorum = "read-without-quorum",
     /// A linearizable read does not wait until what is committed is applied.
     ReadBeforeApplied = "read-before-applied",

@@ -64,7 +64,7 @@ identifier!(
     NodeId
 );
 identifier!(
-    /// A cluster. Random, made when the cluster is founded.
+    /// A cluster. Random, made when the cluster is bootstrapped.
     ClusterId
 );
 
@@ -157,14 +157,14 @@ impl fmt::Display for LogId {
     }
 }
 
-/// A promise to follow nobody older than this.
+/// A promise to follow no leader older than this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Vote {
     /// Term the vote is for.
     pub term: Term,
     /// Candidate the vote is for.
     pub node: NodeId,
-    /// Whether a majority is known to have granted it.
+    /// Whether a quorum is known to have granted it.
     pub committed: bool,
 }
 

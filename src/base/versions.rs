@@ -9,9 +9,9 @@
 //! - **Data.** The *format* is one number for everything that outlives a process and that others
 //!   may have to read: commands in the log, the replicated state, snapshots. A release reads its
 //!   own and all older ones. What is *written* is the cluster's format, which is part of the
-//!   replicated state: 1 when it is founded, raised by the leader when every member has announced
-//!   that it reads more (`raft::leadership::duties`). Until then every member can go back to the
-//!   release it came from; afterwards a release that reads less is refused before it touches
+//!   replicated state: 1 when it is bootstrapped, raised by the leader when every member has
+//!   announced that it reads more (`raft::leadership::duties`). Until then every member can go back
+//!   to the release it came from; afterwards a release that reads less is refused before it touches
 //!   anything.
 //!
 //! # Rules for a new release
@@ -25,7 +25,7 @@
 
 use std::ops::RangeInclusive;
 
-/// The format in which every cluster is founded.
+/// The format in which every cluster is bootstrapped.
 pub const FORMAT_FIRST: u32 = 1;
 
 /// What a release works with.

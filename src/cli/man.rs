@@ -1,8 +1,8 @@
 //! Writes the man pages from what the program itself goes by: the parser, the table of keys, the
 //! object on D-Bus.
 //!
-//! They lie in `man/`, ready to be packaged; `UPDATE_EXPECT=1 cargo test man` writes them anew, and
-//! without that the test fails when one has gone stale. No date is in them, so a build can be
+//! They are in `man/`, ready to be packaged; `UPDATE_EXPECT=1 cargo test man` writes them again,
+//! and without that the test fails when one has gone stale. No date is in them, so a build can be
 //! repeated.
 
 use std::fmt::Write as _;

@@ -71,7 +71,7 @@ pub enum Command {
     WalVerify(WalArguments),
     /// Print what a log holds.
     WalDump(WalArguments),
-    /// Begin a damaged log anew.
+    /// Start a damaged log over.
     WalRepair(RepairArguments),
     /// Leave the old cluster, and join the one that the configuration names; whether to ask first.
     Join(Vec<Given>, bool),
@@ -179,7 +179,7 @@ pub trait Programs {
     /// Prints every committed write of a node's log.
     fn wal_dump(&self, arguments: &WalArguments, out: &mut dyn Write) -> Result<(), Failure>;
 
-    /// Begins the damaged log of a stopped node anew.
+    /// Starts the damaged log of a stopped node over.
     fn wal_repair(&self, arguments: &RepairArguments, out: &mut dyn Write) -> Result<(), Failure>;
 
     /// Brings in the datastore of an existing K3s.
@@ -268,7 +268,7 @@ pub fn run_in(
     };
     if failure.exit != Exit::Done && !failure.text.is_empty() {
         let fix = failure.fix.map_or(String::new(), |fix| format!("\n  fix: {fix}"));
-        // Nobody is left to tell if this cannot be written either.
+        // If this cannot be written either, there is no other place to report it.
         drop(writeln!(err, "{}{fix}", failure.text));
     }
     failure.exit
@@ -408,8 +408,8 @@ fn s3(given: Vec<Given>, world: &World) -> S3Texts {
 const VARIABLES: [&str; 2] =
     ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
 
-/// Keeps the service still until somebody has configured it: a first start founds or joins a
-/// cluster. An empty file is enough.
+/// Keeps the service still until the operator has configured it: a first start bootstraps or joins
+/// a cluster. An empty file is enough.
 fn first_steps(paths: &config::Paths) -> Result<(), Failure> {
     let mut dropins = paths.default_file.clone().into_os_string();
     dropins.push(".d");

@@ -69,7 +69,7 @@ fn verdict_text(verdict: &Verdict, configured: bool, out: &mut dyn Write) -> io:
         writeln!(out, "a start would {}", start(plan)["text"].as_str().unwrap_or_default())?;
     }
     if !configured && *plan == Plan::Found {
-        // So that nobody founds a cluster by installing.
+        // So that installing the package bootstraps no cluster.
         writeln!(out, "the service does not start by itself: {FIRST_STEPS}")?;
     }
     if let Some(note) = plan.note() {

@@ -51,7 +51,7 @@ pub const REMOVED: &str = "certificate refused, its server is no member any more
 pub struct Connection {
     /// URLs of port 2379, tried in order.
     pub endpoints: Vec<String>,
-    /// Authority, certificate and key.
+    /// CA, certificate and key.
     pub files: Paths,
 }
 
@@ -64,7 +64,7 @@ pub enum ConnectionError {
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Files(#[from] ClientFilesError),
-    /// Nobody answered; one line for each endpoint.
+    /// No server answered; one line for each endpoint.
     #[error("no server answers:{}", lines(.0))]
     Unreachable(Vec<(String, String)>),
 }
@@ -86,7 +86,7 @@ impl ConnectionError {
                 error.path.display()
             ),
             Self::Unreachable(_) => match Report::read(Path::new(DIRECTORY)) {
-                // It knows why nobody is served yet.
+                // It knows why no client is served yet.
                 Some(report) if report.is_alive() && report.phase != Phase::Ready => {
                     format!("this host's server is {}: {}", report.phase.word(), report.detail)
                 }
@@ -144,7 +144,7 @@ impl Connection {
         Err(ConnectionError::Unreachable(tried))
     }
 
-    /// The critical flags as a majority has them, from the first of these servers that knows. They
+    /// The critical flags as a quorum has them, from the first of these servers that knows. They
     /// may be other members than the endpoints.
     pub async fn ask_any_flags(&self, servers: &[String]) -> Option<FlagsReply> {
         let asked = async {
@@ -205,7 +205,7 @@ impl Connection {
 }
 
 async fn open(connector: Connector, timeout: Duration) -> Result<Channel, String> {
-    // The connector knows the way; the URI only names the authority in requests.
+    // The connector knows the way; the URI only names the CA in requests.
     let endpoint = Endpoint::from_static("http://k3s-server")
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(timeout)

@@ -83,11 +83,11 @@ pub struct Stored {
 pub enum Writes {
     /// There is a leader, which takes them.
     Served,
-    /// Nobody leads: they wait, until their deadlines.
+    /// No node leads: they wait, until their deadlines.
     Wait,
 }
 
-/// What a running node is, as others see it: who leads without a majority leads nobody.
+/// What a running node is, as others see it: a leader without a quorum is shown as no leader.
 pub fn status(node: &Node) -> raft::Status {
     let mut status = node.status();
     if node.silence().borrow().is_some() {
@@ -135,7 +135,7 @@ impl Outage {
         format!("writes wait for {whom}, since {since}")
     }
 
-    /// How many more have to answer for a majority.
+    /// How many more have to answer for a quorum.
     fn missing(&self) -> usize {
         (self.silent.len() + self.voters / 2 + 1).saturating_sub(self.voters)
     }
@@ -183,8 +183,7 @@ impl NodeStatus {
         if self.status.leader.is_some() { Writes::Served } else { Writes::Wait }
     }
 
-    /// This share of the log's barriers was as fast as that, in microseconds; 0 before the first
-    /// one.
+    /// This share of the log's fsyncs was as fast as that, in microseconds; 0 before the first one.
     pub fn barrier_micros(&self, share: f64) -> u64 {
         let barriers = &self.log.barrier_micros;
         if barriers.count == 0 { 0 } else { barriers.quantile(share) }
@@ -216,7 +215,7 @@ impl Stored {
     }
 }
 
-/// What was handed to the card today. Somebody has to ask now and then for midnight to be noticed.
+/// What was handed to the card today. It has to be called now and then for midnight to be noticed.
 pub fn written_today(wall: SystemTime) -> Written {
     TODAY.look(wall, host::written_bytes())
 }
@@ -253,7 +252,7 @@ mod tests {
             ),
             (3, &[3], "the servers to agree on a leader"),
             (3, &[], "the servers to agree on a leader"),
-            // One that joins knows nobody yet.
+            // One that joins knows no member yet.
             (0, &[], "a majority of the servers"),
         ] {
             assert_eq!(said(voters, silent), format!("writes wait for {expected}, since {since}"));

@@ -1,4 +1,4 @@
-//! What outlasts the lives of a node, and is shared by them.
+//! What outlasts the instances of a node, and is shared by them.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_settings::config::Loaded;
 
-/// What every life of a server shares.
+/// What every instance of a server shares.
 pub(super) struct ProcessContext {
     pub(super) env: Env,
     pub(super) notifier: Notifier,
@@ -21,7 +21,7 @@ pub(super) struct ProcessContext {
     pub(super) dbus_state: Arc<DbusState>,
     pub(super) metrics_server: MetricsServer,
     pub(super) repeats: Repeats,
-    /// Of the process before this one; for the first life.
+    /// Of the process before this one; for the first instance.
     pub(super) inherited: Inherited,
     /// For the process after this one.
     pub(super) sockets: Sockets,

@@ -2,7 +2,7 @@
 //! a copied card, an old image, a reset. In every other cut one of the other boards is off
 //! meanwhile. Afterwards everything is started, and there is one cluster.
 //!
-//! Every board runs as the process does, one life after the other, on a thread of its own.
+//! Every board runs as the process does, one instance after the other, on a thread of its own.
 
 use std::cell::Cell;
 use std::thread;
@@ -46,7 +46,7 @@ fn first_alone(cards: &Cards) -> FaultDisk {
     cards.alone.fork()
 }
 
-/// Founded by mistake, and asked to leave: what `k3s-server join` writes.
+/// Bootstrapped by mistake, and asked to leave: what `k3s-server join` writes.
 fn lone_card(_cards: &Cards) -> FaultDisk {
     let (disk, _) = founded();
     let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
@@ -100,7 +100,7 @@ impl Process {
         self.context.dbus_state.node()
     }
 
-    /// The voters that it knows, if nobody is on the way in. Until then those from before have to
+    /// The voters that it knows, if no node is on the way in. Until then those from before have to
     /// agree, too.
     fn voters(&self) -> Vec<String> {
         let Some(node) = self.node() else { return Vec::new() };

@@ -46,7 +46,7 @@ pub enum RunError {
     /// An address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// Upstream k3s has the port, for an etcd of its own.
+    /// K3s has the port, for an etcd of its own.
     #[error("{source}; {unit} keeps its own etcd there")]
     Upstream {
         /// Its unit, and what it does.
@@ -76,7 +76,7 @@ pub enum RunError {
     /// An import could not be finished.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// There is a K3s on this host whose data was not imported, so nothing is founded.
+    /// There is a K3s on this host whose data was not imported, so nothing is bootstrapped.
     #[error("{}", .0.why)]
     NotImported(Refusal),
     /// The token cannot be had.
@@ -227,7 +227,7 @@ impl RunError {
         }
     }
 
-    /// Whether starting again changes nothing before somebody changes something.
+    /// Whether starting again changes nothing before the operator changes something.
     pub fn is_configuration(&self) -> bool {
         match self {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishError::Flags(error)) => {
@@ -286,8 +286,8 @@ pub struct Ended {
     pub told: bool,
 }
 
-/// Says in the journal that the configuration cannot be used; `false` where nobody reads that, so
-/// that it has to be printed.
+/// Says in the journal that the configuration cannot be used; `false` where the output does not go
+/// to the journal, so that it has to be printed.
 pub fn refuse(problems: &str) -> bool {
     let Ok(logs) = logging::init(&Logging::default()) else { return false };
     let is_journal = logs.output == Output::Journal;

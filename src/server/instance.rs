@@ -1,4 +1,4 @@
-//! One life of a node: what is started, in which order, and how it is stopped.
+//! One instance of a node: what is started, in which order, and how it is stopped.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub(super) struct Unsettled {
     pub(super) stopping: watch::Receiver<bool>,
 }
 
-/// Starts a node, unless the way there ends with another life. Another address of the host is
+/// Starts a node, unless the way there ends with another instance. Another address of the host is
 /// followed when it has been there for `pause` at least.
 pub(super) async fn begin(
     config: &Config,
@@ -182,7 +182,7 @@ fn finder(entered: &Entered) -> Finder {
     Finder { cluster, node, incarnation, transport: Arc::clone(&entered.transport) }
 }
 
-/// Each of these tasks ends when another life has to follow.
+/// Each of these tasks ends when another instance has to follow.
 fn watch_for_reasons_to_leave(
     env: &Env,
     node: &Node,
@@ -369,17 +369,17 @@ fn serve(
     }
 }
 
-/// Why a life ends.
+/// Why an instance ends.
 pub(super) enum End {
-    /// Another life follows.
+    /// Another instance follows.
     Next(Next),
-    /// Somebody asked for it, or a part that watches the node did.
+    /// The operator asked for it, or a part that watches the node did.
     Asked(StopReason),
     /// A service cannot go on.
     Failed(RunError),
 }
 
-/// Waits until something ends this life. A service that ends by itself is a failure.
+/// Waits until something ends this instance. A service that ends by itself is a failure.
 pub(super) async fn wait(running: &mut Running) -> End {
     let ended = tokio::select! {
         reason = running.shutdown.begun() => return End::Asked(reason),
@@ -406,8 +406,8 @@ pub(super) async fn save(running: &Running) {
     drop(tokio::time::timeout(SAVING_MAX, running.node.checkpoint()).await);
 }
 
-/// Lets another server lead while this one still serves, so that nobody has to wait. Then from the
-/// outside in: no new calls, then Raft, then the store and the log.
+/// Lets another server lead while this one still serves, so that no client has to wait. Then from
+/// the outside in: no new calls, then Raft, then the store and the log.
 pub(super) async fn stop(mut running: Running) -> Result<(), RunError> {
     running.node.leave_leadership().await;
     running.stop_serving.send_replace(true);

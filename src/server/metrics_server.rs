@@ -1,7 +1,7 @@
 //! The port for metrics and health, from the first second of the process to its last.
 //!
-//! A server may wait for others for hours, or begin anew. Whoever looks at it hears that, and not
-//! nothing: it is alive, and not ready, for this reason.
+//! A server may wait for others for hours, or start over. A probe then gets an answer: it is alive,
+//! and not ready, for this reason.
 //!
 //! # Shape
 //!
@@ -56,7 +56,7 @@ impl<T: Clone> Slot<T> {
         *self.lock() = part;
     }
 
-    /// A copy, so that nobody waits for a page that is being written.
+    /// A copy, so that no other task waits for a page that is being written.
     fn part(&self) -> Option<T> {
         self.lock().clone()
     }
@@ -72,7 +72,7 @@ impl<T: Collector + Clone> Collector for Slot<T> {
     }
 }
 
-/// The node's part: without a node nobody leads.
+/// The node's part: without a node there is no leader.
 #[derive(Debug)]
 struct OfNode(Slot<NodeMetrics>);
 

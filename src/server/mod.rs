@@ -2,8 +2,8 @@
 //!
 //! # Shape
 //!
-//! `process` has what outlasts everything: journal, runtime, signals. `lives` has a node live one
-//! life after the other; `life` is one: open the data directory, start Raft, serve, become ready,
+//! `process` has what outlasts everything: journal, runtime, signals. `lives` runs one instance of
+//! a node after the other; `life` is one: open the data directory, start Raft, serve, become ready,
 //! wait, stop. What a phase makes is handed to the next by value, so nothing can be used before it
 //! exists.
 //!

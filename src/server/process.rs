@@ -1,5 +1,5 @@
-//! The process of a server: journal, runtime, and what is there before and after every life of its
-//! node.
+//! The process of a server: journal, runtime, and what is there before and after every instance of
+//! its node.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ async fn serve(
     let config = &loaded.config;
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
-    // Whoever fails to start shall not leave a port behind that nobody answers.
+    // A process that fails to start must not leave an open port that never answers.
     notifier.has_taken_over();
     let context =
         ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);

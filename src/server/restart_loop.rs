@@ -1,8 +1,8 @@
-//! One life of a node after the other, within one process.
+//! One instance of a node after the other, within one process.
 //!
 //! # Shape
 //!
-//! A node that has to become another one, or whose host has moved, ends its life and begins the
+//! A node that has to become another one, or whose host has moved, ends its instance and begins the
 //! next; [`ProcessContext`] outlasts them.
 
 use std::net::IpAddr;
@@ -24,18 +24,18 @@ use k3s_server_base::systemd::{Phase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_settings::config::Config;
 
-/// How long tasks of the life before may take to let go of its ports.
+/// How long tasks of the previous instance may take to let go of its ports.
 const CLOSING_MAX: Duration = Duration::from_secs(10);
 const CLOSING_POLL: Duration = Duration::from_millis(50);
 
-/// One life after the other, and what lasts longer than one.
+/// One instance after the other, and what lasts longer than one.
 pub(super) struct RestartLoop<'a> {
     context: &'a ProcessContext,
     /// As it was read, and where this host is now.
     config: Config,
     rejoins: Backoff,
     moves: Backoff,
-    /// Ports of the life or the process before may still be taken for so long.
+    /// Ports of the instance or the process before may still be taken for so long.
     closing_until: Option<Instant>,
 }
 
@@ -58,11 +58,11 @@ impl<'a> RestartLoop<'a> {
         let context = self.context;
         loop {
             let lived = live(&self).await;
-            // However it ended: the next life listens anew.
+            // However it ended: the next instance listens again.
             drop(context.sockets.take());
             let next = tokio::select! {
                 biased;
-                // The life's own end comes first: a service that fails also asks the process to
+                // The instance's own end comes first: a service that fails also asks the process to
                 // stop.
                 next = self.next(lived) => next,
                 _reason = context.shutdown.begun() => Some(Ok(())),
@@ -79,7 +79,7 @@ impl<'a> RestartLoop<'a> {
         self.context.dbus_state.moved(&self.config)
     }
 
-    /// After one life: how the process ends, or nothing if another life begins.
+    /// After one instance: how the process ends, or nothing if another instance begins.
     async fn next(&mut self, lived: Result<Next, RunError>) -> Option<Result<(), RunError>> {
         let clock = Arc::clone(&self.context.env.clock);
         let closing = self.closing_until.is_some_and(|until| clock.now() < until);
@@ -128,7 +128,7 @@ impl<'a> RestartLoop<'a> {
     }
 }
 
-/// One life of a node: from taking the ports to the end.
+/// One instance of a node: from taking the ports to the end.
 async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let context = lives.context;
     let mut running = tokio::select! {
@@ -164,7 +164,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
         announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
     }
     running.node.will_stop(true);
-    // Closed here before the port is: nobody shall wait for a process that does not come.
+    // Closed here before the port is: no client shall wait for a process that does not come.
     let sockets = context.sockets.take();
     if matches!(&end, End::Asked(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);

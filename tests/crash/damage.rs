@@ -300,7 +300,7 @@ async fn filled(disk: &FaultDisk, seed: u64, to: u64) -> Run {
     run
 }
 
-/// Nobody has read these entries since they were written.
+/// These entries have not been read since they were written.
 #[test]
 fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
     block_on(async {

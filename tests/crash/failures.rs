@@ -96,8 +96,8 @@ async fn cut_while_it_opens(disk: &FaultDisk, crashed: &Crashed, steps: usize) {
     }
 }
 
-/// The first frame of a segment and its header are one write; if its barrier fails, neither is on the card, though
-/// the restarted process sees both.
+/// The first frame of a segment and its header are one write; if its fsync fails, neither is on the
+/// card, though the restarted process sees both.
 #[test]
 fn failed_barrier_at_a_segment_switch_is_survived() {
     let mut switches = 0;

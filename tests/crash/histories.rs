@@ -24,7 +24,7 @@ async fn work(disk: &FaultDisk, run: &mut Run, random: &mut Random) {
     }
 }
 
-/// How this life of the process ends.
+/// How this run of the process ends.
 async fn end(disk: &FaultDisk, run: Run, random: &mut Random) -> Crashed {
     let crashed = run.crash().await;
     match random.below(4) {

@@ -9,7 +9,7 @@ use crate::run::{Crashed, Run, block_on, check_usable, disk};
 
 const RESTS: [Rest; 4] = [Rest::Old, Rest::Zeros, Rest::Ones, Rest::Garbage(42)];
 
-/// Every kind of record, frames of one block and of many, three lives of the slots.
+/// Every kind of record, frames of one block and of many, three generations of the slots.
 pub(crate) fn script() -> Vec<Vec<Record>> {
     let mut random = Random::new(1);
     let noise = random.noise(3 * 4096);
@@ -83,7 +83,8 @@ fn power_cut_at_every_operation_loses_nothing_acknowledged() {
     }
 }
 
-/// The last frame cut at every byte, on zeros and on what an earlier life of the slot left there.
+/// The last frame cut at every byte, on zeros and on what an earlier generation of the slot left
+/// there.
 #[test]
 fn last_frame_cut_at_every_byte_is_dropped_whole() {
     for (steps, name) in

@@ -99,7 +99,7 @@ impl Run {
         self.wal.flush().await.is_ok()
     }
 
-    /// Appends everything, each with its own barrier; stops at the first failure.
+    /// Appends everything, each with its own fsync; stops at the first failure.
     pub(crate) async fn follow(&mut self, script: &[Vec<Record>]) {
         for records in script {
             self.append(records.clone());

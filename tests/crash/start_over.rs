@@ -1,4 +1,5 @@
-//! A damaged log whose loss the state covers begins anew; whatever is cut off meanwhile, nothing acknowledged is missing.
+//! A damaged log whose loss the state covers starts over; whatever is cut off meanwhile, nothing
+//! acknowledged is missing.
 
 use std::path::{Path, PathBuf};
 
@@ -66,7 +67,7 @@ async fn begin(disk: &FaultDisk, beginning: &Beginning, old: Old<'_>) -> Result<
     start_over(&env(disk), Path::new(DIR), IDENTITY, &options(), beginning, old).await
 }
 
-/// The log after it began anew.
+/// The log after it started over.
 fn expected(model: &Model, beginning: &Beginning, covered: LogId) -> Model {
     let mut expected = model.clone();
     expected.entries.retain(|index, _| covered.index.get() < *index);
@@ -205,7 +206,7 @@ fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
     assert_eq!(Some(found.term), model.state.vote.map(|vote| vote.term));
 }
 
-/// Opens, and begins anew where the old log is found, as a start does.
+/// Opens, and starts over where the old log is found, as a start does.
 async fn start(disk: &FaultDisk, beginning: &Beginning, what: &str) -> Run {
     match Run::open(disk, 5).await {
         Ok(run) => run,

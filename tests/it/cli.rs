@@ -320,7 +320,7 @@ fn narrow(text: &str) -> String {
     text.lines().map(line).collect()
 }
 
-/// The verdict of a cluster in which somebody disabled traefik and chose another domain.
+/// The verdict of a cluster in which the operator disabled traefik and chose another domain.
 fn differs(config: &Config) -> Verdict {
     let cluster = || {
         let place = Place::new("disable: traefik\ncluster-domain: k8s.local\n");

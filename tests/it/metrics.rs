@@ -1,7 +1,7 @@
 //! The metrics and health port of the real program: every number is fed, and the answers are etcd's.
 //!
-//! The list of names is golden (`UPDATE_EXPECT=1` writes it anew): a name on somebody's dashboard must not vanish by
-//! accident.
+//! The list of names is golden (`UPDATE_EXPECT=1` writes it again): a name on a user's dashboard
+//! must not vanish by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -339,7 +339,7 @@ async fn barriers(server: &mut Server, client: &mut Client) {
         after.value(&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}}"));
     }
 
-    // A write under way shows as pending, and its barrier as the one that everybody waits for.
+    // A write under way shows as pending, and its fsync as the one that every write waits for.
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
         let (mut client, stop) = (client.clone(), Arc::clone(&stop));

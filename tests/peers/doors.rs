@@ -124,7 +124,7 @@ async fn an_authority_that_did_not_sign_is_noticed() {
     assert!(pki::introduced(&connection.chain, pem, &clock).is_err());
     assert!(pki::introduced(&connection.chain, b"nonsense", &clock).is_err());
     assert!(pki::introduced(&[], node.pki.authority_pem().as_bytes(), &clock).is_err());
-    // A leaf is nobody's authority, not even its own.
+    // A leaf is no CA, not even for itself.
     let leaf = std::fs::read(node.pki.paths(Role::Peer).certificate).unwrap();
     assert!(pki::introduced(&connection.chain, &leaf, &clock).is_err());
 }

@@ -52,7 +52,7 @@ impl Pair {
         replies
     }
 
-    /// With the connection for calls, and the duct.
+    /// With the connection for calls, and the raw stream.
     async fn open_raw_stream(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
         tokio::join!(self.open(), async { [self.let_through().await, self.let_through().await] })
     }
@@ -89,7 +89,7 @@ async fn a_duct_ends_with_the_connection_for_calls() {
 async fn the_duct_of_a_removed_node_is_cut() {
     let pair = Pair::new().await;
     let (_replies, _connections) = pair.open_raw_stream().await;
-    // Nobody polls the replies, so the caller does nothing about it.
+    // No task polls the replies, so the caller does nothing about it.
     pair.two.peers.forget(pair.one.id);
     let (_, end) = pair.two.echo.ended().await;
     assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");

@@ -38,7 +38,7 @@ impl Cluster {
         Self { dir: tempfile::tempdir().unwrap(), env: host::env() }
     }
 
-    /// Certificates of a node; all nodes share the first one's authority.
+    /// Certificates of a node; all nodes share the first one's CA.
     pub async fn pki(&self, number: u64) -> Pki {
         self.pki_at(&self.env, number).await
     }
@@ -145,7 +145,7 @@ impl Node {
         member(self.id, &[self.address])
     }
 
-    /// As a power cut: nothing is said to anybody, and the port is free afterwards.
+    /// As a power cut: nothing is said to its peers, and the port is free afterwards.
     pub async fn kill(self) -> Pki {
         // Connections are tasks of their own; they end with the leashes.
         for other in 0..100 {

@@ -107,7 +107,7 @@ async fn a_removed_node_hears_it_and_may_still_say_hello() {
     assert_eq!(reply, Err(CallError::Refused(removed)));
     let reply = one.peers.call(&two.member(), Method::Hello, "who am I".into(), SOON).await;
     assert_eq!(reply, Ok("who am I".into()));
-    // And nobody calls it.
+    // And no peer calls it.
     let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), SOON).await;
     assert_eq!(reply.unwrap_err().to_string(), "unreachable: node 1: it was removed");
 }

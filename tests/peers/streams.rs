@@ -18,7 +18,7 @@ use crate::node::{Cluster, SOON};
 
 type Open = fn(&Peers, &Member, StreamMethod, BoxStream<Bytes>) -> Opening;
 
-/// Makes two tests of each: through gRPC, and through a duct.
+/// Makes two tests of each: through gRPC, and through a raw stream.
 macro_rules! both_ways {
     ($($test:ident),*) => {$(
         mod $test {

@@ -1,7 +1,8 @@
 //! A machine's SD card: the fault-injecting disk, with an observer that reads the log's frames as they pass.
 //!
-//! The observer decodes every frame that is written to a log file and counts it as durable when the barrier after it
-//! has returned. So "is this promise on the card?" is answered by the card, whatever the code above believes.
+//! The observer decodes every frame that is written to a log file and counts it as durable when the
+//! fsync after it has returned. So "is this promise on the card?" is answered by the card, whatever
+//! the code above believes.
 //!
 //! # Invariants
 //!
@@ -44,7 +45,7 @@ struct Log {
     /// The lowest entry in the last durable frame, and whether there was a vote in it.
     last_frame: Option<u64>,
     last_frame_votes: bool,
-    /// Written, in order; not covered by a barrier.
+    /// Written, in order; not covered by an fsync.
     written: Vec<Written>,
     count: u64,
 }
@@ -55,7 +56,7 @@ struct Written {
     records: Vec<Record>,
 }
 
-/// How long barriers take.
+/// How long fsyncs take.
 struct Speed {
     random: Random,
     typical: Duration,
@@ -105,26 +106,26 @@ impl Card {
         look(&lock(&self.log).durable)
     }
 
-    /// Barriers take this long on average from now on.
+    /// fsyncs take this long on average from now on.
     pub(crate) fn set_typical(&self, typical: Duration) {
         lock(&self.speed).typical = typical;
     }
 
-    /// No barrier returns for this long.
+    /// No fsync returns for this long.
     pub(crate) fn stall(&self, duration: Duration) {
         let until = tokio::time::Instant::now() + duration;
         let mut speed = lock(&self.speed);
         speed.stalled_until = speed.stalled_until.max(until);
     }
 
-    /// The power goes and comes back, and nothing that no barrier has covered is there.
+    /// The power goes and comes back, and nothing that no fsync has covered is there.
     pub(crate) fn power_cut_losing_everything(&self) {
         self.disk.power_cut(|_| Fate::LOST);
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
         self.arm();
     }
 
-    /// The power goes and comes back. What no barrier has covered is lost, there, or half there.
+    /// The power goes and comes back. What no fsync has covered is lost, there, or half there.
     pub(crate) fn power_cut(&self, random_fate: Random) {
         self.disk.power_cut(random(random_fate));
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
@@ -161,7 +162,7 @@ impl Card {
                 log.durable.last(),
             ));
         };
-        // Without a power cut everything is found, and still no barrier has covered it.
+        // Without a power cut everything is found, and still no fsync has covered it.
         if power_lost {
             log.durable = settled;
             log.written.clear();
@@ -244,7 +245,7 @@ impl Card {
         Mounted { card: self.clone(), life: *lock(&self.life) }
     }
 
-    /// The disk has been restarted: its latency is to be set anew, and nobody has it mounted any more.
+    /// The disk has been restarted: its latency is to be set again, and it is no longer mounted.
     fn arm(&self) {
         *lock(&self.life) += 1;
         let speed = Arc::clone(&self.speed);
@@ -335,8 +336,8 @@ fn read_log(disk: &FaultDisk, wal: &Path) -> Result<LogModel, String> {
     Ok(model)
 }
 
-/// The card as one life of the process sees it: when that has ended, nothing can be opened or changed any more, also not by a
-/// task that nobody stopped.
+/// The card as one run of the process sees it: when that has ended, nothing can be opened or
+/// changed any more, also not by a task that was not stopped.
 #[derive(Clone)]
 pub(crate) struct Mounted {
     card: Card,
@@ -436,7 +437,8 @@ impl DiskFile for LogFile {
         Box::pin(async move {
             let upto = lock(&self.card.log).count;
             let synced = self.file.sync().await;
-            // A barrier that was cut off by a crash says nothing about what is on the card; one that failed does.
+            // An fsync that was cut off by a crash says nothing about what is on the card; one that
+            // failed does.
             let cut_off = synced.is_err() && self.file.len().is_err();
             if !cut_off {
                 self.card.synced(&self.path, upto, synced.is_ok());

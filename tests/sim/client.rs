@@ -87,7 +87,7 @@ impl Client {
     }
 }
 
-/// Writes one value that nobody else writes, and says when it was acknowledged.
+/// Writes one value that no other client writes, and says when it was acknowledged.
 pub(crate) async fn write_once(live: &Live, history: &History, tag: Bytes) -> Result<Saw, String> {
     write_one(live, history, key(0), tag).await
 }

@@ -17,7 +17,7 @@ use crate::oracle::Oracle;
 use crate::promises::Promises;
 use crate::world::{World, trace};
 
-/// How often somebody who waits looks again.
+/// How often a task that waits looks again.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// How long one change of members may take.
@@ -38,7 +38,7 @@ struct Machines {
 }
 
 impl Cluster {
-    /// Nobody yet.
+    /// Without machines yet.
     pub(crate) fn new(
         world: World,
         raft: k3s_server::raft::Options,
@@ -51,7 +51,7 @@ impl Cluster {
         Self { around, machines: Arc::default(), typical_sync }
     }
 
-    /// A new machine with an empty card, switched off. The first founds the cluster.
+    /// A new machine with an empty card, switched off. The first bootstraps the cluster.
     pub(crate) fn add_machine(&self) -> Machine {
         let mut machines = self.lock();
         machines.next_id += 1;
@@ -126,7 +126,7 @@ impl Cluster {
         self.machines().iter().filter_map(Machine::live).map(|live| live.node.status()).collect()
     }
 
-    /// A node that leads in the newest term that anybody leads in.
+    /// A node that leads in the newest term that has a leader.
     pub(crate) fn leader(&self) -> Option<Live> {
         let machines = self.machines();
         let leading = machines.iter().filter_map(Machine::live).filter_map(|live| {
@@ -150,7 +150,7 @@ impl Cluster {
         }
     }
 
-    /// Founds the cluster on the first machine and makes so many members of it. False if a
+    /// Bootstraps the cluster on the first machine and makes so many members of it. False if a
     /// violation came first.
     pub(crate) async fn form(&self, members: usize) -> bool {
         self.add_machine().start();

@@ -1,4 +1,4 @@
-//! Takes the last chance out of the process: the kernel's random numbers come from the seed.
+//! Takes the last randomness out of the process: the kernel's random numbers come from the seed.
 //!
 //! The standard library keys its hash maps with `getrandom`, and tokio seeds its own generator with such a key: the order in
 //! which waiting tasks wake would differ from run to run. This binary defines the symbol itself, so the linker takes it

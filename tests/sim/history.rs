@@ -21,9 +21,9 @@ pub(crate) type Contents = BTreeMap<Bytes, Bytes>;
 /// A call that began.
 #[derive(Clone, Debug)]
 pub(crate) struct Began {
-    /// The highest revision that anybody had been told.
+    /// The highest revision that any client had been told.
     floor: i64,
-    /// The value it writes, which nobody else ever writes; none for deletes and reads.
+    /// The value it writes, which no other call ever writes; none for deletes and reads.
     tag: Option<Bytes>,
 }
 

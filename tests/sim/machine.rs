@@ -2,10 +2,10 @@
 //!
 //! # Shape
 //!
-//! [`Machine`] outlives its processes. [`Machine::start`] begins a life: it opens log and store,
-//! starts the node and lets it answer. [`Machine::power_cut`] and [`Machine::kill`] end it at once:
-//! the task that was starting is dropped wherever it waited, the card refuses the old handles, the
-//! network drops the old process's messages.
+//! [`Machine`] outlives its processes. [`Machine::start`] begins an instance: it opens log and
+//! store, starts the node and lets it answer. [`Machine::power_cut`] and [`Machine::kill`] end it
+//! at once: the task that was starting is dropped wherever it waited, the card refuses the old
+//! handles, the network drops the old process's messages.
 //!
 //! # Invariants
 //!
@@ -91,24 +91,24 @@ pub(crate) struct Machine {
 struct State {
     random: Random,
     incarnation: u64,
-    /// It founds the cluster.
+    /// It bootstraps the cluster.
     founder: bool,
     /// Faults that are injected at the moment: it may end by itself, or fail to start.
     excused: u32,
-    /// The life that met a fault: it may end by itself whenever it notices.
+    /// The instance that met a fault: it may end by itself whenever it notices.
     struck: u64,
     life: Option<Life>,
     /// It stays off.
     retired: bool,
     /// Its card does not hold what it promised, and it said so: it is to be replaced.
     out: bool,
-    /// The life whose start is known to the cluster.
+    /// The instance whose start is known to the cluster.
     known: u64,
     /// Who the members are, as a joiner is told.
     contacts: Option<StoredMembership>,
 }
 
-/// One life of the process.
+/// One instance of the process.
 struct Life {
     process: AbortHandle,
     node: Option<Node>,
@@ -186,7 +186,7 @@ impl Machine {
         Some(Live { node: life.node.clone()?, down: life.down.subscribe() })
     }
 
-    /// A fault is injected: until [`Machine::trust`] is called as often, lives may end by
+    /// A fault is injected: until [`Machine::trust`] is called as often, instances may end by
     /// themselves or not begin.
     pub(crate) fn excuse(&self) {
         let mut state = lock(&self.state);
@@ -208,7 +208,7 @@ impl Machine {
         self.card.disk().heal();
     }
 
-    /// Its card had no room. A life that still waits for the others notices only when it takes
+    /// Its card had no room. An instance that still waits for the others notices only when it takes
     /// part.
     pub(crate) fn was_full(&self) {
         let mut state = lock(&self.state);
@@ -222,7 +222,7 @@ impl Machine {
         lock(&self.state).contacts.get_or_insert(contacts);
     }
 
-    /// Which life this is.
+    /// Which instance this is.
     pub(crate) fn incarnation(&self) -> u64 {
         lock(&self.state).incarnation
     }
@@ -267,7 +267,7 @@ impl Machine {
         }
     }
 
-    /// A bit flips in the log, and the process starts anew. False if the damage was noticed and the
+    /// A bit flips in the log, and the process starts over. False if the damage was noticed and the
     /// node cannot go on.
     pub(crate) fn rot(&self, random: &mut Random) -> bool {
         let wal = Self::log_dir();
@@ -332,7 +332,7 @@ impl Machine {
         self.settle(true);
     }
 
-    /// The power goes, and nothing that no barrier has covered is there afterwards.
+    /// The power goes, and nothing that no fsync has covered is there afterwards.
     pub(crate) fn power_cut_losing_everything(&self) {
         if self.end("hard power cut", false) {
             self.card.power_cut_losing_everything();
@@ -529,7 +529,7 @@ impl Machine {
         }
     }
 
-    /// A joiner knows the others from its credentials; here it waits for somebody to tell.
+    /// A joiner knows the others from its credentials; here it waits for a member to name them.
     async fn contacts(&self, identity: Identity) -> Option<StoredMembership> {
         loop {
             let contacts = lock(&self.state).contacts.clone();

@@ -1,7 +1,7 @@
 //! What goes wrong in one run, and when: drawn from the seed, a different mixture for every run.
 //!
 //! Every run switches some kinds of trouble on and leaves others off, so that runs differ in kind
-//! and not only in order. What a majority cannot survive by design (lasting damage to a majority's
+//! and not only in order. What a quorum cannot survive by design (lasting damage to a quorum's
 //! cards) is never done.
 
 use std::time::Duration;
@@ -328,7 +328,7 @@ impl Nemesis {
         });
     }
 
-    /// Whether one card more may lose what is on it: the others are a majority, and all of them are
+    /// Whether one card more may lose what is on it: the others are a quorum, and all of them are
     /// well.
     fn may_lose(&self, one: &Machine) -> bool {
         let machines = self.cluster.machines();
@@ -342,7 +342,7 @@ impl Nemesis {
             && self.cluster.leader().is_some_and(|leader| voters(&leader.node.status()))
     }
 
-    /// A bit of a log flips. The node notices, and is replaced; or nobody needed the bit.
+    /// A bit of a log flips. The node notices, and is replaced; or the bit was not needed.
     async fn rot(&mut self, machine: &Machine) {
         if !self.may_lose(machine) {
             return;
@@ -363,7 +363,7 @@ impl Nemesis {
         let lives: Vec<u64> = others.iter().map(Machine::incarnation).collect();
         let image = machine.card.image();
         if self.random.percent(50) {
-            // Of an earlier life: its next start has a number that is known already.
+            // Of an earlier instance: its next start has a number that is known already.
             machine.kill();
             machine.start();
             self.cluster.wait(Duration::from_secs(20), || machine.is_known().then_some(())).await;

@@ -43,7 +43,7 @@ const KNOCKING: Duration = Duration::from_millis(250);
 /// Messages of one stream that are under way at a time.
 const WINDOW: usize = 64;
 
-/// One life of a process.
+/// One instance of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Incarnation {
     pub(crate) node: NodeId,

@@ -1,4 +1,4 @@
-//! Holds every node against what Raft promises, at every message, every barrier and every applied
+//! Holds every node against what Raft promises, at every message, every fsync and every applied
 //! batch.
 //!
 //! End-to-end checks alone do not see much: a vote that is not synced was missed by 1,550 runs that
@@ -51,7 +51,7 @@ struct Seen {
     /// replaced since: such an answer was true when it left, and may still be under way.
     acknowledged: BTreeMap<u64, LogId>,
     replaced: BTreeMap<u64, LogId>,
-    /// Nodes with an old image that is a cluster of its own: what it decides binds nobody else.
+    /// Nodes with an old image that is a cluster of its own: what it decides binds no other node.
     apart: BTreeSet<u64>,
     revisions: BTreeMap<i64, Arc<RevisionEvents>>,
     hashes: BTreeMap<u64, (StateHash, NodeId)>,

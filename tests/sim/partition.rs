@@ -14,11 +14,11 @@ pub(crate) enum Shape {
     Alone,
     /// One node hears others, and is not heard.
     Mute,
-    /// One node is heard, and hears nobody.
+    /// One node is heard, and hears no other.
     Deaf,
     /// Two halves, and one node that reaches both.
     Bridge,
-    /// Everybody reaches its two neighbours only.
+    /// Every node reaches its two neighbours only.
     Ring,
     /// The same, and the ends do not reach each other.
     Chain,
@@ -38,7 +38,7 @@ impl Shape {
         Self::Anything,
     ];
 
-    /// Which directions are cut, with the parts dealt out by chance.
+    /// Which directions are cut, with the parts dealt out at random.
     pub(crate) fn cuts(self, ids: &[NodeId], random: &mut Random) -> BTreeSet<(NodeId, NodeId)> {
         let mut order = ids.to_vec();
         for at in (1..order.len()).rev() {

@@ -1,5 +1,5 @@
-//! One run: a cluster is founded, clients and trouble for so many simulated seconds, then peace,
-//! then the verdict.
+//! One run: a cluster is bootstrapped, clients and trouble for so many simulated seconds, then
+//! peace, then the verdict.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::nemesis::{Done, Nemesis, Plan};
 use crate::oracle::Checked;
 use crate::world::{World, trace};
 
-/// After the last trouble there is a leader within this time, a write within the next, and
-/// everybody is equal within the last.
+/// After the last trouble there is a leader within this time, a write within the next, and all
+/// states are equal within the last.
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const WRITE_WITHIN: Duration = Duration::from_secs(15);
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);

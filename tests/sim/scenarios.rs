@@ -1,4 +1,4 @@
-//! Named runs: what has gone wrong somewhere once, and shapes that must not stop a majority.
+//! Named runs: what has gone wrong somewhere once, and shapes that must not stop a quorum.
 //!
 //! Each is a cluster brought into one particular situation, with the same checks at every step as the runs from seeds.
 //!
@@ -7,15 +7,15 @@
 //! | bug | scenario |
 //! |---|---|
 //! | a restarted leader leads on in its term (`enable_leader_restore`) and gives an entry's id away twice | `a_restarted_leader_is_elected_anew` |
-//! | #1796: with pre-vote, those of a lower term never learn of a higher one, and nobody can be elected | `openraft_1796_…` |
-//! | #1802: the commit index rises without a majority, when a voter that is ahead already gets further ahead | `openraft_1802_…` |
+//! | #1796: with pre-vote, those of a lower term never learn of a higher one, and no node can be elected | `openraft_1796_…` |
+//! | #1802: the commit index rises without a quorum, when a voter that is ahead already gets further ahead | `openraft_1802_…` |
 //! | #1805: leadership is taken by a node that lacks entries, its own vote among them | `openraft_1805_…` |
 //! | #1808: a snapshot leaves a stale membership in force, and two majorities that do not meet | `openraft_1808_…` |
 //! | #1810: a follower that does not answer holds its leader up whenever members change | `openraft_1810_…` |
 //! | #1892: a snapshot is installed beneath a longer log of an earlier term, which cannot be replicated afterwards | `openraft_1892_…` |
-//! | #2080: a follower between two halves stays loyal to the old leader, and a connected majority elects nobody | `bridge_of_…`, `chain_of_…`, `mute_leader_of_…` |
+//! | #2080: a follower between two halves stays loyal to the old leader, and a connected majority elects no leader | `bridge_of_…`, `chain_of_…`, `mute_leader_of_…` |
 //! | #2091: a leader that is half removed has the longest log and may not stand; the others may not be elected | `openraft_2091_…` |
-//! | leadership is offered to whoever cannot take it, and nobody takes writes | `leadership_offered_to_a_dead_node_comes_back` |
+//! | leadership is offered to a node that cannot take it, and no node takes writes | `leadership_offered_to_a_dead_node_comes_back` |
 
 mod leader;
 mod owner;
@@ -38,7 +38,7 @@ use crate::run::{self, Report, Watch};
 use crate::world::World;
 use owner::Back;
 
-/// A majority that is connected has a leader within this time.
+/// A quorum that is connected has a leader within this time.
 const ELECTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Everything that is run by name.
@@ -155,7 +155,7 @@ async fn scenario(name: String, world: World) {
         "lonely_leader_of_3" => scene.shape(3, Shape::Alone, Place::First, true).await,
         "halves_of_5" => scene.shape(5, Shape::Halves, Place::First, true).await,
         "ring_of_3" => scene.shape(3, Shape::Ring, Place::First, true).await,
-        // Nobody reaches a majority of which everybody reaches everybody: what must be is only that it heals.
+        // No quorum is fully connected: all that is required is that it heals.
         "ring_of_5_heals" => scene.shape(5, Shape::Ring, Place::First, false).await,
         "chain_of_5_heals" => scene.shape(5, Shape::Chain, Place::First, false).await,
         "image_of_the_first_card_serves_alone_until_it_meets_the_others" => {
@@ -215,7 +215,7 @@ impl Scene {
         Ok(matches!(write_once(live, &self.history, tag).await?, Saw::Wrote { .. }))
     }
 
-    /// Writes until one is acknowledged by anybody, for so long.
+    /// Writes until one is acknowledged by any node, for so long.
     async fn write_within(&mut self, most: Duration) -> Result<Duration, String> {
         let begin = self.world.elapsed();
         let mut turn = 0;
@@ -236,7 +236,7 @@ impl Scene {
         Err(format!("no write within {most:?}: {:?}", self.cluster.statuses()))
     }
 
-    /// Peace, and everybody becomes equal; what clients saw holds.
+    /// Peace, and all states become equal; what clients saw holds.
     async fn end(&mut self) -> Result<(), String> {
         self.cluster.around.network.heal();
         self.cluster.machines().iter().for_each(Machine::start);
@@ -288,8 +288,9 @@ impl Scene {
         self.end().await
     }
 
-    /// A leader commits with one follower and forgets it with its card; only that follower still has it, and cannot be reached for a
-    /// while. The other two are a majority, and must not elect anybody before it is back.
+    /// A leader commits with one follower and forgets it with its card; only that follower still
+    /// has it, and cannot be reached for a while. The other two are a quorum, and must not elect a
+    /// leader before it is back.
     async fn forgetful_leader(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         self.write(&leader).await?;
@@ -502,7 +503,8 @@ impl Scene {
         self.end().await
     }
 
-    /// Two of five, the leader among them, run ahead together entry by entry; the other three reach nobody.
+    /// Two of five, the leader among them, run ahead together entry by entry; the other three reach
+    /// no other node.
     async fn ahead_without_majority(&mut self) -> Result<(), String> {
         const WRITES: usize = 8;
         let leader = self.form(5).await?;
@@ -581,7 +583,8 @@ impl Scene {
         }
     }
 
-    /// Leadership is offered to a voter whose card has not taken the last entries, and to somebody without a vote.
+    /// Leadership is offered to a voter whose card has not taken the last entries, and to a
+    /// learner.
     async fn offer_to_the_slow(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
@@ -645,8 +648,9 @@ impl Scene {
         self.end().await
     }
 
-    /// A leader that is cut off has entries that nobody else has, more than the others write meanwhile. They are so far ahead that it is
-    /// filled by a snapshot, and its power goes as soon as that is in use. Then it has to lead and to fill a newcomer.
+    /// A leader that is cut off has entries that no other node has, more than the others write
+    /// meanwhile. They are so far ahead that it gets a snapshot, and its power goes as soon as that
+    /// is in use. Then it has to lead and to send one to a newcomer.
     async fn snapshot_beneath_a_longer_log(&mut self) -> Result<(), String> {
         const ALONE: usize = 500;
         const WRITES: usize = 300;
@@ -788,10 +792,12 @@ impl Scene {
     }
 }
 
-/// Most writes a founding or a join is expected to need; the loop ends when no power cut strikes any more.
+/// Most writes a bootstrap or a join is expected to need; the loop ends when no power cut strikes
+/// any more.
 const WRITES_MAX: u64 = 400;
 
-/// The power goes at the first, the second, … write of a founder; every time the next start finishes the job.
+/// The power goes at the first, the second, … write of a first server; every time the next start
+/// finishes the job.
 async fn founding(world: &World) -> Result<(), String> {
     for nth in 1..WRITES_MAX {
         let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));

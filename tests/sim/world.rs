@@ -1,4 +1,5 @@
-//! What all parts of one run share: simulated time, chance from the seed, the trace, and the first violation.
+//! What all parts of one run share: simulated time, randomness from the seed, the trace, and the
+//! first violation.
 //!
 //! # Invariants
 //!
@@ -32,7 +33,7 @@ struct State {
     ended: Duration,
 }
 
-/// The lines, hashed, and kept if somebody wants to read them.
+/// The lines, hashed, and kept if a trace was asked for.
 struct Trace {
     hash: u64,
     lines: u64,
@@ -154,8 +155,8 @@ macro_rules! trace {
 }
 pub(crate) use trace;
 
-/// One machine's clocks: monotonic time is tokio's, which stands still unless everybody sleeps; the wall clock is what
-/// somebody set it to.
+/// One machine's clocks: monotonic time is tokio's, which stands still unless every task sleeps;
+/// the wall clock is what the scenario set it to.
 #[derive(Clone)]
 pub(crate) struct SimClock {
     start: tokio::time::Instant,

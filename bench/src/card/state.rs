@@ -22,7 +22,7 @@ struct Pending {
     new: Vec<u8>,
 }
 
-/// What is counted between two looks at it. All from the start of the card; whoever looks subtracts.
+/// What is counted between two looks at it. All from the start of the card; the reader subtracts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counters {
     /// Write commands.

@@ -33,7 +33,8 @@ impl Object {
         Self { key, revision: 0, size }
     }
 
-    /// One update, if nobody else has changed it; reads its revision otherwise, and the next update goes through.
+    /// One update, if no other client else has changed it; reads its revision otherwise, and the
+    /// next update goes through.
     async fn update(
         &mut self,
         client: &mut KvClient,

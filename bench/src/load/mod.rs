@@ -1,4 +1,4 @@
-//! The load: what clients do, and what they saw. The same for everybody measured.
+//! The load: what clients do, and what they saw. The same for every datastore that is measured.
 
 pub mod burst;
 pub mod kubernetes;

@@ -1,7 +1,7 @@
 //! The Admin service: what our own commands need and etcd's API has no word for.
 //!
-//! On port 2379, so whoever may call it has a client certificate of the cluster and may read and
-//! write everything anyway.
+//! On port 2379, so every caller has a client certificate of the cluster and may read and write
+//! everything anyway.
 //!
 //! # Invariants
 //!
@@ -36,7 +36,7 @@ use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, 
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 
-/// Others may change flags at the same moment; nobody does that this often.
+/// Others may change flags at the same moment; so many conflicts in a row do not occur in practice.
 const ATTEMPTS: usize = 8;
 
 /// See the module documentation.

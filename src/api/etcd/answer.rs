@@ -3,7 +3,7 @@
 //! tonic encodes a message when its connection asks for it, into a buffer that doubles as it grows
 //! and that a stream keeps for good. Where size matters we encode ourselves: once, into exactly the
 //! room that was reserved, and the room is given back when HTTP/2 drops the last reference to these
-//! bytes, because they were written or because nobody wants them.
+//! bytes, because they were written or because the call was cancelled.
 //!
 //! # Shape
 //!

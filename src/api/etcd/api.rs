@@ -1,4 +1,4 @@
-//! What every service needs: deadlines, barriers, headers and the way to propose.
+//! What every service needs: deadlines, read barriers, headers and the way to propose.
 
 use std::fmt;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub(super) struct Call {
 pub(super) enum Extent {
     /// So little that it is read at once.
     FewKeys,
-    /// So much that it is read away from the threads that serve everybody.
+    /// So much that it is read away from the threads that serve all clients.
     ManyKeys,
 }
 
@@ -75,7 +75,7 @@ pub(super) type Read<T> = (T, Revision, Permit);
 /// Whether a read may show old data.
 #[derive(Debug)]
 pub(super) enum Freshness {
-    /// Everything acknowledged before the barrier shows.
+    /// Everything acknowledged before the read barrier shows.
     Linearizable(ReadBarrier),
     /// Whatever this node has; the client said that this is enough.
     Serializable,
@@ -218,7 +218,7 @@ impl Api {
         Ok((reply, outcome.revision))
     }
 
-    /// Confirms with a majority that a local read shows everything acknowledged.
+    /// Confirms with a quorum that a local read shows everything acknowledged.
     pub(super) async fn barrier(&self, deadline: Instant) -> Result<Freshness, Status> {
         let barrier = self.parts.node.read_barrier(deadline).await.map_err(EtcdError::from)?;
         Ok(Freshness::Linearizable(barrier))
@@ -243,8 +243,8 @@ impl Api {
     }
 
     /// Reads what may be much, as soon as there is room for it. When the room that was free proves
-    /// too small, what was read is dropped and read again when there is more: nobody waits for room
-    /// while holding some.
+    /// too small, what was read is dropped and read again when there is more: no call waits for
+    /// room while holding some.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         call: &Call,
@@ -262,8 +262,8 @@ impl Api {
         loop {
             let permit = call.account.reserve(bytes, Some(call.deadline)).await?;
             let meter = Meter::new(permit, bytes);
-            // Taken late, a view shows more than the barrier asks for, and keeps less of the past
-            // alive.
+            // Taken late, a view shows more than the read barrier asks for, and keeps less of the
+            // past alive.
             let (found, revision, meter) = match extent {
                 Extent::FewKeys => {
                     let read = read.clone();
@@ -374,7 +374,7 @@ fn answer_too_large() -> Status {
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))
 }
 
-/// Runs away from the threads that serve everybody.
+/// Runs away from the threads that serve all clients.
 pub(super) async fn scan<T: Send + 'static>(
     slot: ScanSlot,
     read: impl FnOnce() -> T + Send + 'static,

@@ -1,7 +1,7 @@
 //! The Auth service of a server that has no users: access is decided by client certificates.
 //!
 //! Half of etcd's access control would be worse than none, so it is off and stays off, and the
-//! answers are those etcd gives while it is off and nobody has made a user or a role. Making one is
+//! answers are those etcd gives while it is off and has no users or roles. Making one is
 //! UNIMPLEMENTED.
 
 use tonic::{Request, Response, Status};

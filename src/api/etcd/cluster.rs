@@ -73,7 +73,7 @@ fn check_unused(members: &[Member], urls: &[String], except: NodeId) -> Result<(
     if taken { Err(EtcdError::PeerUrlExists) } else { Ok(()) }
 }
 
-/// The last voter cannot go: nobody would be left to agree to it.
+/// The last voter cannot go: no voter would be left to agree to it.
 fn check_removal(members: &[Member], id: NodeId) -> Result<(), EtcdError> {
     let leaving = find(members, id)?;
     let voters = members.iter().filter(|member| !member.learner).count();

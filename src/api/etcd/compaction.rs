@@ -25,7 +25,7 @@ use k3s_server_store::command::{Class, Command};
 /// How long a server reads ahead for one step.
 pub const COMPACTION_STEP: Duration = Duration::from_millis(1);
 
-/// The same while nobody else writes.
+/// The same while no other client writes.
 const STEP_ALONE: Duration = Duration::from_millis(10);
 
 /// A client that does not ask for the end waits no longer, if there is a beginning. etcd's tool
@@ -33,7 +33,7 @@ const STEP_ALONE: Duration = Duration::from_millis(10);
 const ANSWER: Duration = Duration::from_secs(4);
 
 /// A look ahead that comes less far finds its pages on the card. Then the card is left to others
-/// for a while: the kernel reads more than it is asked for, and barriers wait for that.
+/// for a while: the kernel reads more than it is asked for, and fsyncs wait for that.
 const REVISIONS_IN_MEMORY: i64 = 256;
 const REST: Duration = Duration::from_millis(50);
 
@@ -82,7 +82,7 @@ impl Api {
             let from = reached;
             reached = if has_steps { self.look_ahead(from, to, time).await? } else { to };
             let step = pb::CompactionRequest { revision: reached.get(), ..request };
-            // Where others write it shares their barriers.
+            // Where others write it shares their fsyncs.
             let class = if others_write && reached < to { Class::Lease } else { Class::Urgent };
             let deadline = self.own_deadline();
             let outcome =
@@ -93,11 +93,11 @@ impl Api {
             })?;
             match outcome.reply {
                 Ok(Reply::Compact(_)) => {
-                    // Whoever asked may be gone.
+                    // The caller may be gone.
                     begun.take().map(|begun| begun.send(()).ok());
                 }
                 Ok(other) => return Err(wrong_reply(&other)),
-                // Somebody else has compacted further meanwhile.
+                // Another call has compacted further meanwhile.
                 Err(Refusal::Compacted) if begun.is_none() || reached < to => {}
                 Err(refusal) => return Err(EtcdError::from(refusal).into()),
             }

@@ -1,8 +1,8 @@
 //! Queues of keys: what locks and elections have in common.
 //!
-//! Whoever wants the lock or the office puts a key `name/<lease in hex>`; the one with the smallest
-//! create revision has it, the others wait until those before them are gone. Everything is ordinary
-//! keys, so etcd's client libraries and these services may share a queue.
+//! A client that wants the lock or the leadership puts a key `name/<lease in hex>`; the one with
+//! the smallest create revision has it, the others wait until those before them are gone.
+//! Everything is ordinary keys, so etcd's client libraries and these services may share a queue.
 
 use std::time::Duration;
 
@@ -153,7 +153,7 @@ impl Api {
         Ok(self.grant(request, self.own_deadline()).await?.id)
     }
 
-    /// Waits until nobody who came at or before `created` is left in the queue.
+    /// Waits until no key created at or before `created` is left in the queue.
     pub(super) async fn wait_for_turn(
         &self,
         queue: &Queue,

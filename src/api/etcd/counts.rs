@@ -1,4 +1,4 @@
-//! Remembers how many keys ranges had, so that nobody counts them again for every list.
+//! Remembers how many keys ranges had, so that they are not counted again for every list.
 //!
 //! Kubernetes lists 500 objects at a time and asks each time how many there are, and counts all of
 //! every kind once a minute. With a walk through the whole range each time a list of 500,000 took
@@ -8,7 +8,7 @@
 //!
 //! - What existed at a revision never changes, so a count is never wrong, however old it is. What
 //!   changed since then is looked up in the history: [`Counting::Since`].
-//! - The memory is small. Whoever finds nothing in it counts.
+//! - The memory is small. A list that finds nothing in it counts.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -7,9 +7,9 @@
 //! lead in term T.
 //!
 //! - *What A decides enters the log in T, from A, or not at all.* [`Node::propose_in_term`] checks
-//!   the term where the entry is appended. A plain proposal would be carried to whoever leads by
-//!   then, who may have renewed the lease. An entry of A in T that is committed at all stands in
-//!   the log of every later leader before that one's first own entry.
+//!   the term where the entry is appended. A plain proposal would be carried to the node that leads
+//!   by then, which may have renewed the lease. An entry of A in T that is committed at all stands
+//!   in the log of every later leader before that one's first own entry.
 //! - *A renewal is answered only by the leader of a term who was confirmed after it was asked*
 //!   ([`Node::leads_in`], which also waits until everything committed before is applied). So a
 //!   later leader's renewal comes after any revocation that A got into the log: the lease is gone
@@ -49,8 +49,7 @@ use k3s_server_store::command::{Class, Command};
 use k3s_server_store::lease::{self, Lease, Lessor, RenewError};
 use k3s_server_store::mvcc::{Store, StoreError};
 
-/// Revocations under way at a time: enough to share barriers, few enough to leave clients their
-/// turn.
+/// Revocations under way at a time: enough to share fsyncs, few enough to leave clients their turn.
 const REVOCATIONS_MAX: usize = 16;
 
 /// Checkpoints in one log entry.
@@ -63,7 +62,7 @@ const IDLE: Duration = Duration::from_secs(60);
 pub(super) trait Leadership: Clone + Send + Sync + 'static {
     /// The node's state, which may lag behind.
     fn watch_status(&self) -> watch::Receiver<Status>;
-    /// Whether this node led in this term at some moment after the call, as a majority confirms.
+    /// Whether this node led in this term at some moment after the call, as a quorum confirms.
     fn leads_in(&self, term: Term, deadline: Instant) -> impl Future<Output = bool> + Send;
     /// Writes a command to the log as the leader of this term, or not at all.
     fn propose_in_term(
@@ -331,7 +330,7 @@ impl<L: Leadership> ExpiryTask<L> {
         self.lead(leads);
     }
 
-    /// The clocks start anew with each term, also where this node led in the one before.
+    /// The clocks start over with each term, also where this node led in the one before.
     fn lead(&self, term: Option<Term>) {
         let now = self.leases.clock.now();
         let mut led = self.leases.lock();
@@ -367,13 +366,14 @@ impl<L: Leadership> ExpiryTask<L> {
         if expired.is_empty() && checkpoints.is_empty() {
             return;
         }
-        // Whoever lost its majority would only fill its log with what is thrown away.
+        // A leader that lost its quorum would only fill its log with what is thrown away.
         if !self.node.leads_in(term, self.deadline()).await {
             let ids = checkpoints.iter().map(|(id, _)| *id);
             self.leases.lock().checkpoints_ended(ids, true);
             return;
         }
-        // Nobody waits for the end of a lease, unless more are due than there are hands.
+        // No client waits for the end of a lease: it is urgent only if more are due than may be
+        // revoked at once.
         let class = if expired.len() < room { Class::Lease } else { Class::Urgent };
         for id in expired {
             let decided = self.decided(term);

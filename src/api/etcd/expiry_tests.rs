@@ -207,7 +207,7 @@ async fn new_leader_gives_every_lease_its_time_again_and_an_election_more() {
     assert_eq!(cluster.written(), [(1, 2, "lease_revoke")]);
 }
 
-/// It was the leader, and is again: somebody else may have renewed in between, even if it never
+/// It was the leader, and is again: another leader may have renewed in between, even if it never
 /// heard of that.
 #[tokio::test]
 async fn leader_of_a_later_term_starts_anew_even_if_it_led_before() {
@@ -241,8 +241,8 @@ async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
     // It may try again for as long as it believes in itself.
     cluster.pass(5_000).await;
     assert_eq!(cluster.written(), []);
-    // Nobody is promised time by it: not in the old term, in which nobody confirms it, nor in the
-    // new one.
+    // No client is promised time by it: not in the old term, in which no quorum confirms it, nor in
+    // the new one.
     assert_eq!(cluster.members[0].renew(LEASE, first), Err(RenewError::Expired));
     assert_eq!(cluster.members[0].renew(LEASE, second), Err(RenewError::NotLeader));
     cluster.tell_deposed(0).await;

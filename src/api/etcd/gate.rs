@@ -196,7 +196,7 @@ fn patience(api: &Api) -> Duration {
     api.settings().election_timeout * ELECTIONS_WITHOUT_LEADER
 }
 
-/// Completes when there has been no leader for three elections, or one that no majority answers.
+/// Completes when there has been no leader for three elections, or one that no quorum answers.
 pub(super) async fn leader_lost(api: &Api) {
     let mut silence = api.parts().node.silence();
     tokio::select! {
@@ -250,7 +250,7 @@ fn unreadable(status: &Status, path: &str) -> Option<Status> {
     Some(Status::internal(format!("grpc: error unmarshalling request: {what}")))
 }
 
-/// The status for a method that nobody has, if that is what this one says: then it says no more.
+/// Adds etcd's text to an empty `Unimplemented` status.
 fn unknown(status: &Status, path: &str) -> Option<Status> {
     const OURS: [&str; 8] = [
         "etcdserverpb.KV",

@@ -1,7 +1,7 @@
 //! Bounds the memory of requests: on their way in, waiting, and being carried out.
 //!
 //! A client may open thousands of calls on a connection and push 1.5 MiB into each; what has
-//! arrived of them is in memory before anybody has looked at it. So a request is let in only when
+//! arrived of them is in memory before a handler has looked at it. So a request is let in only when
 //! there is room for all of it, which its first five bytes tell.
 //!
 //! # Shape
@@ -13,12 +13,12 @@
 //!
 //! # Invariants
 //!
-//! - Nobody waits for room while holding some: there is no deadlock.
-//! - Room is taken for a whole message, so whoever has it needs nothing but its own bytes; and
+//! - No call waits for room while holding some: there is no deadlock.
+//! - Room is taken for a whole message, so a call that has it needs nothing but its own bytes; and
 //!   those get through, because all that wait on a connection together never fill its window. More
 //!   are refused at once, with etcd's text for too much work.
-//! - Small requests wait for nobody, ordinary ones only for ordinary ones.
-//! - Whoever has room and does not send loses it after [`limits::REQUEST_ARRIVAL_MAX`].
+//! - Small requests wait for nothing, ordinary ones only for ordinary ones.
+//! - A call that has room and does not send loses it after [`limits::REQUEST_ARRIVAL_MAX`].
 //!
 //! # Not here
 //!
@@ -72,7 +72,7 @@ impl Intake {
         }
     }
 
-    /// Whoever waits is told that the server stops.
+    /// Every call that waits is told that the server stops.
     pub(super) fn close(&self) {
         self.ordinary.close();
         self.bulk.close();
@@ -88,8 +88,8 @@ pub(super) struct Lane {
     waiting_in_all: Arc<AtomicUsize>,
 }
 
-/// What is said to whoever is one too many. The call was not even read, so trying again is safe,
-/// and the code says so.
+/// What is said to a call above the limit. The call was not even read, so trying again is safe, and
+/// the code says so.
 fn too_many() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
@@ -128,7 +128,7 @@ impl Drop for Place {
     }
 }
 
-/// What a call holds, shared by its body and by whoever waits for its answer.
+/// What a call holds, shared by its body and by the task that waits for its answer.
 #[derive(Clone, Default)]
 pub(super) struct TakenIn(Arc<Mutex<Option<Permit>>>);
 

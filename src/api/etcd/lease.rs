@@ -113,8 +113,8 @@ impl Api {
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl })
     }
 
-    /// Waits until it makes sense to ask again who answers for leases. Asking twice does no harm,
-    /// and during an election there is nobody; so, as in etcd, the client need not hear of it
+    /// Waits until it makes sense to ask again which node answers for leases. Asking twice does no
+    /// harm, and during an election there is none; so, as in etcd, the client need not hear of it
     /// before the deadline.
     async fn wait_for_keeper(&self, status: Status, deadline: Instant) -> Result<(), Status> {
         let clock = &self.parts().env.clock;
@@ -158,7 +158,7 @@ impl Api {
         }
     }
 
-    /// The term in which the lease clocks run here, after a majority has confirmed that this node
+    /// The term in which the lease clocks run here, after a quorum has confirmed that this node
     /// still leads in it: a deposed leader would keep promising time that its successor does not
     /// give.
     async fn confirm_term(&self, deadline: Instant) -> Result<Term, Status> {

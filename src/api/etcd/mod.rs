@@ -2,19 +2,19 @@
 //!
 //! # Shape
 //!
-//! [`Parts`] is what the assembly provides; [`Api`] is what the services share: deadlines,
-//! barriers, headers, the way to propose. One file a service: `kv` (with `range_stream` and
-//! `counts`), `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin`
-//! for our own commands. `validate` and `error` hold what is decided about requests and answers
-//! without a node. [`serve`] puts them on connections, behind `gate`, which passes what is not gRPC
-//! to the pages that the assembly provides. `budget` bounds the memory of answers, and `answer`
-//! carries it with their bytes. [`Leases`] runs the lease clocks and must be fed by the apply path,
-//! as [`k3s_server_store::watch::Hub`] must.
+//! [`Parts`] is what the assembly provides; [`Api`] is what the services share: deadlines, fsyncs,
+//! headers, the way to propose. One file a service: `kv` (with `range_stream` and `counts`),
+//! `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin` for our own
+//! commands. `validate` and `error` hold what is decided about requests and answers without a node.
+//! [`serve`] puts them on connections, behind `gate`, which passes what is not gRPC to the pages
+//! that the assembly provides. `budget` bounds the memory of answers, and `answer` carries it with
+//! their bytes. [`Leases`] runs the lease clocks and must be fed by the apply path, as
+//! [`k3s_server_store::watch::Hub`] must.
 //!
 //! # Invariants
 //!
-//! - A reply to a write is sent only for an outcome that the node returned: durable on a majority
-//!   and applied.
+//! - A reply to a write is sent only for an outcome that the node returned: durable on a quorum and
+//!   applied.
 //! - A linearizable read is served only with a [`k3s_server_cluster::raft::ReadBarrier`] in hand.
 //! - An answer of more than a few bytes is not made before there is room for it.
 //! - Nothing is logged per request above DEBUG.
@@ -194,9 +194,9 @@ pub trait LeaderLeases: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<pb::LeaseTimeToLiveResponse, Status>>;
 }
 
-/// Makes, lists and removes the backups that lie on this server.
+/// Makes, lists and removes the backups that are stored on this server.
 pub trait Backups: Send + Sync + 'static {
-    /// Does what is asked for. What was begun is finished if nobody waits any more.
+    /// Does what is asked for. What was begun is finished if the caller no longer waits.
     fn carry_out(
         &self,
         request: node::BackupsRequest,
@@ -226,7 +226,7 @@ pub struct Parts {
     pub hub: Hub,
     /// Its leases.
     pub leases: Arc<Leases>,
-    /// Time and chance.
+    /// Time and randomness.
     pub env: Env,
     /// Changes of members.
     pub membership: Arc<dyn Membership>,

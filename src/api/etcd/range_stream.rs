@@ -146,7 +146,7 @@ fn after(key: &Bytes) -> Bytes {
 
 /// How many keys the next piece gets: as many as filled a message last time, growing at most
 /// twofold. Where larger values follow the store ends the piece earlier, so that it does not become
-/// a message nobody accepts.
+/// a message that no client accepts.
 #[derive(Debug)]
 struct Pieces {
     keys: i64,

@@ -1,4 +1,4 @@
-//! Puts the services on connections that somebody else accepted.
+//! Puts the services on connections that the listener accepted.
 //!
 //! # Invariants
 //!

@@ -110,7 +110,7 @@ fn nested(levels: usize) -> pb::TxnRequest {
 fn deep_nesting_is_refused_before_it_costs_stack() {
     assert_eq!(txn(&nested(TXN_DEPTH_MAX), OPS_MAX), Ok(()));
     assert_eq!(txn(&nested(TXN_DEPTH_MAX + 1), usize::MAX), Err(EtcdError::TooManyOps));
-    // The count of operations, as in etcd, where somebody lowered it.
+    // The count of operations, as in etcd, where the operator lowered it.
     assert_eq!(txn(&nested(8), 8), Ok(()));
     assert_eq!(txn(&nested(9), 8), Err(EtcdError::TooManyOps));
 }

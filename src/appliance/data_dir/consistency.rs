@@ -1,7 +1,7 @@
 //! Checks that log, state and identity in a data directory are one node's, of one time.
 //!
 //! A part that was lost, copied or restored alone looks healthy by itself. To go on with it would
-//! forget acknowledged writes, or a vote, without anybody noticing.
+//! forget acknowledged writes, or a vote, unnoticed.
 //!
 //! # Invariants
 //!

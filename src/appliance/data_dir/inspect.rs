@@ -60,7 +60,7 @@ fn log_of(directory: &Path) -> PathBuf {
     if inside.is_dir() { inside } else { directory.to_owned() }
 }
 
-/// The same for somebody who wants to see a log: nothing at all is not a log in which nothing is
+/// The same for an operator who wants to see a log: nothing at all is not a log in which nothing is
 /// wrong.
 fn existing_log(directory: &Path) -> Result<PathBuf, ToolError> {
     let log = log_of(directory);
@@ -230,7 +230,7 @@ struct Replay {
 
 impl Drop for Replay {
     fn drop(&mut self) {
-        // It lies in the system's temporary directory; what cannot be removed now goes at the next
+        // It is in the system's temporary directory; what cannot be removed now goes at the next
         // boot.
         drop(fs::remove_dir_all(&self.dir));
     }

@@ -5,7 +5,7 @@
 //! - `open`: the one order in which the files of [`k3s_server_base::layout`] are opened.
 //!   `consistency`: whether log, state and identity belong together. `tuning`: what follows from
 //!   the medium.
-//! - `start_over`: when a lone node may begin a damaged log anew. `repair`: the command for what a
+//! - `start_over`: when a lone node may start a damaged log over. `repair`: the command for what a
 //!   start refuses.
 //! - `scrub`: finds damage before its data is needed. `stamp`, `intervals`: when it was looked at,
 //!   and when it is again.

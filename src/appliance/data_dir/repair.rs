@@ -1,4 +1,4 @@
-//! `wal repair`: begins a damaged log anew, also where that gives up acknowledged writes, if the
+//! `wal repair`: starts a damaged log over, also where that gives up acknowledged writes, if the
 //! operator says so.
 //!
 //! Only for a node that is the only voter, and stopped. What nothing is lost by, a start does by
@@ -33,7 +33,7 @@ pub enum RepairError {
         /// The directory.
         path: PathBuf,
     },
-    /// Acknowledged writes would be given up, and nobody has agreed to that.
+    /// Acknowledged writes would be given up, and the operator has not agreed to that.
     #[error("acknowledged writes would be lost; nothing was changed")]
     NotAccepted,
     /// It would be unsafe, or there is nothing to go on with.

@@ -1,8 +1,8 @@
 //! Reads the whole state and the closed log on the card once a week, so that rot is found while
 //! there are copies.
 //!
-//! What nobody reads, nobody misses, until it is all that is left. A checksum is only worth
-//! something if it is looked at.
+//! Damage in data that is never read goes unnoticed until that is the last copy. A checksum is only
+//! worth something if it is looked at.
 //!
 //! # Shape
 //!
@@ -15,8 +15,8 @@
 //! - Never faster than [`limits::SCRUB_BYTES_PER_SECOND`], and never in the first minutes of a
 //!   start.
 //! - Damage is reported, with its place. It stops nothing: most blocks are not needed now, and a
-//!   read of a damaged one fails by itself. `healing::resync` has the node filled again, if
-//!   the other members can do that.
+//!   read of a damaged one fails by itself. `healing::resync` has the node resynchronised, if the
+//!   other members can do that.
 //!
 //! # Not here
 //!
@@ -54,7 +54,7 @@ const STEP_BYTES: u64 = SCRUB_BLOCKS as u64 * limits::WAL_BLOCK_BYTES;
 /// When the last scrub was completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Last {
-    /// Nobody knows.
+    /// No check is on record.
     Never,
     /// By the wall clock, before this start.
     At(SystemTime),
@@ -292,7 +292,7 @@ impl Scrubber {
     }
 }
 
-/// Away from the threads that serve everybody.
+/// Away from the threads that serve all clients.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StoreError> {
@@ -336,7 +336,7 @@ mod tests {
             (Last::At(now - HOUR), SETTLE, now, WEEK - HOUR),
             (Last::At(now - 2 * WEEK), Duration::ZERO, now, SETTLE),
             (Last::At(now - 2 * WEEK), SETTLE * 2, now, Duration::ZERO),
-            // A board without a clock: 1970 again, until somebody sets it.
+            // A board without a clock: 1970 again, until it is set.
             (Last::At(now - 2 * WEEK), HOUR, wall(5), WEEK - HOUR),
             (Last::At(now - 2 * WEEK), WEEK, wall(5), Duration::ZERO),
             // In this process only its own time counts, wherever the wall clock jumps.

@@ -3,14 +3,14 @@
 //!
 //! A damaged log may have forgotten a vote, or entries that it acknowledged. A node with peers must
 //! not go on with it: they have what it lost, and it joins again under a new id. A single voter has
-//! nobody to ask; but nobody else has its promises either, and everything up to its last checkpoint
-//! stands in the state a second time. So it begins its log anew after the checkpoint, with the
-//! entries that follow, if every one of them can still be read.
+//! no peer to ask; but no peer relies on its promises either, and everything up to its last
+//! checkpoint stands in the state a second time. So it starts its log over after the checkpoint,
+//! with the entries that follow, if every one of them can still be read.
 //!
 //! # Invariants
 //!
-//! - Nothing is begun anew unless the whole state, block by block and record by record, is what was
-//!   written.
+//! - Nothing is started over unless the whole state, block by block and record by record, is what
+//!   was written.
 //! - The state is durable before the log that led to it goes.
 //! - The new vote's term is above every term that can be read in the old log.
 //!
@@ -97,7 +97,7 @@ pub fn plan(
     Ok(Ok(Plan { covered, salvage }))
 }
 
-/// Whether somebody else votes from this entry on; also if that cannot be told.
+/// Whether another node votes from this entry on; also if that cannot be told.
 fn names_others(entry: &Entry, identity: Identity) -> bool {
     match content(&entry.payload) {
         Ok(Content::Voters(voters)) => voters.iter().any(|voter| *voter != identity.node),
@@ -110,7 +110,7 @@ pub const fn owner(identity: Identity) -> wal::Identity {
     wal::Identity { cluster: identity.cluster, node: identity.node }
 }
 
-/// Begins the log anew as planned, whatever is lost by it.
+/// Starts the log over as planned, whatever is lost by it.
 pub async fn carry_out(
     env: &Env,
     path: &Path,

@@ -5,7 +5,7 @@
 //! set wins over the table.
 //!
 //! # Invariants
-//! No row weakens durability: an acknowledged write is on a majority's media in each of them. They
+//! No row weakens durability: an acknowledged write is on a quorum's media in each of them. They
 //! differ in how long work may wait.
 
 use std::fs;
@@ -36,7 +36,7 @@ pub enum Medium {
 pub struct Tuning {
     /// A write that only renews leases.
     pub linger: Duration,
-    /// The filling of log segments, between two pieces, while somebody writes.
+    /// The filling of log segments, between two pieces, while clients write.
     pub fill_pause: Duration,
     /// Making the state durable.
     pub checkpoint: Policy,
@@ -73,7 +73,7 @@ pub fn medium_of(dir: &Path) -> Medium {
     device_at(Path::new("/sys"), &PathBuf::from("dev/block").join(number))
 }
 
-/// What the entry `path` below `sysfs` is. A layer, such as encryption, is what lies under it.
+/// What the entry `path` below `sysfs` is. A layer, such as encryption, is what is under it.
 fn device_at(sysfs: &Path, path: &Path) -> Medium {
     let Ok(entry) = fs::canonicalize(sysfs.join(path)) else { return Medium::Unknown };
     let device = match entry.parent() {

@@ -54,7 +54,7 @@ pub struct Reading {
     pub leader_name: String,
     /// Raft's term.
     pub term: u64,
-    /// Known to be on a majority.
+    /// Known to be on a quorum.
     pub committed_index: u64,
     /// In the store.
     pub applied_index: u64,
@@ -62,9 +62,9 @@ pub struct Reading {
     pub revision: i64,
     /// All members.
     pub members: Vec<MemberRow>,
-    /// Seconds; half of the write barriers were faster.
+    /// Seconds; half of the fsyncs were faster.
     pub barrier_p50: f64,
-    /// Seconds; 99 % of the write barriers were faster.
+    /// Seconds; 99 % of the fsyncs were faster.
     pub barrier_p99: f64,
     /// Bytes handed to the card since midnight (UTC), or since the start if that was later.
     pub written_today: u64,
@@ -306,7 +306,7 @@ async fn say_changes(
     Ok(())
 }
 
-/// What somebody else's server says on the bus; for `k3s-server status`.
+/// What the server in another process says on the bus; for `k3s-server status`.
 pub async fn property(bus: &Connection, name: &str) -> Option<String> {
     let proxy = zbus::Proxy::new(bus, NAME, PATH, NAME).await.ok()?;
     proxy.get_property::<String>(name).await.ok()

@@ -2,7 +2,7 @@
 //!
 //! timedated knows it from the kernel, whichever program sets the clock (timesyncd, chrony, ntpd);
 //! the kernel itself is out of reach in the unit's sandbox (`ProtectClock=`). It has no signal for
-//! this, and ends itself when nobody asks, so it is asked now and then until the answer is yes.
+//! this, and ends itself when no client asks, so it is asked now and then until the answer is yes.
 
 use zbus::{Connection, proxy};
 
@@ -16,7 +16,7 @@ trait Timedate {
     fn ntp_synchronized(&self) -> zbus::Result<bool>;
 }
 
-/// Whether the kernel's clock follows a time server; `None` where nobody can tell.
+/// Whether the kernel's clock follows a time server; `None` where timedated does not answer.
 pub async fn is_synchronized(bus: &Connection) -> Option<bool> {
     let asked = async { TimedateProxy::new(bus).await?.ntp_synchronized().await };
     match asked.await {

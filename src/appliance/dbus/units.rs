@@ -1,13 +1,13 @@
-//! What systemd does with a unit: upstream's `k3s.service`, or our own.
+//! What systemd does with a unit: K3s' `k3s.service`, or our own.
 //!
-//! Upstream k3s that keeps its own embedded etcd listens on the same ports as we do. Beside it
-//! there is nothing to start, and trying again every few seconds only fills the journal: the
-//! operator has to decide which of the two is the datastore. A k3s that uses our endpoint, or that
-//! is an agent, is what we are here for.
+//! K3s that keeps its own embedded etcd listens on the same ports as we do. Beside it there is
+//! nothing to start, and trying again every few seconds only fills the journal: the operator has to
+//! decide which of the two is the datastore. A k3s that uses our endpoint, or that is an agent, is
+//! what we are here for.
 
 use zbus::{Connection, OwnedObjectPath, proxy};
 
-/// Upstream's unit.
+/// K3s' unit.
 pub const UPSTREAM: &str = "k3s.service";
 
 /// Ours.
@@ -119,8 +119,8 @@ async fn looked(bus: &Connection, name: &str) -> zbus::Result<UnitState> {
     })
 }
 
-/// Which datastore upstream k3s has, as far as its unit says. Its configuration file is root's, and
-/// may say more.
+/// Which datastore K3s has, as far as its unit says. Its configuration file is root's, and may say
+/// more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datastore {
     /// None of its own: an agent, or a server with `--datastore-endpoint`.

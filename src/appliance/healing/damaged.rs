@@ -1,4 +1,4 @@
-//! Has a server filled again by the others when what is on its card cannot be used.
+//! Has a server resynchronised by the others when what is on its card cannot be used.
 //!
 //! What is damaged here the others have. The server sets its data aside and joins again, empty, in
 //! its own place. Alone it stops: then the damaged data may be all there is.
@@ -25,7 +25,7 @@ use k3s_server_store::mvcc::backend::OpenError;
 use k3s_server_store::mvcc::{self, DrainOn, Fault, Store, StoreError};
 use k3s_server_store::wal;
 
-/// Begins to be filled again, if this error is about damage and others vote beside this node.
+/// Begins a resync, if this error is about damage and others vote beside this node.
 pub async fn refill(
     env: &Env,
     path: &Path,
@@ -42,8 +42,7 @@ pub async fn refill(
     Ok(Next::BeginAnew)
 }
 
-/// The same for a start that got further, until somebody read what is damaged. `error` is what came
-/// of it.
+/// The same for a start that got further, until a read met the damage. `error` is what came of it.
 pub async fn refill_after<E: From<HealError>>(
     env: &Env,
     path: &Path,

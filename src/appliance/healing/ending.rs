@@ -1,4 +1,4 @@
-//! How a life of a node ends: what its tasks hear of it, and what comes after.
+//! How an instance of a node ends: what its tasks hear of it, and what comes after.
 
 use std::net::IpAddr;
 
@@ -10,18 +10,18 @@ use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::AdoptError;
 use k3s_server_settings::config::ServerUrl;
 
-/// What comes after a life that did not fail.
+/// What comes after an instance that did not fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     /// The process ends.
     Stop,
     /// The process ends, because it has done what it was started for; what the operator does now.
     Done(String),
-    /// Another life, as a node with another id.
+    /// Another instance, as a node with another id.
     BeginAnew,
-    /// Another life, as a new member of the cluster to which this server belonged.
+    /// Another instance, as a new member of the cluster to which this server belonged.
     JoinThrough(ServerUrl),
-    /// Another life, at another address.
+    /// Another instance, at another address.
     MoveTo(IpAddr),
 }
 

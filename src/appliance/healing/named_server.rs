@@ -24,8 +24,8 @@ use k3s_server_settings::config::Config;
 const PAUSE_FIRST: Duration = Duration::from_secs(2);
 const PAUSE_LAST: Duration = Duration::from_secs(60);
 
-/// Tells the server that founded the cluster how its file should go on, once others are there. With
-/// a new card it founds a second cluster otherwise, unless the others call it in time.
+/// Tells the server that bootstrapped the cluster how its file should go on, once others are there.
+/// With a new card it bootstraps a second cluster otherwise, unless the others call it in time.
 pub async fn advise_founder(node: Node) {
     let mut status = node.watch_status();
     let has_others = |status: &Status| 1 < status.voters();
@@ -48,14 +48,14 @@ pub struct Placed {
     pub path: std::path::PathBuf,
     /// What to ask the configured server.
     pub question: Question,
-    /// Nobody else votes in this server's cluster.
+    /// No other node votes in this server's cluster.
     pub alone: bool,
     /// Whether it has what it takes to join.
     pub has_token: bool,
 }
 
-/// Runs beside the server, also while that waits for a majority: the others may be in a new cluster
-/// by now. Ends its life when the card is a copy.
+/// Runs beside the server, also while that waits for a quorum: the others may be in a new cluster
+/// by now. Ends its instance when the card is a copy.
 pub async fn watch(
     placed: Option<Placed>,
     stopping: watch::Receiver<bool>,

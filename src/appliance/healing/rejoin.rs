@@ -1,4 +1,4 @@
-//! Gives a node a new id, under which it comes back once its life has ended.
+//! Gives a node a new id, under which it comes back once its instance has ended.
 
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ impl Rejoin {
         Self { env: env.clone(), path: dir.path.clone(), identity: dir.identity, store, wal }
     }
 
-    /// The caller closes everything and begins anew; the data is set aside then.
+    /// The caller closes everything and starts over; the data is set aside then.
     pub async fn begin(&self) -> Result<Next, HealError> {
         self.write_down(false).await
     }
@@ -44,7 +44,8 @@ impl Rejoin {
         Ok(Next::BeginAnew)
     }
 
-    /// The others have retired this node. One that may come back does; nobody else can tell it to.
+    /// The others have retired this node. One that may come back does; no other node can tell it
+    /// to.
     pub async fn retired(&self, reason: String) -> Result<Next, HealError> {
         if !Leaving::may_join_again(&reason) {
             return Err(HealError::Retired(reason));

@@ -1,9 +1,9 @@
-//! Has a server filled again by the others when a check of its card has found damage, if they can
+//! Has a server resynchronised by the others when a check of its card has found damage, if they can
 //! do without it meanwhile.
 //!
-//! Damage that nobody has needed yet is the best time to act: the others have everything. The
+//! Damage that no read has needed yet is the best time to act: the others have everything. The
 //! server asks the leader to take it out of the cluster, which the leader does only if the others
-//! are a majority without it; then it sets its data aside and joins again, empty.
+//! are a quorum without it; then it sets its data aside and joins again, empty.
 //!
 //! # Invariants
 //!
@@ -58,7 +58,7 @@ struct Situation {
     /// Whether this one is.
     votes: bool,
     wall: SystemTime,
-    /// When it was filled again the last time.
+    /// When it was resynchronised the last time.
     last: Option<SystemTime>,
     /// Bytes free on the card, and how many the others' data will take.
     free: u64,
@@ -105,7 +105,7 @@ fn decide(situation: &Situation) -> Decision {
     Decision::Refill
 }
 
-/// Waits for damage and acts on it. Ends with the server, or with the order to begin anew.
+/// Waits for damage and acts on it. Ends with the server, or with the order to start over.
 pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<Next, HealError> {
     let (node, rejoin) = (resync.node.clone(), resync.rejoin.clone());
     tokio::select! {
@@ -115,15 +115,15 @@ pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<
     }
 }
 
-/// Whether others make good what a failure has cost: then nobody but [`run`] has to act on it.
+/// Whether others make good what a failure has cost: then only [`run`] has to act on it.
 pub fn is_made_good(node: &Node, failure: &Failure) -> bool {
     let status = node.status();
     let others = status.members.iter().filter(|one| !one.learner && one.id != status.node);
     failure.fault() == Fault::Damaged && 0 < others.count()
 }
 
-/// Waits until somebody has read a damaged block. Without its state the node cannot go on; it is
-/// filled again by the others, if they can do without it meanwhile. If not, the process ends, and
+/// Waits until a read has met a damaged block. Without its state the node cannot go on; it is
+/// resynchronised by the others, if they can do without it meanwhile. If not, the process ends, and
 /// the next one votes until the block is needed again.
 async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, HealError> {
     let failure = node.store().failed().await;
@@ -157,7 +157,7 @@ impl Resync {
                 return std::future::pending().await;
             }
             let mut said = None;
-            // Until the next check finds nothing, or this server begins anew.
+            // Until the next check finds nothing, or this server starts over.
             while 0 < *self.damaged.borrow_and_update() {
                 let (why, again) = match self.situation().map(|now| decide(&now)) {
                     Ok(Decision::Refill) => match self.refill().await {

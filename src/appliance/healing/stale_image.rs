@@ -2,8 +2,8 @@
 //! writes only that card had.
 //!
 //! An image from before the others joined makes a server that is alone in its cluster: it serves at
-//! once, because there is nobody to ask. It finds out as soon as one of the others calls. From then
-//! on it answers nobody, sets its data aside and is filled by them.
+//! once, because there is no peer to ask. It finds out as soon as one of the others calls. From
+//! then on it answers no client, sets its data aside and is resynchronised by them.
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +33,7 @@ pub struct StaleImageCheck {
     pub rejoin: Rejoin,
 }
 
-/// Ends this life when another server shows that the card is an old image; the next one begins
+/// Ends this instance when another server shows that the card is an old image; the next one begins
 /// without its data.
 pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,

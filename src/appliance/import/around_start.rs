@@ -4,8 +4,8 @@
 //! | the start | before it | after it |
 //! |---|---|---|
 //! | of a node | nothing | nothing |
-//! | founds, `cluster-init` | imports | nothing |
-//! | founds, nothing written | says that there is a datastore, unless it is imported already | nothing |
+//! | bootstraps, `cluster-init` | imports | nothing |
+//! | bootstraps, nothing written | says that there is a datastore, unless it is imported already | nothing |
 //! | joins | notes that K3s' etcd is to make room | renames it |
 //!
 //! A board that joins goes on with the cluster's data. Its own etcd is renamed only when it is a
@@ -58,7 +58,7 @@ pub(super) fn before(
         Ok(Plan::Continue { .. } | Plan::Reset { .. }) | Err(_) => return Ok(()),
     }
     places.forget_join(&host::env())?;
-    // Also by somebody who has run the import, and has not written `cluster-init`.
+    // Also by an operator who has run the import, and has not written `cluster-init`.
     let is_asked = config.start == Start::Found
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(Stage::Converted(_))));
     let word = match find::look(&config.data_dir)? {

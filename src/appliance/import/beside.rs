@@ -1,8 +1,8 @@
-//! Decides whether a cluster may be founded on a host that has a K3s.
+//! Decides whether a cluster may be bootstrapped on a host that has a K3s.
 //!
 //! An empty cluster beside a datastore looks to its owner like the loss of everything. So nothing
-//! is founded before somebody who may read K3s' files has said that there is nothing to import, or
-//! the owner has asked for an empty cluster by name.
+//! is bootstrapped before a process that may read K3s' files has said that there is nothing to
+//! import, or the owner has asked for an empty cluster by name.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -17,7 +17,7 @@ use k3s_server_settings::config::{Config, Start};
 /// The key by which an owner asks for an empty cluster beside a datastore of K3s.
 pub const EMPTY: &str = "cluster-init-empty";
 
-/// Why nothing is founded beside a datastore that nobody asked to import.
+/// Why nothing is bootstrapped beside a datastore that the owner has not asked to import.
 pub(super) fn not_asked(found: &Datastore) -> Refusal {
     Refusal {
         why: format!(
@@ -41,8 +41,8 @@ pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), Refusal> 
     decide(said, || find::look(&config.data_dir), &config.data_dir)
 }
 
-/// What the first start of the unit begins with, which imports before it founds; `None`: with an
-/// empty datastore, as far as this user may see.
+/// What the first start of the unit begins with, which imports before it bootstraps; `None`: with
+/// an empty datastore, as far as this user may see.
 pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, Refusal> {
     if config.boolean(EMPTY) {
         return Ok(None);
@@ -54,7 +54,7 @@ pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>,
                 "the first start goes on with K3s' data, which is imported".to_owned(),
             ));
         }
-        // The next import goes on from there, or begins anew.
+        // The next import goes on from there, or starts over.
         Ok(Some(Stage::Refused(_) | Stage::Copied(..)) | None) | Err(_) => {}
     }
     match find::look(&config.data_dir) {

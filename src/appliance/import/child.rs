@@ -27,8 +27,8 @@ pub fn take(dir: &Path) -> Result<(), CommandError> {
         if told.is_none_or(|before| before + TOLD_EVERY <= now) {
             let text = progress.to_string();
             phases.set(Phase::Opening, format!("importing the data of K3s: {text}"));
-            // The sender of a file tells that itself. If nobody listens any more, the next question
-            // fails.
+            // The sender of a file tells that itself. If the parent no longer listens, the next
+            // question fails.
             if !matches!(progress, Progress::Copying { .. }) {
                 offer::say(&mut io::stdout(), &text).ok();
             }

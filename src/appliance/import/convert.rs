@@ -1,5 +1,5 @@
-//! Makes the store's file out of a datastore of K3s, and holds the one against the other before
-//! anybody relies on it.
+//! Makes the store's file out of a datastore of K3s, and holds the one against the other before the
+//! server relies on it.
 //!
 //! Changes are taken over in their order, with their revisions; then what the datastore had
 //! compacted is compacted, every record is compared with the source, and the entries that the
@@ -7,7 +7,7 @@
 //!
 //! The result is what a single server has after a checkpoint: a state that says up to which entry
 //! it goes, and a membership of one. The log begins after that entry ([`super::stage`]), so servers
-//! that join later are filled from the state.
+//! that join later get their data from the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -65,7 +65,7 @@ pub struct Summary {
 /// What follows the data of a backup in a cluster that has gone further since.
 #[derive(Debug, Default)]
 pub struct Succession {
-    /// The highest term that anybody may have seen.
+    /// The highest term that a client may have seen.
     pub term: Term,
     /// The highest revision that clients may have seen.
     pub revision: Revision,

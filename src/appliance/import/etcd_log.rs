@@ -13,7 +13,7 @@
 //!
 //! - Memory holds the places of the entries, not the entries.
 //! - Damage is told, except a torn end: a record of the last file in which a whole sector is zero
-//!   was never finished, and nobody was told of it.
+//!   was never finished, and never acknowledged.
 
 use std::path::PathBuf;
 use std::sync::Arc;

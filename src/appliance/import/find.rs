@@ -29,7 +29,7 @@ pub enum Found {
     Datastore(Datastore),
     /// An import has set an etcd aside, and nothing has taken its place.
     SetAside(PathBuf),
-    /// One that nobody can import.
+    /// One that cannot be imported.
     Refused(Refusal),
 }
 

@@ -34,7 +34,7 @@ const WRITE_LOCK: libc::c_short = libc::F_WRLCK as libc::c_short;
 #[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
 const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
 
-/// A datastore that nobody else has open.
+/// A datastore that no other process has open.
 #[derive(Debug)]
 pub struct Held {
     /// Its files, as they stay until this is dropped.
@@ -122,7 +122,7 @@ fn database_of(etcd: &Path) -> PathBuf {
 }
 
 /// The database and what was written since it was brought up to date. Not its index in memory:
-/// SQLite makes that anew.
+/// SQLite makes that again.
 fn sqlite_files(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut files = vec![("sqlite.db".to_owned(), path.to_owned())];
     for end in ["-wal", "-journal"] {

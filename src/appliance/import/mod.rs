@@ -9,25 +9,25 @@
 //! | stage | done by | a power cut during it leaves | the next start |
 //! |---|---|---|---|
 //! | look | root (`hold`, `find`) | nothing | looks again |
-//! | copy | root gives ([`offer`]), the daemon's user takes (`take`) | half a copy | copies anew |
-//! | convert, compare | the daemon's user ([`convert`], `compare`) | the copy, half a state | converts anew; copies only if K3s has written since |
+//! | copy | root gives ([`offer`]), the daemon's user takes (`take`) | half a copy | copies again |
+//! | convert, compare | the daemon's user ([`convert`], `compare`) | the copy, half a state | converts again; copies only if K3s has written since |
 //! | set aside | root | a verified state, the old etcd under one of its two names | goes on with the state |
 //! | install | the daemon ([`stage::install`]) | state and log, perhaps without `node.json` | installs again, from the beginning |
 //!
 //! # Why no write is left behind
 //!
-//! Whoever gives the files holds the locks that K3s takes when it opens its datastore, from before
-//! the first byte is read until the new state is verified and the old etcd has another name. A K3s
-//! that runs has them, and then nothing begins; one that starts meanwhile waits for them. What an
-//! attempt that was cut short has copied is used again only if no file has another length, time or
-//! inode since.
+//! The process that gives the files holds the locks that K3s takes when it opens its datastore,
+//! from before the first byte is read until the new state is verified and the old etcd has another
+//! name. A K3s that runs has them, and then nothing begins; one that starts meanwhile waits for
+//! them. What an attempt that was cut short has copied is used again only if no file has another
+//! length, time or inode since.
 //!
 //! # Invariants
 //!
 //! - The old datastore is read and locked, never written; an etcd, which K3s would prefer to
 //!   everything it is told, is renamed.
 //! - Root parses nothing: formats are read by the daemon's user, from a copy.
-//! - Nothing is founded beside a datastore that was not imported, unless its owner says so.
+//! - Nothing is bootstrapped beside a datastore that was not imported, unless its owner says so.
 //! - The new state is what the store itself would have written; there is no format of its own.
 //! - Memory does not grow with the datastore.
 
@@ -164,7 +164,7 @@ pub enum ImportError {
     /// The old data cannot be set aside.
     #[error(transparent)]
     Aside(#[from] AdoptError),
-    /// The backup's authority cannot be kept.
+    /// The backup's CA cannot be kept.
     #[error(transparent)]
     Authority(#[from] PkiError),
     /// The backup's token cannot be kept.

@@ -9,8 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - While a file is sent, only its sender speaks: the other pipe is read by nobody then, and would
-//!   fill up.
+//! - While a file is sent, only its sender speaks: the other pipe is not read then, and would fill
+//!   up.
 
 use std::io::{self, BufRead, Read, Write};
 use std::path::PathBuf;

@@ -11,11 +11,11 @@
 //! # What clients notice
 //!
 //! The revision goes on far above everything that the replaced data can have reached, and what was
-//! before counts as compacted: caches and watches begin anew instead of believing what they know.
+//! before counts as compacted: caches and watches start over instead of believing what they know.
 //!
 //! # Whose cluster it is
 //!
-//! | the backup comes from | cluster, authority, token | the others |
+//! | the backup comes from | cluster, CA, token | the others |
 //! |---|---|---|
 //! | this cluster | as they were when it was made | are left behind, as by a reset |
 //! | another one of ours | that one's, opened with its token | know nothing of it |
@@ -59,9 +59,9 @@ pub struct Former<'a> {
     pub revision: Revision,
     /// The other members.
     pub others: &'a [Member],
-    /// Its authority and its token.
+    /// Its CA and its token.
     pub credentials: Credentials,
-    /// What may open the backup's authority.
+    /// What may open the backup's CA.
     pub passwords: &'a [Password],
 }
 
@@ -74,7 +74,7 @@ pub struct Restored {
     pub left: Vec<Member>,
 }
 
-/// Opens a backup. `path` is where it lies.
+/// Opens a backup. `path` is where it is.
 fn open(env: &Env, dir: &Path, path: &Path) -> Result<Database, ImportError> {
     let file = env.disk.open(path, Open::Read).map_err(ImportError::io(path))?;
     let opened = snapshot::open(env, path, file, &stage::copy_of(dir, "unpacked.db"));
@@ -99,7 +99,7 @@ pub struct Contents {
     pub changes: u64,
     /// The newest revision.
     pub revision: i64,
-    /// Which of the passwords opens its authority, if any does; `None`: it has none.
+    /// Which of the passwords opens its CA, if any does; `None`: it has none.
     pub opened_by: Option<Option<usize>>,
 }
 

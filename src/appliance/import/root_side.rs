@@ -33,7 +33,7 @@ const USER: &str = "k3s-server";
 /// How often a journal gets a line of progress. A terminal gets every one.
 const WRITTEN_EVERY: Duration = Duration::from_secs(30);
 
-/// Asked of systemd with every sign of progress, for a start that somebody has given a limit.
+/// Asked of systemd with every sign of progress, for a start that the operator has given a limit.
 const MORE_TIME: Duration = Duration::from_secs(120);
 
 /// Why a command did not do what it should.
@@ -156,7 +156,7 @@ fn teller() -> impl FnMut(&str) {
         notifier.extend_timeout(MORE_TIME);
         let (now, mut to) = (clock.now(), io::stderr());
         if to.is_terminal() || written.is_none_or(|before| before + WRITTEN_EVERY <= now) {
-            // Nobody is left to tell if this cannot be written.
+            // If this cannot be written, there is no other place to report it.
             drop(writeln!(to, "import: {text}"));
             written = Some(now);
         }

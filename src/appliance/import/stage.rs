@@ -41,10 +41,10 @@ const STATE: &str = "import-state.redb";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// Whoever may read K3s' files has found no datastore, or the owner wants none of it: a cluster
-    /// may be founded.
+    /// The process that may read K3s' files has found no datastore, or the owner wants none of it:
+    /// a cluster may be bootstrapped.
     Nothing,
-    /// Nothing was imported, and nothing may be founded.
+    /// Nothing was imported, and nothing may be bootstrapped.
     Refused(Refusal),
     /// The old datastore is copied; and why it went no further, if that may pass.
     Copied(Offer, Option<Refusal>),
@@ -66,12 +66,12 @@ pub struct Converted {
     /// Of a restored server: how often it had started.
     #[serde(default)]
     epoch: u64,
-    /// Of a restored server: its authority and its token.
+    /// Of a restored server: its CA and its token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     credentials: Option<Credentials>,
 }
 
-/// The authority and the token of a cluster that goes on with a backup.
+/// The CA and the token of a cluster that goes on with a backup.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     authority: String,
@@ -157,7 +157,7 @@ pub fn load(env: &Env, dir: &Path) -> Result<Option<Stage>, ImportError> {
     let path = dir.join(MANIFEST);
     let bytes = small_file::read(&*env.disk, &path).map_err(ImportError::io(&path))?;
     let document = bytes.and_then(|bytes| serde_json::from_slice::<Document>(&bytes).ok());
-    // One that cannot be read says nothing: the import begins anew.
+    // One that cannot be read says nothing: the import starts over.
     let document = document
         .filter(|document| document.format == FORMAT && document.check == check(&document.stage));
     Ok(document.map(|document| document.stage))
@@ -229,7 +229,7 @@ fn tidy(env: &Env, dir: &Path) -> Result<(), ImportError> {
     if !matches!(Identity::load(env, dir), Ok(Some(_))) {
         return Ok(());
     }
-    // It may hold the authority's key.
+    // It may hold the CA's key.
     let manifest = dir.join(MANIFEST);
     small_file::remove_unfinished(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
     remove(env, dir, &|_| true)
@@ -241,7 +241,7 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
     let stage = load(env, dir)?;
     let converted = match stage {
         None => return tidy(env, dir).map(|()| None),
-        // What was said about it is said to nobody any more.
+        // The node exists already: drop the import's record, report nothing.
         Some(_) if Identity::load(env, dir)?.is_some() => return clear(env, dir).map(|()| None),
         Some(Stage::Converted(converted)) => converted,
         Some(Stage::Nothing | Stage::Refused(_) | Stage::Copied(..)) => return Ok(None),

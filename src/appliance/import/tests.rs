@@ -227,7 +227,7 @@ fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
                 }
             }
         }
-        // Kubernetes' oldest keys, and others, lie outside `/registry/`.
+        // Kubernetes' oldest keys, and others, are outside `/registry/`.
         model.put("/bootstrap/0917b13a9091", b"", 0);
         let dir = tempfile::tempdir().unwrap();
         let taken = import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();

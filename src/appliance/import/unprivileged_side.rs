@@ -105,7 +105,7 @@ impl Taker<'_> {
                 self.import(root_side, offer, before).await
             }
             (Word::Look(offer), before) => self.look(root_side, &offer, before).await,
-            // What its owner has chosen does not depend on what lies in K3s' place.
+            // What its owner has chosen does not depend on what is in K3s' place.
             (word, Some(Stage::Converted(converted)))
                 if converted.offer.chosen || word == Word::SetAside =>
             {

@@ -1,7 +1,7 @@
 //! Knows which token K3s needs on this datastore.
 //!
-//! A K3s server keeps its authorities in the datastore, encrypted with the token's password, under
-//! a name that is made of it. With another token it ends. So which token is right is a fact of the
+//! A K3s server keeps its CAs in the datastore, encrypted with the token's password, under a name
+//! that is made of it. With another token it ends. So which token is right is a fact of the
 //! datastore and of no file. That holds after a rotation that was cut off, a restored backup, an
 //! import, and on a board that was off meanwhile.
 
@@ -42,11 +42,11 @@ pub fn name(password: &str) -> String {
 /// Which token K3s starts with on this board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
-    /// K3s has never run on this datastore: it begins with the store's token and authority.
+    /// K3s has never run on this datastore: it begins with the store's token and CA.
     Begin,
     /// The one that it has.
     Keep,
-    /// The one that it has, and the store needs it, too: somebody has changed it in K3s only.
+    /// The one that it has, and the store needs it, too: the operator has changed it in K3s only.
     Follow,
     /// The store's.
     Take,

@@ -27,7 +27,7 @@ pub struct Found {
     pub handed_over: bool,
     /// A file of the owner that names a datastore.
     pub naming: Option<PathBuf>,
-    /// What K3s has made without being handed over: a datastore, or an authority.
+    /// What K3s has made without being handed over: a datastore, or a CA.
     pub state: Option<PathBuf>,
 }
 

@@ -3,8 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - The token is written last: K3s waits for it, and so never makes an authority or a token of its
-//!   own.
+//! - The token is written last: K3s waits for it, and so never makes a CA or a token of its own.
 //! - A file that would not change is not written: this runs at every start, on a card.
 
 use std::fmt;
@@ -46,7 +45,7 @@ const POLL: Duration = Duration::from_millis(250);
 /// Between two questions to the datastore.
 const TOKEN_POLL: Duration = Duration::from_secs(1);
 
-/// Begins the line that names the authority which K3s' state belongs to.
+/// Begins the line that names the CA which K3s' state belongs to.
 const AUTHORITY: &str = "authority ";
 
 /// How long a token may take to reach this board's files, or K3s to change its own.
@@ -131,7 +130,7 @@ pub struct Handover<'a> {
     pub config: &'a Config,
     /// Where K3s looks.
     pub places: &'a Places,
-    /// For waiting, and for chance.
+    /// For waiting, and for randomness.
     pub env: &'a Env,
     /// The datastore.
     pub store: &'a dyn Tokens,
@@ -143,7 +142,7 @@ pub struct Handover<'a> {
     pub address: &'a dyn Fn() -> Option<IpAddr>,
 }
 
-/// The authority that the store had at the last handover, as its file says.
+/// The CA that the store had at the last handover, as its file says.
 fn authority_before(file: &str) -> Option<&str> {
     file.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(AUTHORITY))
 }
@@ -163,7 +162,8 @@ impl Handover<'_> {
         }
     }
 
-    /// Whether the data of the K3s that has run here is in the datastore. No, if nobody answers.
+    /// Whether the data of the K3s that has run here is in the datastore. No, if the datastore does
+    /// not answer.
     async fn holds_data_of_k3s(&self) -> bool {
         let (Some(theirs), Ok(seen)) =
             (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)
@@ -210,8 +210,7 @@ impl Handover<'_> {
             // A board that joins another cluster restarts its store, which K3s outlives.
             (self.stop)().map_err(HandoverError::Stop)?;
             set_aside(data_dir, before)?;
-            // The other cluster may have the same password, but not the authority that the token
-            // names.
+            // The other cluster may have the same password, but not the CA that the token names.
             if let Some(password) = rotate::token_of_k3s(data_dir) {
                 self.give(password.expose()).await?;
             }
@@ -225,7 +224,7 @@ impl Handover<'_> {
     async fn give_token(&self) -> Result<Outcome, HandoverError> {
         let began = self.env.clock.now();
         loop {
-            // Anew each time: the daemon may learn of another token meanwhile.
+            // Again each time: the daemon may learn of another token meanwhile.
             let taken = take::take(&self.config.db_dir)?;
             let seen = match self.store.look().await {
                 Ok(seen) => seen,
@@ -266,7 +265,7 @@ impl Handover<'_> {
         }
     }
 
-    /// K3s begins with the authority of the store, so that there is one token for both.
+    /// K3s begins with the CA of the store, so that there is one token for both.
     async fn begin(&self, taken: &Taken) -> Result<Outcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let certificate = server_file(data_dir, "tls/server-ca.crt");
@@ -287,7 +286,7 @@ impl Handover<'_> {
         Ok(Outcome::Server)
     }
 
-    /// K3s' data can be read with its own token only, so that becomes everybody's.
+    /// K3s' data can be read with its own token only, so that becomes the cluster's.
     async fn follow(&self, taken: &Taken, theirs: &str) -> Result<Outcome, HandoverError> {
         match Token::parse(theirs) {
             Ok(token) => {
@@ -374,7 +373,7 @@ fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
             fs::rename(&from, away.join(name)).map_err(io(&from))?;
         }
     }
-    // A kubelet's credentials are made anew by every start; its list of the former cluster's
+    // A kubelet's credentials are made again by every start; its list of the former cluster's
     // servers is not.
     let etc = data_dir.join("agent/etc");
     for entry in fs::read_dir(&etc).into_iter().flatten().flatten() {

@@ -128,7 +128,7 @@ impl Board {
         self.store.written.lock().unwrap().push("first-password");
     }
 
-    /// The token that the datastore was given for everybody.
+    /// The token that the datastore was given for the whole cluster.
     fn settled(&self) -> Option<String> {
         let taken = take::take(&self.path("db")).unwrap();
         let sealed = self.store.settled.lock().unwrap().clone()?;
@@ -237,7 +237,7 @@ async fn board_without_a_k3s_takes_part_in_one_that_has_its_own_authority() {
 
     board.hand_over().await.unwrap();
 
-    // The authority comes out of the datastore.
+    // The CA comes out of the datastore.
     assert!(!board.path("k3s/server/tls/server-ca.crt").exists());
     assert!(board.is_same("k3s/server/token", "db/token"));
 }

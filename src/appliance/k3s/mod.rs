@@ -4,10 +4,9 @@
 //!
 //! `k3s-server-handover.service` runs before every start of K3s, as root and in a sandbox. It reads
 //! the owner's configuration, decides whose business K3s is on this board ([`config_owner`]), takes
-//! the token and the authority over from the daemon ([`take`]), decides what K3s is told
-//! ([`settings`]), and writes that where K3s looks for it ([`handover`]). On a board with `agent:
-//! true` there is no datastore, and K3s becomes a worker ([`worker`]). [`rotate`] changes the one
-//! token of both.
+//! the token and the CA over from the daemon ([`take`]), decides what K3s is told ([`settings`]),
+//! and writes that where K3s looks for it ([`handover`]). On a board with `agent: true` there is no
+//! datastore, and K3s becomes a worker ([`worker`]). [`rotate`] changes the one token of both.
 //!
 //! # Invariants
 //!

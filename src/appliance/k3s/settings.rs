@@ -3,7 +3,7 @@
 //!
 //! K3s reads `/etc/rancher/k3s/config.yaml` and then the files of `config.yaml.d`, of which the
 //! last one wins. What is decided here becomes one of those files, so that it holds for everything
-//! that is called `k3s` on the board, whoever starts it.
+//! that is called `k3s` on the board, however it is started.
 //!
 //! # Invariants
 //!
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Setting {
 pub struct Datastore<'a> {
     /// URL of the client API on loopback.
     pub endpoint: &'a str,
-    /// Directory of the client's certificate, key and authority; `None` without TLS.
+    /// Directory of the client's certificate, key and CA; `None` without TLS.
     pub tls: Option<&'a Path>,
     /// The token's file, which only root can write.
     pub token_file: &'a Path,

@@ -36,7 +36,7 @@ pub struct Seen {
 
 /// The datastore, as far as tokens go.
 pub trait Tokens: Send + Sync {
-    /// What a majority has now.
+    /// What a quorum has now.
     fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>>;
     /// Keeps a sealed token until K3s has it, too: a rotation may be cut off in between.
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;

@@ -16,7 +16,7 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::pki::{CertificateClock, call_with_authority};
 use k3s_server_settings::config::Secret;
 
-/// K3s encrypts a few files anew and writes them once.
+/// K3s encrypts a few files again and writes them once.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest answer that is of interest.
@@ -26,7 +26,7 @@ const ANSWER_BYTES_MAX: u64 = 16 * 1024;
 pub struct Supervisor<'a> {
     /// `https-listen-port`, on loopback.
     pub port: u16,
-    /// K3s' authority.
+    /// K3s' CA.
     pub authority: &'a [u8],
     /// The password that K3s has now.
     pub password: &'a Secret,

@@ -1,12 +1,11 @@
-//! Takes the token and the authority over from the daemon, whose user could have put anything in
-//! their place.
+//! Takes the token and the CA over from the daemon, whose user could have put anything in their
+//! place.
 //!
 //! # Invariants
 //!
 //! - Below the data directory no link is followed, and only plain files of a sensible size are
 //!   read.
-//! - What is returned belongs together: the token names the authority, and the key is the
-//!   authority's.
+//! - What is returned belongs together: the token names the CA, and the key is the CA's.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -30,7 +29,7 @@ pub struct Taken {
     pub token: String,
     /// What follows `server:` in it.
     pub password: Password,
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub authority: Vec<u8>,
     /// Its key. Some servers may not have it.
     pub key: Vec<u8>,
@@ -69,7 +68,7 @@ pub enum TakeError {
     Authority {
         /// The token's file.
         path: PathBuf,
-        /// The authority's.
+        /// The CA's.
         authority: PathBuf,
     },
     /// Certificate and key do not belong together.

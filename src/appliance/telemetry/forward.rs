@@ -15,7 +15,7 @@
 //! [`forward`] takes the layer that writes and returns the layer that speakers meet, [`Forward`].
 //! That one copies the event and the spans around it into a queue. The thread says them again, as
 //! the same call sites, to a subscriber of its own in which the writing layer sits; so that layer
-//! can be anyone's.
+//! can be any layer.
 //!
 //! # Invariants
 //!
@@ -116,11 +116,11 @@ where
     Ok((forward, Flush { queue, patience: FLUSH_MAX }))
 }
 
-/// The thread's life. It ends when nobody is left to speak.
+/// The thread's life. It ends when all senders are gone.
 fn write(inbox: &Receiver<Message>, subscriber: &Dispatch, load: &Load) {
     for message in inbox {
-        // For each message anew: while any thread has a subscriber of its own, all threads look for
-        // theirs.
+        // For each message again: while any thread has a subscriber of its own, all threads look
+        // for theirs.
         dispatcher::with_default(subscriber, || match message {
             Message::Line(line) => {
                 admit(line.lost);
@@ -147,7 +147,7 @@ fn admit(lost: u64) {
 }
 
 impl Line {
-    /// Says it again. The spans are made anew for it and end with it.
+    /// Says it again. The spans are made again for it and end with it.
     fn say(&self) {
         fn within(spans: &[Said], event: &Said) {
             match spans.split_first() {

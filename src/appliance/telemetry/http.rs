@@ -73,7 +73,7 @@ pub trait HealthSource: Send + Sync + 'static {
     fn is_learner(&self) -> bool;
     /// The raised alarms.
     fn alarms(&self) -> Vec<Alarm>;
-    /// A read agreed with a majority. The error is its text as a client would see it.
+    /// A read agreed with a quorum. The error is its text as a client would see it.
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>>;
     /// A read of this node's own state.
     fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>>;
@@ -355,7 +355,7 @@ where
     }
 }
 
-/// Completes when the value becomes true, or nobody can set it any more.
+/// Completes when the value becomes true, or its sender is gone.
 async fn begins(stopping: &mut watch::Receiver<bool>) {
     let _gone = stopping.wait_for(|stopping| *stopping).await.is_err();
 }

@@ -1,14 +1,14 @@
 //! Says in our words what HTTP/2's library says of clients.
 //!
-//! `h2` refuses some requests before anybody of ours sees them, and has no setting for that. All
-//! that is left of it is a line of the library's own, which tells an operator nothing, or is not
-//! written at all. This module takes these lines out of the log and keeps what they mean until
-//! [`Heard::tell`] is called: whoever listens to a line cannot say another one at that moment.
+//! `h2` refuses some requests before our code sees them, and has no setting for that. All that is
+//! left of it is a line of the library's own, which tells an operator nothing, or is not written at
+//! all. This module takes these lines out of the log and keeps what they mean until [`Heard::tell`]
+//! is called: a subscriber that handles a line cannot log another one at that moment.
 //!
 //! # Invariants
 //!
 //! - Only lines that are known here are taken out. A test sends real requests, so a library that
-//!   words them anew is noticed.
+//!   words them again is noticed.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -95,7 +95,7 @@ impl Heard {
         true
     }
 
-    /// Says it. Not to be called by whoever is listening to a line.
+    /// Says it. Not to be called by a subscriber that is handling a line.
     pub(super) fn tell(&self) {
         let kept = std::mem::take(&mut *self.lock());
         kept.iter().for_each(Meaning::say);

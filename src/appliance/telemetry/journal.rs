@@ -70,7 +70,7 @@ mod tests {
     /// Runs the test in its namespace and returns what it left on stderr; `None` where none can be
     /// made.
     fn run_in_namespace(test: &str) -> Option<String> {
-        // As root, or as anybody where user namespaces are allowed.
+        // As root, or as any user where user namespaces are allowed.
         for way in ["--mount", "--map-root-user --mount"] {
             let unshare = || {
                 let mut command = Command::new("unshare");

@@ -33,7 +33,7 @@ use k3s_server_base::events::fields;
 
 /// Ours from INFO up; of the libraries only what is wrong. openraft warns of every heartbeat that a
 /// dead node does not answer, several times a second for as long as it is dead, and calls it an
-/// error that nobody waits for an answer any more. Whatever counts has an event of ours: a new
+/// error that no caller waits for an answer any more. Whatever counts has an event of ours: a new
 /// leader, a member that cannot be reached, why Raft stopped.
 const FILTER: &str = "warn,openraft=error,openraft::raft=off,k3s_server=info";
 /// The same with `--debug`, which is for our own steps: openraft's would be fifty lines a second on

@@ -1,7 +1,7 @@
 //! Writes a line that repeats itself a few times, and then once a minute how often it was.
 //!
 //! A peer that is gone, a client with a wrong certificate, a card that pauses: each can say the
-//! same thing several times a second for days. On a board whose journal lies on the card that is
+//! same thing several times a second for days. On a board whose journal is on the card that is
 //! wear; anywhere it hides what matters. journald's own limit is no help: it drops whatever comes,
 //! ours only what was already said.
 //!
@@ -14,7 +14,7 @@
 //!
 //! - The first [`BURST`] lines of a minute are written as they come. Of those left out the number
 //!   is told, at the same level.
-//! - What somebody turned on to see everything (DEBUG, TRACE) is not limited.
+//! - What the operator turned on to see everything (DEBUG, TRACE) is not limited.
 //! - At most [`TEXTS_MAX`] texts are remembered; what does not fit is written.
 
 use std::collections::HashMap;

@@ -87,7 +87,7 @@ impl Account {
         test.current_dir("/").status().ok().map(|status| status.success())
     }
 
-    /// The commands that let it at what root owns, and nobody else.
+    /// The commands that give this account, and no other, access to a file of root's.
     pub fn admission(&self, path: &Path, mode: &str) -> String {
         let path = path.display();
         format!("chgrp {} {path} && chmod {mode} {path}", self.group)

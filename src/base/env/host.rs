@@ -262,7 +262,7 @@ impl Entropy for HostEntropy {
 mod tests {
     use super::*;
 
-    /// A pipe is opened as a file on a card that pauses: when somebody else allows it.
+    /// A pipe is opened as a file on a card that pauses: when another thread allows it.
     #[test]
     fn tasks_that_wait_for_files_hold_up_no_other_task() {
         let dir = tempfile::tempdir().unwrap();
@@ -303,7 +303,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = HostDisk.open(&dir.path().join("file"), Open::Create).unwrap();
         let content: Vec<u8> = (0..5 * 4096_u32).map(|at| at.to_le_bytes()[1]).collect();
-        // Not even synced: a write that returned is seen by everybody.
+        // Not even synced: a write that returned is seen by every reader.
         file.write_at(&content, 0).unwrap();
         for (offset, len) in [(0, 4096), (4096, 8192), (16384, 4096), (1, 4096), (512, 100)] {
             let mut read = vec![0; len];

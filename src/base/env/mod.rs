@@ -1,14 +1,14 @@
-//! The seam between decisions and the world: files, time and chance, each behind a trait.
+//! The seam between decisions and the world: files, time and randomness, each behind a trait.
 //!
 //! Everything that could make two runs differ comes through here, so that a test can tear, delay,
 //! fail and lie, and a simulation can run a whole cluster from one seed. [`host`] is the only code
-//! in the project that opens a file for the datastore, syncs one, or reads a clock.
+//! in the project that opens a file for the datastore, or syncs one.
 //!
 //! # Invariants
 //!
-//! - Nothing above this row calls `std::fs`, `Instant::now` or the kernel's random numbers for the
-//!   datastore.
-//! - A barrier that failed is reported once and never retried: after a failed `fdatasync` the page
+//! - Nothing above this module calls `std::fs` or the kernel's random numbers for the datastore.
+//!   Only the network code (`raft`, `peers`, `listen`) reads a clock itself, for its timeouts.
+//! - An fsync that failed is reported once and never retried: after a failed `fdatasync` the page
 //!   cache says "clean" about data that is not on the card.
 
 pub mod account;
@@ -34,7 +34,7 @@ pub struct Env {
     pub disk: Arc<dyn Disk>,
     /// Time.
     pub clock: Arc<dyn Clock>,
-    /// Chance.
+    /// Random numbers.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -109,13 +109,13 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     }
     /// Cuts or extends with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// The barrier: returns when everything written before the call survives a power cut.
+    /// The fsync: returns when everything written before the call survives a power cut.
     ///
     /// A future, because a simulated card takes simulated time. On the host it blocks the calling
     /// task.
     fn sync(&self) -> BoxFuture<'_, io::Result<()>>;
     /// Returns when the card has taken what was written, which need not survive a power cut yet.
-    /// For a long write in pieces: in a file that grows, a barrier after each would also commit the
+    /// For a long write in pieces: in a file that grows, an fsync after each would also commit the
     /// file system's journal. An error means what it means for [`DiskFile::sync`], which will not
     /// report it again.
     fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
@@ -133,7 +133,7 @@ pub trait Clock: Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }
 
-/// Chance.
+/// Random numbers.
 pub trait Entropy: Send + Sync + 'static {
     /// Fills `buffer` with random bytes fit for keys.
     fn fill(&self, buffer: &mut [u8]);

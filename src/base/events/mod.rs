@@ -81,7 +81,7 @@ events! {
     /// There is no leader; writes wait.
     LeaderLost = 0x0cc445a7fbf44b31be27b4a8600f8a9d, WARN,
         "check that a majority of the servers is running and that port 2380 is reachable between them";
-    /// Somebody became a member, got a vote, changed address or left.
+    /// A node became a member, got a vote, changed address or left.
     MembersChanged = 0xfa4b21403b6c4ce78bb1e8138fcc974d, INFO;
     /// A change of members would have left too few that answer.
     ChangeRefused = 0xfd0a4ce0b96b456b8fe51e770c666a05, WARN,
@@ -109,15 +109,16 @@ events! {
     /// A checkpoint failed. The log keeps what it should have made durable.
     CheckpointFailed = 0xe5fd18d0636440b4f3d87bb6628d5163, WARN,
         "the message names the cause; while the card is full, free space on it; otherwise check `journalctl -k -g mmc`";
-    /// A write barrier took very long.
+    /// An fsync took very long.
     SlowBarrier = 0x63c35a417ee447298c9754bf48625f91, WARN,
         "a pause now and then is normal for an SD card; if this repeats, look for `mmc` errors in `journalctl -k`, and consider a card of application class A2 or an SSD";
-    /// A write barrier failed. The node stops.
+    /// An fsync failed. The node stops.
     BarrierFailed = 0xf8f0deeccafc41a789e5a07b030e0846, ERROR,
         "check `journalctl -k -g mmc`; if the card reports errors, replace it, remove this node from the cluster and join it again";
     /// The log ended in a half-written batch, as after a power cut. Nothing acknowledged was in it.
     TornTailCut = 0x62b09b167db1447f9e71a3dd02e8d73c, INFO;
-    /// The log was damaged, but the state had all of it that could be missing. The log began anew.
+    /// The log was damaged, but the state had all of it that could be missing. The log started
+    /// over.
     LogStartedOver = 0x799d718727c1694e5918a8394c8d7cd3, WARN,
         "nothing has to be done now; a card that lost a bit will lose more: make a backup, and replace it";
     /// The log is damaged before its end: acknowledged writes may be missing on this card.
@@ -139,7 +140,7 @@ events! {
         "NOSPACE: compact and defragment, or raise `quota-backend-bytes`, then `etcdctl alarm disarm`; CORRUPT: find the member that differs, remove it and join it again";
     /// An alarm was cleared.
     AlarmCleared = 0x12cb5e43306e4228bffe3c4f335a1555, INFO;
-    /// A certificate was issued anew.
+    /// A certificate was issued again.
     CertificateRenewed = 0xfe87f8243bdd4fe0b39ec43679a72189, INFO;
     /// A certificate or key cannot be used or renewed.
     CertificateProblem = 0xaf6b83159bb24860a950e0cf49ba6a55, ERROR,
@@ -158,7 +159,7 @@ events! {
     /// The kernel lacks something that K3s or a card needs.
     PrerequisiteMissing = 0x8086056bd47e9f96e973bbeabce00695, WARN,
         "the message names the file to edit and the line to write; `k3s-server status` repeats it";
-    /// Upstream k3s runs with an etcd of its own on our ports, or is set up to.
+    /// K3s runs with an etcd of its own on our ports, or is set up to.
     UpstreamConflict = 0xb85775ea9e9f8f45c56d43691328a337, ERROR,
         "decide which of the two is the datastore: `systemctl disable --now k3s` and start this one, or `systemctl disable --now k3s-server`; to use this one, k3s needs `datastore-endpoint: https://127.0.0.1:2379` and no `cluster-init` or `server`";
     /// The machine goes down; this node got out of the way first.
@@ -195,7 +196,7 @@ events! {
     /// The journal did not keep up, and lines are missing before this one.
     LinesLost = 0xa96db72faa874f05a82941b6b39fffa8, WARN,
         "look for `mmc` errors in `journalctl -k`; if the journal lives on a slow card, set `Storage=volatile` in /etc/systemd/journald.conf";
-    /// Somebody tried to join and was refused.
+    /// A server tried to join and was refused.
     JoinRefused = 0xab1c914ed99b003262110c9f51ed4f55, WARN,
         "if this is a server that shall join, give it the line from the file `token` of a member; if it is not, look who has that address";
     /// This node asks to be let into a cluster.
@@ -210,7 +211,7 @@ events! {
     /// new one.
     Quarantined = 0xc6b3f8e0194d4907b8833fe7b777ef60, ERROR,
         "nothing has to be done while a majority of the other servers runs: this node fills itself again; an older image, a copied card or a lying card is behind this, so replace the card if it happens again";
-    /// So many servers came back without what they had promised that nobody can lead.
+    /// So many servers came back without what they had promised that no leader can be elected.
     MajorityForgot = 0x5c1b8d3e7f0a4c62a94fd17be08c6235, ERROR,
         "put the newest cards back in if they still exist; else, on the server with the newest data, stop k3s-server, remove `server` from the configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again";
     /// Another server was reset to a cluster of its own, and this one's goes on: there are two with

@@ -13,7 +13,7 @@ use super::text;
 /// Sectors of the kernel's `size` files.
 const SECTOR_BYTES: u64 = 512;
 
-/// What the data lies on.
+/// What the data is stored on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
     /// An SD card.

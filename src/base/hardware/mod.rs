@@ -24,7 +24,7 @@ pub use prerequisites::{Missing, Weight};
 pub struct Board {
     /// Such as "Raspberry Pi 4 Model B Rev 1.4".
     pub model: Option<String>,
-    /// What the directory lies on.
+    /// What the directory is stored on.
     pub card: Option<Card>,
     /// Where that is mounted, and how.
     pub mount: Option<Mount>,
@@ -46,7 +46,7 @@ pub fn look(root: &Path, directory: &Path) -> Board {
     Board { model: text(&root.join("proc/device-tree/model")), card, mount, missing }
 }
 
-/// Only the card: what `directory` lies on, on the board below `root`.
+/// Only the card: what `directory` is stored on, on the board below `root`.
 pub fn card(root: &Path, directory: &Path) -> Option<Card> {
     card_under(root, directory, mount::of(root, directory).as_ref())
 }

@@ -41,7 +41,7 @@ pub(super) struct Facts<'a> {
     pub(super) worn: Option<String>,
 }
 
-/// Whether control groups can limit memory; `None` if nobody can tell.
+/// Whether control groups can limit memory; `None` if the kernel does not tell.
 ///
 /// What the root group offers counts. A controller that it lacks may still be bound to the old
 /// hierarchy; only `/proc/cgroups` tells that. Current Raspberry Pi kernels have no row for memory

@@ -1,4 +1,4 @@
-//! What this process knows of the cluster's backups, for everybody who shows it.
+//! What this process knows of the cluster's backups, for every part that shows it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};

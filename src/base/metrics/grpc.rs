@@ -261,7 +261,7 @@ impl Method {
 
 impl MethodLabels {
     fn with_code(&self, code: u16) -> CodeLabels {
-        // The protocol says that a code nobody knows counts as Unknown.
+        // The protocol says that an undefined code counts as Unknown.
         let grpc_code = CODES.get(usize::from(code)).copied().unwrap_or("Unknown");
         CodeLabels {
             grpc_type: self.grpc_type,

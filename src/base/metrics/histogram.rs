@@ -1,7 +1,7 @@
 //! Counts observations in buckets: two atomic additions each, no lock and no allocation.
 //!
 //! Values are whole numbers, records or microseconds; what is shown in seconds is divided only when
-//! somebody asks.
+//! the page is requested.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Counts what the daemon does, under the names that etcd's dashboards and alerts already use.
 //!
-//! Two ways lead onto the page. What a module knows anyway (the log its barriers, the store its
-//! size) stays there and is read when the page is asked for, by a collector that writes a [`Page`];
-//! a module that needs buckets keeps a [`Histogram`]. What only exists to be shown is a handle
-//! here, taken by value from [`Metrics`]. Either way counting is a few atomic additions, without a
-//! lock and without allocation.
+//! Two ways lead onto the page. What a module knows anyway (the log its fsyncs, the store its size)
+//! stays there and is read when the page is asked for, by a collector that writes a [`Page`]; a
+//! module that needs buckets keeps a [`Histogram`]. What only exists to be shown is a handle here,
+//! taken by value from [`Metrics`]. Either way counting is a few atomic additions, without a lock
+//! and without allocation.
 //!
 //! What etcd has no word for carries the prefix `k3s_server_`.
 //!

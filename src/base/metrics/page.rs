@@ -1,4 +1,4 @@
-//! Writes values that somebody else keeps onto the metrics page, at the moment when it is asked
+//! Writes values that another module keeps onto the metrics page, at the moment when it is asked
 //! for.
 //!
 //! For a collector: what a module counts anyway (sizes, positions, the log's own histograms) is

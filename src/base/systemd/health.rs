@@ -11,7 +11,7 @@
 //! | was refused for good (exit status 64 or 78) | broken, at once |
 //! | failed otherwise, or is not there | systemd may start it again: broken when time is up |
 //! | still opens its log and state | broken when time is up |
-//! | was stopped by somebody | well when time is up |
+//! | was stopped by the operator | well when time is up |
 
 use std::path::Path;
 use std::time::Duration;

@@ -33,7 +33,7 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// A notifier nobody listens to.
+    /// A notifier without a listener.
     pub const fn silent() -> Self {
         Self { heard: false }
     }

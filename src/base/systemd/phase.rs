@@ -1,9 +1,9 @@
 //! Says how far the daemon has come, in a small file that outlives it.
 //!
 //! `k3s-server health` decides with it whether a new release may stay, and `status` tells it when
-//! port 2379 does not answer. It lies in the runtime directory (`$RUNTIME_DIRECTORY`, below
-//! `/run`): memory, so the card is not touched, and gone at the next boot. Without such a directory
-//! nobody is told.
+//! port 2379 does not answer. It is in the runtime directory (`$RUNTIME_DIRECTORY`, below `/run`):
+//! memory, so the card is not touched, and gone at the next boot. Without such a directory nothing
+//! is written.
 //!
 //! # Invariants
 //!

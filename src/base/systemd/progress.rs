@@ -1,7 +1,7 @@
 //! Asks systemd for more time while a start or a stop gets somewhere.
 //!
-//! The unit has no limit for the start, but somebody may set one, and stopping has one. Work that
-//! takes long here (replaying a log, importing a datastore, being filled, a last checkpoint on a
+//! The unit has no limit for the start, but the operator may set one, and stopping has one. Work
+//! that takes long here (replaying a log, importing a datastore, a resync, a last checkpoint on a
 //! slow card) writes, so what counts as progress is that the kernel has counted more bytes for this
 //! process. A start that waits for others writes nothing and asks for nothing.
 

@@ -24,7 +24,7 @@ pub enum StopReason {
 }
 
 impl StopReason {
-    /// Whether somebody asked for it. Else a part has failed.
+    /// Whether the operator asked for it. Else a part has failed.
     pub const fn is_asked(&self) -> bool {
         match self {
             Self::Signal(_) | Self::Requested(_) => true,
@@ -43,7 +43,7 @@ impl fmt::Display for StopReason {
     }
 }
 
-/// Starts the end, and tells everyone. Cheap to clone.
+/// Starts the end, and tells every task. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown(Arc<watch::Sender<Option<StopReason>>>);
 

@@ -6,7 +6,7 @@
 //!
 //! # Format
 //!
-//! Version 2. Version 1 had no epoch and no phase; it is read as a founding that may not be
+//! Version 2. Version 1 had no epoch and no phase; it is read as a bootstrap that may not be
 //! finished, because finishing it again does nothing.
 
 pub mod hardware_id;
@@ -30,7 +30,7 @@ const FORMAT_OLDEST: u32 = 1;
 /// How far a node has come on its way into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It founds a cluster: every step is to be repeated until the first membership is applied.
+    /// It bootstraps a cluster: every step is to be repeated until the first membership is applied.
     Founding,
     /// It has the cluster's credentials and is to be admitted, in the place of the node it was
     /// before if there is one.
@@ -44,8 +44,8 @@ pub enum Phase {
         /// The id it had before.
         replaces: NodeId,
     },
-    /// It was given up before it had a vote: as [`Phase::SettingAside`], but nobody will ever miss
-    /// what it holds.
+    /// It was given up before it had a vote: as [`Phase::SettingAside`], but its data will never be
+    /// needed.
     GivenUp {
         /// The id it had before.
         replaces: NodeId,
@@ -204,7 +204,7 @@ impl Document {
 }
 
 impl Identity {
-    /// Makes a random one that founds a cluster. 0 is left out: on the wire it means "none".
+    /// Makes a random one that bootstraps a cluster. 0 is left out: on the wire it means "none".
     pub fn random(env: &Env) -> Self {
         let cluster = ClusterId::new(nonzero(env));
         Self { cluster, node: random_node(env), epoch: 0, phase: Phase::Founding }
@@ -251,7 +251,7 @@ impl Identity {
     }
 
     /// Counts a start: durable when it returns, so no two starts of this card have the same epoch.
-    /// Call it once per start, before anybody hears of this node.
+    /// Call it once per start, before any peer hears of this node.
     pub async fn next_epoch(self, env: &Env, dir: &Path) -> Result<Self, IdentityError> {
         let next = Self { epoch: self.epoch.saturating_add(1), ..self };
         next.store(env, dir).await?;
@@ -354,7 +354,7 @@ mod tests {
     }
 
     /// Whatever a power cut leaves, the next start has an epoch that no earlier start has shown to
-    /// anybody.
+    /// a peer.
     #[test]
     fn no_two_starts_have_the_same_epoch() {
         let dir = Path::new("db");

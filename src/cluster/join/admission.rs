@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - The leader adds nobody whose critical flags are not the cluster's: it asks for the proof.
+//! - The leader adds no node whose critical flags are not the cluster's: it asks for the proof.
 //! - Asking again changes nothing: the answer is the same, whatever was interrupted.
 //! - A name belongs to one living member. A node that takes the name of a dead one replaces it.
 
@@ -188,12 +188,12 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     }
 }
 
-/// What came of asking everybody once.
+/// What came of asking every member once.
 #[derive(Debug)]
 pub enum Asked {
     /// The leader answered.
     Answered(AdmitReply),
-    /// Nobody could.
+    /// No member could admit it.
     Nobody {
         /// Why, of the last one asked.
         why: String,

@@ -12,9 +12,9 @@
 //! # Invariants
 //!
 //! - Without `node.json`, everything that the marker covers is removed by the next start
-//!   ([`undo_unfinished`]): the join begins anew, perhaps with another cluster. With it, the marker
+//!   ([`undo_unfinished`]): the join starts over, perhaps with another cluster. With it, the marker
 //!   is.
-//! - Nothing is removed that the marker does not cover: an authority's key may be the only copy.
+//! - Nothing is removed that the marker does not cover: a CA's key may be the only copy.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ pub enum AdoptError {
         /// The kernel's answer.
         source: io::Error,
     },
-    /// The authority.
+    /// The CA.
     #[error(transparent)]
     Pki(#[from] PkiError),
     /// The token.
@@ -145,7 +145,7 @@ pub async fn keep_contacts(
     dir: &Path,
     membership: &StoredMembership,
 ) -> Result<(), AdoptError> {
-    // What cannot be read is written anew.
+    // What cannot be read is written again.
     if contacts(env, dir).ok().flatten().as_ref() == Some(membership) {
         return Ok(());
     }

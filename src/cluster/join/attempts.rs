@@ -120,13 +120,14 @@ pub struct TooMany {
 }
 
 impl<T> Attempts<T> {
-    /// Nobody has tried yet.
+    /// Without any attempt so far.
     pub const fn new(now: Instant) -> Self {
         let global = Bucket::new(GLOBAL, now);
         Self { global, sources: BTreeMap::new(), sessions: BTreeMap::new() }
     }
 
-    /// Counts an attempt, if it is within bounds. One that is not costs nobody else anything.
+    /// Counts an attempt, if it is within bounds. One that is not does not count against other
+    /// sources.
     pub fn admit(&mut self, now: Instant, address: IpAddr) -> Result<Admitted, TooMany> {
         self.sessions.retain(|_, open| now < open.ends);
         let source = Source::of(address);

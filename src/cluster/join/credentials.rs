@@ -29,7 +29,7 @@ impl Grant for OwnCredentials {
     fn credentials(&self) -> Result<Credentials, String> {
         let view = self.store.read().map_err(|error| error.to_string())?;
         let flags = apply::flags(&view).map_err(|error| error.to_string())?;
-        // A founder that has not come so far, or a joiner that has not been filled yet.
+        // A first server that has not come so far, or a joiner that has not got the data yet.
         let flags = flags.ok_or("this server is not ready itself")?;
         let key = self.pki.authority_key_pem().map_err(|error| error.to_string())?;
         let key =
@@ -50,7 +50,7 @@ impl Grant for OwnCredentials {
     }
 
     fn format(&self) -> u32 {
-        // A store that cannot be read gives nobody credentials.
+        // A store that cannot be read gives out no credentials.
         let view = self.store.read().ok();
         let format = view.and_then(|view| apply::format(&view).ok());
         format.map_or(versions::FORMAT_FIRST, |record| record.format)

@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - Until the joiner has proved that it knows the password it gets nothing but what is public: the
-//!   authority's certificate, the cluster's id, version numbers.
+//!   CA's certificate, the cluster's id, version numbers.
 //! - A request that is refused for its rate or its form costs no arithmetic on the curve and no
 //!   memory that stays.
 //! - The journal gets at most one line a second, with the caller's address, whatever callers do.
@@ -58,7 +58,7 @@ pub trait Grant: Send + Sync + 'static {
     }
 }
 
-/// What everybody may know, and the secret to compare with.
+/// What is public, and the secret to compare with.
 #[derive(Clone, Debug)]
 pub struct House {
     /// The cluster.

@@ -1,5 +1,5 @@
-//! Whole joins: a real authority, a real TLS connection in memory, a door and a joiner; and an
-//! attacker in between.
+//! Whole joins: a real CA, a real TLS connection in memory, a door and a joiner; and an attacker in
+//! between.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -201,7 +201,7 @@ fn enrolment(env: &Env, token: &str, strangers: Vec<Result<Stranger, io::ErrorKi
     }
 }
 
-/// A connection to `server`, with nobody in between.
+/// A connection to `server`, with no attacker in between.
 fn straight(server: &Server, world: &World) -> Stranger {
     let (ours, theirs, chain) = handshake(server);
     Stranger { calls: Box::new(Wire::to(server, theirs, world)), chain, binding: ours }
@@ -264,7 +264,7 @@ fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> Stran
     let (ours, _, chain) = handshake(middle);
     let mut wire = Wire::to(real, behind, world);
     if !pretends {
-        // He introduces himself with his own authority.
+        // He introduces himself with his own CA.
         let authority_pem = Bytes::copy_from_slice(middle.pki.authority_pem().as_bytes());
         wire.introduction = Some(IntroduceReply {
             authority_pem,
@@ -289,8 +289,8 @@ fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
     }
 }
 
-/// With a bare password the joiner cannot know the authority. The exchange still fails, on the
-/// server's side, and neither side has given anything away.
+/// With a bare password the joiner cannot know the CA. The exchange still fails, on the server's
+/// side, and neither side has given anything away.
 #[test]
 fn man_in_the_middle_who_relays_a_bare_password_learns_nothing() {
     let (real, middle) = (server(0xc1, PASSWORD), server(0xc2, "his-own-password"));

@@ -7,15 +7,15 @@
 //!
 //! # Shape
 //!
-//! Pure but for chance: [`Joiner::begin`] → message → [`answer`] → message → [`Joiner::finish`] →
-//! confirmation → [`Session::confirm`] → confirmation and sealed credentials → [`Confirmed::open`].
-//! Each step consumes the one before, so none is used twice.
+//! Pure but for randomness: [`Joiner::begin`] → message → [`answer`] → message → [`Joiner::finish`]
+//! → confirmation → [`Session::confirm`] → confirmation and sealed credentials →
+//! [`Confirmed::open`]. Each step consumes the one before, so none is used twice.
 //!
 //! # Invariants
 //!
-//! - Everything is bound to one [`Context`]: authority, cluster, and the TLS connection by its
-//!   exporter (RFC 9266). An exchange relayed over another connection has another exporter and does
-//!   not confirm.
+//! - Everything is bound to one [`Context`]: CA, cluster, and the TLS connection by its exporter
+//!   (RFC 9266). An exchange relayed over another connection has another exporter and does not
+//!   confirm.
 //! - The server says nothing that depends on the password before the joiner has proved that it
 //!   knows it.
 //! - Role and both messages are under every confirmation: nothing can be reflected or replayed.
@@ -44,7 +44,7 @@ pub const MESSAGE_BYTES: usize = 33;
 /// What an exchange is bound to. Both sides must see the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub authority: AuthorityHash,
     /// The cluster.
     pub cluster: ClusterId,

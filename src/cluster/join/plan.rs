@@ -1,4 +1,4 @@
-//! Decides what a start does: found, join, go on, or nothing.
+//! Decides what a start does: bootstrap, join, go on, or nothing.
 //!
 //! | on disk | asked for | then |
 //! |---|---|---|
@@ -8,11 +8,11 @@
 //! | nothing | `cluster-init`, or nothing | found |
 //! | nothing | `server` without a token | refused: K3s begins a new, lone datastore here |
 //! | nothing | `server` naming this server itself | refused |
-//! | nothing | `server` and `cluster-init` | refused: a cluster founded by mistake is expensive |
+//! | nothing | `server` and `cluster-init` | refused: a cluster bootstrapped by mistake is expensive |
 //! | nothing | `datastore-endpoint` | refused: this daemon is the datastore |
 //! | nothing | `cluster-reset` | refused, unless a backup is named |
 //! | nothing | a line that may have been meant to be one of these | refused: see `config::founding` |
-//! | nothing | a token that nobody could join with | refused |
+//! | nothing | a token that no server could join with | refused |
 //!
 //! Pure: a configuration and what the disk says in, a plan or everything that is wrong out.
 
@@ -116,7 +116,7 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<Plan, P
     })
 }
 
-/// What is still under way is not ignored: a join through `server`, a founding by `cluster-init`.
+/// What is still under way is not ignored: a join through `server`, a bootstrap by `cluster-init`.
 fn ignored(phase: Phase, config: &Config) -> Vec<DatastoreArgument> {
     let founds = phase == Phase::Founding;
     let joins = phase.joins();
@@ -133,8 +133,8 @@ fn ignored(phase: Phase, config: &Config) -> Vec<DatastoreArgument> {
     ignored
 }
 
-/// A token in the configuration with which no cluster can be founded or joined. One in a file is
-/// looked at when it is read: the file may not be there yet.
+/// A token in the configuration with which no cluster can be bootstrapped or joined. One in a file
+/// is looked at when it is read: the file may not be there yet.
 fn unusable_token(config: &Config, start: &Start) -> Option<Problem> {
     let Some(TokenSource::Inline(secret)) = &config.token else { return None };
     let text = secret.expose();

@@ -17,7 +17,7 @@ use listenfd::ListenFd;
 #[derive(Debug, Default)]
 pub struct Inherited {
     is_some: bool,
-    /// What nobody has taken over yet.
+    /// What has not been taken over yet.
     sockets: Mutex<Vec<TcpListener>>,
 }
 

@@ -5,8 +5,8 @@
 //! [`Listeners::bind`] opens every address or none. [`Listeners::accept`] runs one accept loop per
 //! address and yields established [`Connection`]s as a stream, ready for tonic's
 //! `serve_with_incoming_shutdown` and for `telemetry::http`. A TLS handshake runs in a task of its
-//! own, so a client that stalls in it delays nobody. [`Places`] is the pure part: it counts and
-//! says yes or no.
+//! own, so a client that stalls in it delays no other client. [`Places`] is the pure part: it
+//! counts and says yes or no.
 //!
 //! [`Listeners::accept_peers`] is for port 2380, where two kinds of callers come: nodes, and
 //! newcomers that have only a token. What a caller asks for in its first message (ALPN) decides
@@ -66,8 +66,8 @@ pub use places::{Caps, Place, Places};
 /// A client has this long to finish its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When a port is closed, those who are in the middle of their handshake have this long. Everybody
-/// else on that server waits for them.
+/// When a port is closed, those who are in the middle of their handshake have this long. The
+/// server's shutdown waits for them.
 const COMING_THROUGH: Duration = Duration::from_millis(200);
 
 /// From the end of a handshake until the client has been greeted by HTTP/2.
@@ -104,7 +104,7 @@ pub enum Security {
     /// Nothing, on any address: for metrics and health, which have no secrets
     /// (`etcd-expose-metrics`).
     PlainReadOnly,
-    /// The port is taken, but nobody is let in before [`Listeners::with_tls`].
+    /// The port is taken, but no connection is let in before [`Listeners::with_tls`].
     ClosedUntilTls,
 }
 
@@ -162,7 +162,7 @@ pub enum ListenError {
 }
 
 impl ListenError {
-    /// Where nobody can be heard now.
+    /// The address that could not be opened.
     pub const fn address(&self) -> SocketAddr {
         match self {
             Self::PlainExposed { address, .. }
@@ -378,7 +378,7 @@ pub struct Door {
 }
 
 impl Door {
-    /// Lets nobody in any more, and returns when those who were in the middle of it have come
+    /// Accepts no more connections, and returns when those who were in the middle of it have come
     /// through: a client whose connection is cut there waits a second before it tries again.
     pub async fn close(self) {
         self.closing.send_replace(true);
@@ -570,7 +570,7 @@ impl Acceptor {
         self.metrics.accepted.inc();
         let open = Open { _place: place, gauge: self.metrics.open.clone() };
         open.gauge.inc();
-        // The server may have stopped meanwhile; then nobody wants this connection.
+        // The server may have stopped meanwhile; then this connection is dropped.
         let outbox = Outbox::new(&outbox::PLACES);
         let connection = Connection { io, outbox, info: caller, unwanted, _open: open };
         let _unwanted = to.send(connection).await.is_err();
@@ -700,7 +700,7 @@ impl AsyncWrite for Connection {
         let this = &mut *self;
         match &mut this.io {
             Io::Plain(stream) => this.outbox.poll_write(stream, cx, slices),
-            // A duct gathers by itself, and its writer does not read.
+            // A raw stream gathers by itself, and its writer does not read.
             Io::Tls(stream) if this.info.is_raw_stream => {
                 Pin::new(stream).poll_write_vectored(cx, slices)
             }

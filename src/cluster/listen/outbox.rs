@@ -12,8 +12,8 @@
 //!
 //! - What is held leaves when the connection runs the next time, if it was flushed. An [`Outbox`]
 //!   wakes the connection for that.
-//! - All connections together gather no more than [`PLACES`] allow, because nobody else counts
-//!   these bytes. Who finds no place writes directly.
+//! - All connections together gather no more than [`PLACES`] allow, because no other budget counts
+//!   these bytes. A connection that finds no place writes directly.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -118,7 +118,7 @@ impl Outbox {
     ) -> Poll<io::Result<()>> {
         if self.bytes.is_empty() {
             ready!(Pin::new(to).poll_flush(cx))?;
-            // What comes next is gathered anew.
+            // What comes next is gathered again.
             self.has_waited = false;
             return Poll::Ready(Ok(()));
         }

@@ -8,8 +8,8 @@
 //! # Invariants
 //!
 //! - An established connection never makes room for another one, and no number of unfinished
-//!   handshakes takes its place; except where nobody proves anything by a handshake
-//!   ([`Caps::yields_after`]): there the network that holds most places gives one back, its oldest.
+//!   handshakes takes its place; except where a handshake proves nothing ([`Caps::yields_after`]):
+//!   there the network that holds most places gives one back, its oldest.
 //! - When too many handshakes are open, the oldest ends and the newest may try: a quick client gets
 //!   in, even while others do nothing but open connections.
 //! - Memory is bounded by the caps.
@@ -80,7 +80,7 @@ impl Caps {
 const FAILURES_MAX: u32 = 64;
 const FAILURE_FORGIVEN: Duration = Duration::from_millis(125);
 
-/// Addresses share this many counters by chance: no caller can make the table grow.
+/// Addresses share this many counters at random: no caller can make the table grow.
 const BUCKETS: usize = 512;
 
 /// The connections of one port. Clones share the counts.
@@ -132,7 +132,7 @@ pub struct Place {
 }
 
 impl Places {
-    /// Nobody is connected.
+    /// Without any connection.
     pub fn new(caps: Caps) -> Self {
         let counts = Counts {
             established: 0,
@@ -356,7 +356,7 @@ impl Failures {
         }
     }
 
-    /// A network of IPv6 counts as one address: everybody in it has as many as they like.
+    /// A network of IPv6 counts as one address: every host in it has as many as it likes.
     fn bucket(&mut self, address: IpAddr) -> Option<&mut Bucket> {
         let network = match address {
             IpAddr::V4(address) => u64::from(address.to_bits()),

@@ -16,7 +16,7 @@ const LISTEN: &str = "0A";
 /// The holder of the port, as far as it can be seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// A process of our own user, or of anyone's if we are root.
+    /// A process of our own user, or of any user if we are root.
     Process {
         /// Its id.
         pid: u32,

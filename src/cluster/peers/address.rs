@@ -157,7 +157,7 @@ impl AddressBook {
         self.hints = hints.to_vec();
     }
 
-    /// What people call the node; empty as long as nobody has said.
+    /// What people call the node; empty as long as it is not known.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -185,7 +185,7 @@ impl AddressBook {
         self.good.into_iter().chain(called_from).collect()
     }
 
-    /// Somebody else answered here. True if that is news.
+    /// Another node answered here. True if that is news.
     pub fn stranger(&mut self, address: SocketAddr, who: &str) -> bool {
         if self.good == Some(address) {
             self.good = None;

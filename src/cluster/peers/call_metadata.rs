@@ -102,7 +102,7 @@ impl CallMetadata {
         Self::of_fields(|name| headers.get(name)?.to_str().ok())
     }
 
-    /// For a duct, which has no headers.
+    /// For a raw stream, which has no headers.
     pub(super) fn to_lines(&self) -> Bytes {
         self.fields().map(|(name, value)| format!("{name}: {value}\n")).concat().into()
     }

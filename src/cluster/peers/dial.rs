@@ -1,7 +1,7 @@
 //! Opens one connection: TCP, TLS, HTTP/2, greeting.
 //!
 //! A connection is made once. When it ends, calls on it fail; the next connection is dialled and
-//! checked anew.
+//! checked again.
 
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -55,7 +55,7 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Everything up to the answer of the greeting. Generous: a Pi 3 under load takes a while to sign.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The header by which the answer to a greeting offers ducts. Earlier releases lack it.
+/// The header by which the answer to a greeting offers raw streams. Earlier releases lack it.
 pub(super) const RAW_STREAM_OFFER: &str = "k3s-duct";
 
 /// Connects and finishes the handshake. The caller limits the time.
@@ -150,9 +150,9 @@ impl<S> Service<Uri> for Once<S> {
 /// Why there is no connection to a place.
 #[derive(Debug)]
 pub(super) enum Miss {
-    /// Nobody answered, or not to the end.
+    /// No server answered, or not to the end.
     Failed(String),
-    /// Somebody else answered: another node of the cluster, perhaps.
+    /// Another server answered: another node of the cluster, perhaps.
     Stranger(String, Option<NodeId>),
     /// The node answered, and wants nothing to do with this one.
     Refused(Refused),

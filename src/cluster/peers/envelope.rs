@@ -20,7 +20,7 @@ pub(super) fn message(body: Bytes) -> Envelope {
     Envelope { body, ..Envelope::default() }
 }
 
-/// The proper end of a stream: the caller's, and in a duct the callee's too.
+/// The proper end of a stream: the caller's, and in a raw stream the callee's too.
 pub(super) fn last() -> Envelope {
     Envelope { last: true, ..Envelope::default() }
 }

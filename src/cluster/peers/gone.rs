@@ -7,8 +7,8 @@
 //!
 //! # Invariants
 //!
-//! - Nobody is taken for gone who has a connection to us, who never had one, or who answers at any
-//!   place where it was found before.
+//! - No node is taken for gone that has a connection to us, that never had one, or that answers at
+//!   any place where it was found before.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -43,14 +43,14 @@ const KNOCKS: [Duration; 3] =
 /// What came of a knock at one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Knock {
-    /// The host is there, and nobody listens.
+    /// The host is there, and no process listens.
     Refused,
     Opened,
     /// No answer: it proves nothing.
     QuorumLoss,
 }
 
-/// Where a node was found before; `None` if nobody knows it.
+/// Where a node was found before; `None` if it is unknown.
 type Places<'a> = dyn Fn() -> Option<Vec<SocketAddr>> + Send + Sync + 'a;
 
 /// Completes when the process of `node` has ended.

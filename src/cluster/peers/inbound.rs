@@ -21,7 +21,7 @@ impl Inbound {
     /// A node has connected.
     pub(super) fn opened(&self, node: NodeId, leash: Leash) {
         let mut doors = lock(&self.leashes);
-        // Those that closed are forgotten when somebody comes, so the map is no larger than the
+        // Those that closed are forgotten when a new one is added, so the map is no larger than the
         // port's caps.
         doors.retain(|_, leashes| {
             leashes.retain(|leash| !leash.has_ended());

@@ -27,7 +27,7 @@ pub struct JoinConnection {
     /// The certificates shown, the node's own first. Proven is only that the other end has the
     /// first one's key: see [`pki::introduced`].
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the other end knows too if nobody sits in between.
+    /// What the other end knows too if no attacker sits in between.
     pub binding: ChannelBinding,
 }
 

@@ -32,8 +32,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// An attempt ends after this, whatever is still open.
 const ATTEMPT_MAX: Duration = Duration::from_secs(12);
 
-/// A host name has this long to become an address. mDNS for a name that nobody has takes as long as
-/// it is given.
+/// A host name has this long to become an address. mDNS for a name that no host has takes as long
+/// as it is given.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Addresses taken of one name.
@@ -49,7 +49,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// What a connection is for. Bulk never delays a heartbeat, because it has a connection of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    /// Calls, and streams that have no duct.
+    /// Calls, and streams that have no raw stream.
     Calls,
     /// Snapshots.
     Bulk,
@@ -113,7 +113,7 @@ enum State {
     Down,
     Dialing(Dialing),
     Up(Arc<Link>),
-    /// Nobody wants a connection any more.
+    /// No caller wants a connection any more.
     Forgotten,
 }
 
@@ -215,7 +215,7 @@ impl Peer {
         self.wake();
     }
 
-    /// Ends the connections there are. Whoever needs one makes another.
+    /// Ends the connections there are. A call that needs one makes another.
     pub(super) fn hang_up(&self) {
         for purpose in [Use::Calls, Use::Bulk] {
             if let State::Up(link) = &self.lane(purpose).state {
@@ -227,7 +227,7 @@ impl Peer {
     /// Ends everything, for ever.
     pub(super) fn forget(&self) {
         for purpose in [Use::Calls, Use::Bulk] {
-            // Under one lock: nobody may connect again in between.
+            // Under one lock: no call may connect again in between.
             let mut lane = self.lane(purpose);
             if let State::Up(link) = std::mem::replace(&mut lane.state, State::Forgotten) {
                 link.cut();
@@ -391,7 +391,7 @@ impl Peer {
         let host = host.to_owned();
         let looking_up = tokio::spawn(async move {
             let found = names::addresses(&host, port).await;
-            // Kept until the resolver has come back, however long nobody waits any more.
+            // Kept until the resolver has come back, even if the caller has stopped waiting.
             drop(permit);
             found.map(|mut addresses| {
                 addresses.truncate(ADDRESSES_PER_NAME_MAX);
@@ -440,8 +440,8 @@ async fn probe(peer: Weak<Peer>, link: Weak<Link>) {
     }
 }
 
-/// How long to wait after so many failures: doubling, and between half and the whole of it by
-/// chance, so that nodes that lost each other at the same moment do not come back at the same
+/// How long to wait after so many failures: doubling, and between half and the whole of it at
+/// random, so that nodes that lost each other at the same moment do not come back at the same
 /// moment.
 fn pause(failures: u32, chance: u64) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };

@@ -21,8 +21,8 @@
 //!
 //! - The certificate proves the identity of the other end, never the address.
 //! - Nothing waits for ever: calls have deadlines, connections have pings.
-//! - What is received and not read yet is bounded by HTTP/2's windows, or a duct's socket, and one
-//!   message per stream.
+//! - What is received and not read yet is bounded by HTTP/2's windows, or a raw stream's socket,
+//!   and one message per stream.
 //!
 //! # Not here
 //!

@@ -101,7 +101,7 @@ type Arrived = Result<Envelope, String>;
 
 type Replies = BoxStream<Result<Bytes, Refused>>;
 
-/// Answers gRPC and ducts.
+/// Answers gRPC and raw streams.
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) answer: Arc<dyn Answer>,
@@ -229,7 +229,7 @@ pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item =
     stream::iter([first]).chain(replies).map(envelope::answer)
 }
 
-/// Lets a stream that nobody needs any more come to its end.
+/// Lets a stream that is no longer needed come to its end.
 pub(super) async fn run_out(rest: impl Stream) {
     if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
         tracing::debug!("a stream was dropped whose caller had gone");

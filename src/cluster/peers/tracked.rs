@@ -1,5 +1,5 @@
-//! A byte stream that knows whether somebody still wants it: to cut connections that others hold,
-//! and to hear when they end.
+//! A byte stream that knows whether it is still wanted: to cut connections that others hold, and to
+//! hear when they end.
 
 use std::convert::Infallible;
 use std::future::Future;

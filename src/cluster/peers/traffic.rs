@@ -59,7 +59,7 @@ impl Traffic {
         self.received_failures.fetch_add(1, Relaxed);
     }
 
-    /// Somebody else answered where the node was looked for.
+    /// Another server answered where the node was looked for.
     pub(super) fn stranger(&self) {
         self.strangers.fetch_add(1, Relaxed);
     }

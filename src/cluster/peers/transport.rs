@@ -47,10 +47,10 @@ const NODES_MAX: usize = 256;
 /// A stream is accepted or refused within this; the answer comes from memory.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A duct that is not open by then is done without. Less than a leader waits for its stream.
+/// A raw stream that is not open by then is done without. Less than a leader waits for its stream.
 const RAW_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Greetings that nobody has looked at yet. Of more than these some are forgotten; then openraft
+/// Greetings that have not been read yet. Of more than these some are forgotten; then openraft
 /// finds out at its own pace who is there.
 const GREETINGS: usize = 64;
 
@@ -66,7 +66,7 @@ pub(super) struct Shared {
     /// Connections of others to us.
     pub(super) doors: Inbound,
     greetings: broadcast::Sender<NodeId>,
-    /// Whether this node answers nobody any more.
+    /// Whether this node has stopped answering.
     closed: watch::Sender<bool>,
     /// Processes that were told that their release does not fit, each node's last.
     refused: Mutex<HashMap<NodeId, u64>>,
@@ -79,7 +79,7 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Knows nobody yet. `member` is this node as others shall reach it, see [`Peers::announce`].
+    /// Knows no peer yet. `member` is this node as others shall reach it, see [`Peers::announce`].
     pub fn new(
         pki: Pki,
         call_metadata: CallMetadata,
@@ -149,7 +149,7 @@ impl Peers {
     }
 
     /// Ends all connections to and from a node that was removed. Calls to it fail from now on; it
-    /// may still call, and is told why nobody listens.
+    /// may still call, and is told why it is refused.
     pub fn forget(&self, node: NodeId) {
         let peer = lock(&self.0.peers).get(&node).cloned();
         if let Some(peer) = peer {
@@ -227,7 +227,7 @@ impl Shared {
         book.learn(locations);
         drop(book);
         peer.has_called();
-        // Nobody may be interested.
+        // There may be no receiver.
         drop(self.greetings.send(node));
     }
 
@@ -366,7 +366,7 @@ async fn call(
                 peer.traffic.received(reply.len());
                 return Ok(reply);
             }
-            // It had ended before and nobody had noticed.
+            // It had ended before and that had gone unnoticed.
             Ok(Err(status)) if dial::was_not_sent(&status) => link.cut(),
             Ok(Err(status)) => return Err(CallError::Interrupted(dial::reason(&status))),
             Err(_) => return Err(CallError::Interrupted("no answer in time".to_owned())),
@@ -378,7 +378,7 @@ fn too_large(bytes: usize) -> Refused {
     Refused::Malformed(format!("found {bytes} bytes, expected at most {MESSAGE_BYTES_MAX}"))
 }
 
-/// Through a duct if one is to be had, else as any stream.
+/// Through a raw stream if one is to be had, else as any stream.
 async fn lasting_stream(
     peer: &Arc<Peer>,
     method: StreamMethod,
@@ -452,7 +452,7 @@ enum Stage {
 }
 
 /// What the caller sends: the opening, then, once that is accepted, the messages and the proper
-/// end. When nobody reads the replies any more it stops without the proper end.
+/// end. When the replies are no longer read it stops without the proper end.
 struct Outgoing {
     stage: Stage,
     accepted: oneshot::Receiver<()>,

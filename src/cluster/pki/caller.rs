@@ -7,7 +7,7 @@ use rustls::{ConnectionCommon, Error};
 
 use super::Identity;
 
-/// What both ends of one TLS connection know and nobody else can: from RFC 8446's exporter.
+/// What both ends of one TLS connection know and no third party can: from RFC 8446's exporter.
 const BINDING_LABEL: &[u8] = b"EXPORTER-k3s-server-join";
 
 /// Equal at both ends of one TLS connection, different for every other connection. An attacker in

@@ -33,8 +33,8 @@ fn error(path: &Path, what: impl ToString) -> ClientFilesError {
     ClientFilesError { path: path.to_owned(), what: what.to_string() }
 }
 
-/// The server's certificate is checked as any etcd client does: signed by the authority, and for
-/// the name that is called.
+/// The server's certificate is checked as any etcd client does: signed by the CA, and for the name
+/// that is called.
 pub fn call_with_files(
     paths: &Paths,
     clock: CertificateClock,
@@ -55,8 +55,7 @@ pub fn call_with_files(
     Ok(Arc::new(config))
 }
 
-/// For a server of K3s, which knows callers by a password: only the authority counts, given in PEM
-/// form.
+/// For a server of K3s, which knows callers by a password: only the CA counts, given in PEM form.
 pub fn call_with_authority(
     authority: &[u8],
     clock: CertificateClock,

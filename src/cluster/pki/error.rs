@@ -53,12 +53,12 @@ pub enum PkiError {
         /// The key file.
         key: PathBuf,
     },
-    /// Another authority signed it.
+    /// Another CA signed it.
     #[error("{certificate} was not signed by {authority}")]
     WrongAuthority {
         /// The certificate file.
         certificate: PathBuf,
-        /// The authority's certificate file.
+        /// The CA's certificate file.
         authority: PathBuf,
     },
     /// It belongs to another cluster, node or role.
@@ -80,16 +80,16 @@ pub enum PkiError {
         /// The time it was compared with.
         now: i64,
     },
-    /// There are certificates but not the authority that signed them.
+    /// There are certificates but not the CA that signed them.
     #[error("{path} is missing, but certificates signed by it are there")]
     AuthorityMissing {
-        /// Where the authority's certificate belongs.
+        /// Where the CA's certificate belongs.
         path: PathBuf,
     },
-    /// A certificate has to be made and the authority's key is not on this node.
+    /// A certificate has to be made and the CA's key is not on this node.
     #[error("{path} is missing, and {certificate} cannot be made without it")]
     AuthorityKeyMissing {
-        /// Where the authority's key belongs.
+        /// Where the CA's key belongs.
         path: PathBuf,
         /// The certificate that is needed.
         certificate: PathBuf,
@@ -120,7 +120,7 @@ impl PkiError {
                 "run `chmod 600 {}`; if others had accounts on this machine, make new certificates",
                 path.display()
             ),
-            // What signs all others is the same on every server, and cannot be made anew.
+            // What signs all others is the same on every server, and cannot be made again.
             Self::KeyDamaged { path, .. } | Self::CertificateDamaged { path, .. }
                 if path.file_stem().is_some_and(|name| name == "ca") =>
             {

@@ -86,7 +86,7 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiE
     Ok(Some(bytes))
 }
 
-/// The same for a private key: refused if anyone but the owner may read it.
+/// The same for a private key: refused if any user but the owner may read it.
 pub(super) fn read_secret(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
     let Some(bytes) = read(disk, path)? else { return Ok(None) };
     match disk.mode(path).map_err(failed(path, "looked up"))? {

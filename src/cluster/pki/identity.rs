@@ -9,7 +9,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use k3s_server_base::types::{ClusterId, NodeId};
 
-/// Our own URI scheme: nobody else's certificates can carry it by accident.
+/// Our own URI scheme: foreign certificates do not carry it by accident.
 const SCHEME: &str = "k3s-server://";
 
 /// What a certificate is for. Each role opens one door only.
@@ -125,7 +125,7 @@ impl Identity {
     }
 }
 
-/// The URI in the authority's own certificate.
+/// The URI in the CA's own certificate.
 pub(super) fn authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}/authority")
 }
@@ -151,7 +151,7 @@ pub enum WrongIdentity {
     /// It does not say whose it is.
     #[error("the certificate has no usable `k3s-server://` name: {0}")]
     Unnamed(String),
-    /// It says so, and it is someone else's.
+    /// The certificate names another owner.
     #[error("the certificate is {found}, expected {expected}")]
     Other {
         /// Whose it is.

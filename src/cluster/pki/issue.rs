@@ -18,7 +18,7 @@ use super::identity::authority_uri;
 use super::validity::{AUTHORITY_LIFE, Facts, LEAF_LIFE, NOT_BEFORE};
 use super::{Identity, Names, Role};
 
-/// A number that no two certificates of an authority share.
+/// A number that no two certificates of a CA share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Serial(pub(super) [u8; 16]);
 
@@ -36,7 +36,7 @@ pub(super) fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// The authority's certificate, signed with its own key, in PEM.
+/// The CA's certificate, signed with its own key, in PEM.
 pub(super) fn authority(
     key: &KeyPair,
     cluster: ClusterId,
@@ -53,7 +53,7 @@ pub(super) fn authority(
 
 /// What signs a node's certificate.
 pub(super) struct Signer<'a> {
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub(super) certificate: &'a CertificateDer<'a>,
     /// Its key.
     pub(super) key: KeyPair,

@@ -7,10 +7,10 @@
 //!
 //! | file | what | who reads it |
 //! |---|---|---|
-//! | `ca.crt`, `ca.key` | the cluster's authority, ten years; the key only on the node that founded it | clients trust `ca.crt`; its hash is in the join token |
+//! | `ca.crt`, `ca.key` | the cluster's CA, ten years; every server has the key | clients trust `ca.crt`; its hash is in the join token |
 //! | `server.crt`, `server.key` | port 2379 | this daemon |
 //! | `peer.crt`, `peer.key` | port 2380, both directions | this daemon |
-//! | `client.crt`, `client.key` | to talk to port 2379 | etcdctl, upstream k3s, our own commands |
+//! | `client.crt`, `client.key` | to talk to port 2379 | etcdctl, K3s, our own commands |
 //!
 //! Every certificate names its owner in one URI, `k3s-server://<cluster>/<role>/<node>`, ids in
 //! hexadecimal ([`Identity`]). Addresses and host names are there for clients that check them;
@@ -23,8 +23,8 @@
 //!
 //! - A certificate always matches its key, whenever the power fails: a key is durable before its
 //!   certificate is made, and renewal keeps the key and replaces one file by rename.
-//! - The authority is made once. With any other certificate present and `ca.crt` missing we stop: a
-//!   second authority would invalidate the tokens and certificates that people hold.
+//! - The CA is made once. With any other certificate present and `ca.crt` missing we stop: a second
+//!   CA would invalidate the tokens and certificates that people hold.
 //! - A role opens only its own door: server, peer and client certificates are refused on each
 //!   other's ports, in the handshake.
 //! - No certificate is refused because this board has no clock: see [`validity`].

@@ -31,7 +31,7 @@ impl Names {
         }
     }
 
-    /// No names at all: for certificates that nobody is called by.
+    /// No names at all: for certificates that no server presents.
     pub(super) const fn none() -> Self {
         Self { hosts: BTreeSet::new(), addresses: BTreeSet::new() }
     }

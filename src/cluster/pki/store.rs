@@ -33,7 +33,7 @@ pub struct Issued {
 /// The files a client needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub authority: PathBuf,
     /// The certificate.
     pub certificate: PathBuf,
@@ -66,8 +66,8 @@ impl Pki {
     /// Makes what is missing, renews what is due, checks everything and loads it.
     ///
     /// Called at every start. If a start was interrupted anywhere in here, the next call finishes
-    /// the work: a key is durable before the certificate for it is made, and the authority before
-    /// anything it signs. What was issued is returned for the journal.
+    /// the work: a key is durable before the certificate for it is made, and the CA before anything
+    /// it signs. What was issued is returned for the journal.
     pub async fn establish(
         env: &Env,
         dir: &Path,
@@ -96,9 +96,9 @@ impl Pki {
         Ok((Self(Arc::new(Inner { dir, authority, tls, pairs })), all_issued))
     }
 
-    /// Keeps the authority that a server of the cluster has given to this one, with its key, so
-    /// that [`Self::establish`] can issue this node's certificates. Replaces an authority that is
-    /// there: see `join::adopt` for when that is right.
+    /// Keeps the CA that a server of the cluster has given to this one, with its key, so that
+    /// [`Self::establish`] can issue this node's certificates. Replaces a CA that is there: see
+    /// `join::adopt` for when that is right.
     ///
     /// Checked first, and nothing is written otherwise: one certificate, of this cluster, not
     /// expired, and the key signs what it verifies.
@@ -118,7 +118,7 @@ impl Pki {
         files::write(&*env.disk, &dir.authority_certificate(), certificate_pem).await
     }
 
-    /// Removes an authority that was adopted and not used yet.
+    /// Removes a CA that was adopted and not used yet.
     pub fn forget(env: &Env, dir: &Path) -> Result<(), PkiError> {
         let owner = Owner { cluster: ClusterId::default(), node: NodeId::default() };
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
@@ -130,7 +130,7 @@ impl Pki {
     }
 
     /// Issues what has become due, with `names` as the names that are wanted now. New handshakes
-    /// use it at once. On a node without the authority's key nothing is issued.
+    /// use it at once. On a node without the CA's key nothing is issued.
     pub async fn renew(&self, names: &Names) -> Result<Vec<Issued>, PkiError> {
         let Inner { dir, authority, pairs, .. } = &*self.0;
         let mut pairs = pairs.lock().await;
@@ -184,13 +184,13 @@ impl Pki {
         self.0.dir.owner.identity(role)
     }
 
-    /// The authority's certificate as it is on disk.
+    /// The CA's certificate as it is on disk.
     pub fn authority_pem(&self) -> &str {
         &self.0.authority.pem
     }
 
-    /// The authority's key as it is on disk, for a server that has proved that it knows the token;
-    /// `None` on a node without it.
+    /// The CA's key as it is on disk, for a server that has proved that it knows the token; `None`
+    /// on a node without it.
     pub fn authority_key_pem(&self) -> Result<Option<Vec<u8>>, PkiError> {
         let dir = &self.0.dir;
         files::read(&*dir.env.disk, &dir.authority_key())
@@ -241,7 +241,7 @@ fn certified(
     Ok(Arc::new(CertifiedKey::from_der(vec![certificate.clone()], key, &provider)?))
 }
 
-/// The cluster's authority as this node has it.
+/// The cluster's CA as this node has it.
 #[derive(Debug)]
 struct Authority {
     pem: String,
@@ -299,8 +299,8 @@ impl Dir {
                 return Err(PkiError::AuthorityMissing { path });
             }
         }
-        // Nothing signed by it has been written yet, so nobody has seen it: making it now, perhaps
-        // with a key that an interrupted founding left, is safe.
+        // Nothing signed by it has been written yet, so no peer or client has seen it: making it
+        // now, perhaps with a key that an interrupted bootstrap left, is safe.
         let key = self.load_or_make_key(&self.authority_key()).await?;
         let pem = issue::authority(&key, self.owner.cluster, self.serial(), self.now())?;
         files::write(&*self.env.disk, &path, pem.as_bytes()).await?;
@@ -308,7 +308,7 @@ impl Dir {
         self.check_authority(pem, certificate)
     }
 
-    /// Whether this is the authority of the owner's cluster and its key.
+    /// Whether this is the CA of the owner's cluster and its key.
     fn check_offered(&self, certificate_pem: &[u8], key_pem: &[u8]) -> Result<(), PkiError> {
         let (path, key_path) = (self.authority_certificate(), self.authority_key());
         let count = CertificateDer::pem_slice_iter(certificate_pem).count();
@@ -320,7 +320,7 @@ impl Dir {
         let ends = self.check_certificate(&path, &certificate)?;
         let key = parse_key(&key_path, key_pem)?;
         check_match(&path, &certificate, &key_path, &key)?;
-        // What it says of itself may still be wrong: it has to do what an authority does.
+        // What it says of itself may still be wrong: it has to do what a CA does.
         let probe = issue::new_key()?;
         let signer = Signer { certificate: &certificate, key, ends };
         let owner = self.owner.identity(Role::Peer);
@@ -347,7 +347,7 @@ impl Dir {
         Ok(Authority { pem, certificate, ends, can_sign: key.is_some() })
     }
 
-    /// Whether a certificate is the authority of the owner's cluster, and valid; its last second.
+    /// Whether a certificate is the CA of the owner's cluster, and valid; its last second.
     fn check_certificate(
         &self,
         path: &Path,
@@ -402,7 +402,7 @@ impl Dir {
         Ok((certified(&certificate, &key)?, facts, issued))
     }
 
-    /// Whether to issue. Without the authority's key a certificate is used to its last day.
+    /// Whether to issue. Without the CA's key a certificate is used to its last day.
     fn due(
         &self,
         authority: &Authority,

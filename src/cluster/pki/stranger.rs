@@ -1,10 +1,9 @@
-//! The first TLS connection of a node that trusts no authority yet: the other end is checked
-//! afterwards.
+//! The first TLS connection of a node that trusts no CA yet: the other end is checked afterwards.
 //!
-//! A node that joins has a token, not the cluster's authority. It takes whatever certificates the
-//! other end shows, makes sure only that the other end has the key of the first one, and then
-//! compares the authority in the chain with the hash in its token ([`introduced`]). Until that,
-//! nothing secret may be said.
+//! A node that joins has a token, not the cluster's CA. It takes whatever certificates the other
+//! end shows, makes sure only that the other end has the key of the first one, and then compares
+//! the CA in the chain with the hash in its token ([`introduced`]). Until that, nothing secret may
+//! be said.
 
 use std::sync::Arc;
 
@@ -37,11 +36,11 @@ pub fn call_stranger() -> Result<Arc<ClientConfig>, Error> {
     Ok(Arc::new(config))
 }
 
-/// The other end's identity, if `authority_pem` is a cluster's authority and has signed the first
+/// The other end's identity, if `authority_pem` is a cluster's CA and has signed the first
 /// certificate of `chain`.
 ///
-/// Says nothing about whether that authority is the one that was meant: compare its hash with the
-/// token first.
+/// Says nothing about whether that CA is the one that was meant: compare its hash with the token
+/// first.
 pub fn introduced(
     chain: &[CertificateDer<'_>],
     authority_pem: &[u8],

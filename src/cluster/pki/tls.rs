@@ -115,8 +115,8 @@ impl ResolvesServerCert for LiveCertificate {
     }
 }
 
-/// The same certificate with the authority's behind it: a newcomer that does not have that yet
-/// compares it with the token's hash.
+/// The same certificate with the CA's behind it: a newcomer that does not have that yet compares it
+/// with the token's hash.
 #[derive(Debug)]
 struct Introduced {
     live: Arc<LiveCertificate>,

@@ -8,8 +8,8 @@
 //!   clock that is behind never makes one "not yet valid".
 //! - The time used for every check is never before [`RELEASED`], the date of this release
 //!   ([`CertificateClock`]). While the clock is unset, an expired certificate may pass; its key
-//!   still has to be right and its authority ours. That is the price for a cluster that comes up
-//!   after a power cut, and it ends when the clock is set.
+//!   still has to be right and its CA ours. That is the price for a cluster that comes up after a
+//!   power cut, and it ends when the clock is set.
 //! - A certificate issued while the clock is unset counts from the release date. Renewal looks at
 //!   the clock every hour, so it is replaced soon after the clock jumps forward.
 
@@ -33,10 +33,10 @@ pub const RELEASED: i64 = 1_793_491_200;
 /// 2020-01-01: the first second of every certificate.
 pub const NOT_BEFORE: i64 = 1_577_836_800;
 
-/// Life of the authority: ten years.
+/// Lifetime of the CA: ten years.
 pub const AUTHORITY_LIFE: i64 = 3_653 * DAY;
 
-/// Life of a node's certificates: one year.
+/// Lifetime of a node's certificates: one year.
 pub const LEAF_LIFE: i64 = 365 * DAY;
 
 /// A certificate is renewed when less than this is left.
@@ -131,8 +131,8 @@ pub(super) struct Facts {
     pub(super) names: Names,
 }
 
-/// Whether a certificate is due. The authority's own end limits what a new one could gain: a
-/// certificate that already lasts as long as its authority is left alone.
+/// Whether a certificate is due. The CA's own end limits what a new one could gain: a certificate
+/// that already lasts as long as its CA is left alone.
 pub(super) fn due(facts: &Facts, wanted: &Names, authority_ends: i64, now: i64) -> Option<Due> {
     let left = facts.not_after.saturating_sub(now);
     if left < RENEWAL_WINDOW && (facts.not_after < authority_ends || left < 0) {
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(due(&facts(LEAF_LIFE), &wanted, FAR, RELEASED), Some(Due::NamesChanged));
     }
 
-    /// Otherwise the last months of an authority would issue a new certificate every hour.
+    /// Otherwise the last months of a CA would issue a new certificate every hour.
     #[test]
     fn certificate_that_lasts_as_long_as_its_authority_is_left_alone() {
         let wanted = Names::loopback();

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //!
-//! - A leader that restarts is elected anew (`enable_leader_restore` off), a constant.
+//! - A leader that restarts is elected again (`enable_leader_restore` off), a constant.
 //! - A proposal that may have entered the log is never offered again.
 //! - The log is purged only up to a checkpoint that is durable.
 //! - No answer promises what a power cut would undo (`promise`).
@@ -155,7 +155,7 @@ pub struct Status {
     pub leader: Option<NodeId>,
     /// End of its log.
     pub last_index: LogIndex,
-    /// Known to be on a majority.
+    /// Known to be on a quorum.
     pub committed: LogIndex,
     /// In the store.
     pub applied: LogIndex,
@@ -181,7 +181,7 @@ impl Status {
             && (Arc::ptr_eq(members, &other.members) || members == &other.members)
     }
 
-    /// Whether `id` is a member, and nobody takes that back.
+    /// Whether `id` is a member, and that cannot be taken back.
     pub fn has_admitted(&self, id: NodeId) -> bool {
         self.settled && self.member(id).is_some()
     }
@@ -233,6 +233,6 @@ pub struct AppliedBatch {
 pub trait Follow: Send + Sync + 'static {
     /// These entries are applied and readable.
     fn applied(&self, batch: &AppliedBatch);
-    /// The store was replaced by a snapshot: read it anew.
+    /// The store was replaced by a snapshot: read it again.
     fn restored(&self, revision: Revision);
 }

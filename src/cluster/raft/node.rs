@@ -47,8 +47,8 @@ use k3s_server_store::wal::Wal;
 pub struct Options {
     /// How often the leader says that it is there.
     pub heartbeat: Duration,
-    /// A follower stands for election after a silence of `election_max` and a time by chance
-    /// between both: openraft gives a leader a lease of `election_max` first.
+    /// A follower stands for election after a silence of `election_max` and a random time between
+    /// both: openraft gives a leader a lease of `election_max` first.
     pub election_min: Duration,
     /// See above. So a leader that died is replaced within twice this, and the time a vote takes.
     pub election_max: Duration,
@@ -160,7 +160,7 @@ fn raft_config(
         heartbeat_interval: millis(options.heartbeat),
         election_timeout_min: millis(options.election_min),
         election_timeout_max: election_max,
-        // A leader that restarts must be elected anew. With openraft's default it resumes in the
+        // A leader that restarts must be elected again. With openraft's default it resumes in the
         // same term and gives the log ids of entries it lost before its own flush to other
         // commands: two members then hold different commands under one log id, for ever.
         enable_leader_restore: Some(is_planted(Mutant::LeaderRestored)),
@@ -304,7 +304,7 @@ impl Node {
         Ok(())
     }
 
-    /// Stands for election at once if this node is the only voter: nobody else could be asked.
+    /// Stands for election at once if this node is the only voter: there is no peer to ask.
     pub async fn elect_if_alone(&self) -> Result<(), StartError> {
         let raft = &self.shared.raft;
         let id = self.shared.id.get();
@@ -505,7 +505,7 @@ impl Node {
                 std::thread::park();
             }
         });
-        // Nobody answers any more.
+        // Raft no longer answers.
         drop(hung.await);
     }
 

@@ -1,5 +1,4 @@
-//! Counts votes: whether a majority has said yes, and whether one is left after a change of
-//! members.
+//! Counts votes: whether a quorum has said yes, and whether one is left after a change of members.
 //!
 //! # Invariants
 //!
@@ -12,7 +11,7 @@ use std::fmt;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::NodeId;
 
-/// How many of `voters` are a majority.
+/// How many of `voters` are a quorum.
 pub(super) const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -24,7 +23,7 @@ pub(super) enum Verdict {
     Open,
     /// A majority of each set said yes.
     Won,
-    /// No majority can say yes any more.
+    /// No quorum can say yes any more.
     Lost,
 }
 
@@ -37,7 +36,7 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Nobody has answered yet.
+    /// No voter has answered yet.
     pub(super) const fn new(sets: Vec<BTreeSet<NodeId>>) -> Self {
         Self { sets, yes: BTreeSet::new(), no: BTreeSet::new() }
     }

@@ -3,8 +3,8 @@
 //!
 //! Raft cannot do this, and must not: whatever the lost cards acknowledged after this node last
 //! heard of them is gone. What is done instead is written as what a leader of a new term would have
-//! written: a vote, and at the log's end a membership of one, then the retirement of everybody
-//! else. The next start elects itself and commits all of it.
+//! written: a vote, and at the log's end a membership of one, then the retirement of all other
+//! members. The next start elects itself and commits all of it.
 //!
 //! # Invariants
 //!
@@ -56,7 +56,7 @@ pub enum ResetError {
     Failed(#[from] Failed),
 }
 
-/// Writes the log's end anew, so that the next start is alone. The node must not be running.
+/// Writes the log's end again, so that the next start is alone. The node must not be running.
 /// Returns the members that were left behind.
 pub async fn only_member(
     wal: &Wal,

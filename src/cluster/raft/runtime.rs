@@ -1,7 +1,7 @@
-//! The runtime openraft runs on: tokio's, with chance that a test can fix.
+//! The runtime openraft runs on: tokio's, with randomness that a test can fix.
 //!
 //! openraft draws its election timeouts from its runtime's generator. A simulation that is to
-//! repeat itself from one seed calls [`seed_this_thread`]; everybody else gets numbers from the
+//! repeat itself from one seed calls [`seed_this_thread`]; otherwise the numbers come from the
 //! kernel.
 
 use std::cell::Cell;
@@ -19,13 +19,13 @@ thread_local! {
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on, what openraft decides by chance on this thread follows from `seed`.
+/// From now on, what openraft decides at random on this thread follows from `seed`.
 #[cfg(any(test, feature = "testkit"))]
 pub fn seed_this_thread(seed: u64) {
     SEEDED.set(Some(seed));
 }
 
-/// openraft's source of chance.
+/// openraft's source of randomness.
 #[derive(Clone, Copy, Debug)]
 pub struct Chance;
 

@@ -42,7 +42,7 @@ const OPTIONS: Options = Options {
     },
 };
 
-/// The runtime's time, which stands still while somebody works.
+/// The runtime's time, which stands still while a task works.
 #[derive(Debug)]
 struct RuntimeClock;
 
@@ -99,7 +99,7 @@ struct Cluster {
     boards: BTreeMap<NodeId, Board>,
 }
 
-/// A card whose barriers take 5 ms, and for ever while it hangs.
+/// A card whose fsyncs take 5 ms, and for ever while it hangs.
 fn card(hangs: &watch::Sender<Option<PathBuf>>) -> FaultDisk {
     let disk = FaultDisk::with_dir(Path::new(DIR));
     let hangs = hangs.subscribe();
@@ -132,7 +132,7 @@ async fn open(env: &Env, node: NodeId) -> (Wal, Store) {
 }
 
 impl Cluster {
-    /// A cluster of so many voters. The first founds it, the others are promoted by the leader.
+    /// A cluster of so many voters. The first bootstraps it, the others are promoted by the leader.
     async fn of(voters: u64, seed: u64) -> Self {
         seed_this_thread(seed);
         let mut cluster = Self { network: Network::new(seed), boards: BTreeMap::new() };
@@ -182,7 +182,7 @@ impl Cluster {
         self.boards[&id].hangs.send_replace(hangs.then(|| DIR.into()));
     }
 
-    /// Cuts a node off from everybody, both ways.
+    /// Cuts a node off from all others, both ways.
     fn isolate(&self, id: NodeId) {
         for other in self.boards.keys().filter(|other| **other != id) {
             self.network.separate(id, *other);
@@ -717,8 +717,8 @@ async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it()
     }
     cluster.network.heal();
     tokio::time::sleep(secs(5)).await;
-    // Two at once, the leader among them: one after the other, and never so that nobody is left to
-    // lead.
+    // Two at once, the leader among them: one after the other, and never so that no voter is left
+    // to lead.
     let leader = cluster.until_leader(|_| true).await;
     let [one, last] = cluster.others(leader)[..] else { unreachable!("three") };
     let both = [leader, one].map(|id| cluster.boards[&id].node.clone());
@@ -799,7 +799,7 @@ async fn what_a_dead_leader_left_undone_is_finished() {
     let cluster = Cluster::of(3, 15).await;
     let leader = cluster.until_leader(|_| true).await;
     let node = &cluster.boards[&leader].node;
-    // It was started once, left, and nobody wrote that down.
+    // It was started once, left, and that was not recorded.
     let boot = wire::Boot { node: 77, epoch: 1, ..Default::default() };
     let change = Some(wire::cluster_change::Change::Boot(boot));
     let boot = Command::Cluster(wire::ClusterChange { change });

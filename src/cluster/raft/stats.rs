@@ -30,7 +30,7 @@ pub struct Stats {
     pub leader_changes: u64,
     /// Linearizable reads that were confirmed, but later than an election takes.
     pub reads_slow: u64,
-    /// Linearizable reads that nobody confirmed.
+    /// Linearizable reads that no quorum confirmed.
     pub reads_failed: u64,
     /// Entries of the log that the start applied again.
     pub replayed_entries: u64,

@@ -85,7 +85,7 @@ impl fmt::Debug for Network {
 }
 
 impl Network {
-    /// A network without anybody.
+    /// A network without any node.
     pub fn new(seed: u64) -> Self {
         let wires = Wires {
             random: Random::new(seed),
@@ -107,7 +107,7 @@ impl Network {
         self.lock().answers.insert(node, answer);
     }
 
-    /// The node is gone: nobody answers for it, and everything under way from or to it is lost.
+    /// The node is gone: nothing answers for it, and everything under way from or to it is lost.
     pub fn leave(&self, node: NodeId) {
         let gone = self.lock().answers.remove(&node);
         // It may own this network; it is dropped without the lock.

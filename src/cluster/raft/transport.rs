@@ -158,7 +158,7 @@ pub trait Transport: Send + Sync + 'static {
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
 
     /// The same for a stream that will carry much, for long. It may take a second more to open, and
-    /// may send requests only while somebody waits for a reply.
+    /// may send requests only while the caller waits for a reply.
     fn lasting_stream(
         &self,
         to: &Member,
@@ -194,7 +194,7 @@ pub trait Transport: Send + Sync + 'static {
         Box::pin(std::future::ready(false))
     }
 
-    /// Ends the connections to that node: whoever waits for its answers hears at once that there
+    /// Ends the connections to that node: calls that wait for its answers hear at once that there
     /// will be none.
     fn hang_up(&self, _node: NodeId) {}
 }
@@ -218,7 +218,7 @@ pub trait Answer: Send + Sync + 'static {
     ) -> BoxStream<Result<Bytes, Refused>>;
 }
 
-/// A transport without anybody at the other end: a cluster of one, before others join.
+/// A transport without a peer at the other end: a cluster of one, before others join.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoPeers;
 

@@ -124,7 +124,7 @@ pub struct Contact {
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
     pub(super) client_urls: Vec<String>,
-    /// As in [`Member`]; 0 for nobody.
+    /// As in [`Member`]; 0 for none.
     pub(super) replaces: u64,
 }
 

@@ -47,7 +47,7 @@ impl Question {
         Some(Self { server: server.clone(), own, listens, local: config.node_ips.clone() })
     }
 
-    /// `None` if nobody answers there, or only this server itself.
+    /// `None` if no server answers there, or only this server itself.
     pub async fn ask(&self, dial: &dyn Dial) -> Option<Named> {
         let (host, port) = (self.server.host(), self.server.join_port());
         let addresses = tokio::time::timeout(ANSWER_TIMEOUT, dial.resolve(host, port)).await;

@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(testkit::wait(finish(&env, dir, next)).unwrap(), (next, None));
     }
 
-    /// A server that has not been filled yet knows the others only from when it joined.
+    /// A server that has not got the data yet knows the others only from when it joined.
     #[test]
     fn server_without_a_membership_still_finds_the_others() {
         let (disk, env, identity) = world(1);

@@ -56,7 +56,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> ResetRefused {
     move |source| ResetRefused::Io { path, source }
 }
 
-/// Refuses a reset beside others that have a majority without this node. `there` are those that
+/// Refuses a reset beside others that have a quorum without this node. `there` are those that
 /// answer.
 pub fn check_others(
     node: NodeId,

@@ -5,7 +5,7 @@
 //! - Nothing is decided here but which nodes to ask, and when: see `verdict`.
 //! - A verdict that no other answer can change ends it at once. The others wait for the members
 //!   that have not answered, a welcome only a little, because one of them may remember more.
-//! - Every round asks all members anew, by the newest membership that an answer has brought, and
+//! - Every round asks all members again, by the newest membership that an answer has brought, and
 //!   also the nodes that call meanwhile: all others may have been replaced while this node was
 //!   away, or while it asks.
 
@@ -149,8 +149,8 @@ impl Hello {
         loop {
             let verdict = self.round().await;
             if verdict == Verdict::Welcome && self.is_anybody_silent() {
-                // After a power cut all start at once, and whoever remembers more may be the last
-                // to open its port.
+                // After a power cut all start at once, and the node that remembers more may be the
+                // last to open its port.
                 let now = self.env.clock.now();
                 if now < *welcome.get_or_insert(now + GRACE) {
                     self.env.clock.sleep(PAUSE_FIRST).await;
@@ -173,7 +173,7 @@ impl Hello {
         }
     }
 
-    /// Whether somebody who may remember this node has not answered.
+    /// Whether a node that may remember this node has not answered.
     fn is_anybody_silent(&self) -> bool {
         let others = self.others.iter().filter(|other| !other.learner);
         !self.own.joining && others.into_iter().any(|other| !self.said.contains_key(&other.id))
@@ -194,8 +194,8 @@ impl Hello {
         );
     }
 
-    /// What to tell the operator, if the majority that this node waits for cannot come: servers
-    /// that have forgotten what they had promised are back under new ids, and ask to be let in.
+    /// What to tell the operator, if the quorum that this node waits for cannot come: servers that
+    /// have forgotten what they had promised are back under new ids, and ask to be let in.
     pub(super) fn stranded(&self) -> Option<String> {
         if self.own.joining {
             return None;
@@ -217,7 +217,7 @@ impl Hello {
         stranded(&members, &forgot, &there)
     }
 
-    /// Asks everybody once. What the others remembered in earlier rounds still counts.
+    /// Asks every known node once. What the others remembered in earlier rounds still counts.
     pub(super) async fn round(&mut self) -> Verdict {
         for said in self.said.values_mut() {
             said.earlier = true;

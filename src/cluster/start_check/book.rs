@@ -51,7 +51,7 @@ pub struct HelloBook {
     led_to: Mutex<Option<LogId>>,
     /// Why this node itself was removed, once another one has said so.
     removed: watch::Sender<Option<String>>,
-    /// Everybody who is a member as far as this node has heard; empty before it is told of any.
+    /// Every node that is a member as far as this node has heard; empty before it is told of any.
     met: RwLock<BTreeSet<NodeId>>,
     /// A member of another cluster that looks for this server.
     former: watch::Sender<Option<Former>>,
@@ -180,8 +180,8 @@ impl HelloBook {
         self.told.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether this node has heard of another one as a member. One that knows no members yet takes
-    /// everybody's word.
+    /// Whether this node has heard of another one as a member. One that knows no members yet
+    /// believes every caller.
     pub fn has_met(&self, node: NodeId) -> bool {
         let met = self.met.read().unwrap_or_else(PoisonError::into_inner);
         met.is_empty() || met.contains(&node)

@@ -2,18 +2,18 @@
 //! older.
 //!
 //! Terms and positions in the log cannot tell: a card image that is put back and serves alone
-//! counts them on, as the cluster that it came from did. What tells is whom a node has heard of.
-//! Whoever is let in is in a membership first and on record for ever, so a node that continues
-//! another one's history knows everybody whom that one knows. And a membership changes only with a
-//! majority of the one before: if no majority was possible without this node, and it does not know
+//! counts them on, as the cluster that it came from did. What tells is whom a node has heard of. A
+//! node that is admitted is in a membership first and on record for ever, so a node that continues
+//! another one's history knows every node that that one knows. And a membership changes only with a
+//! majority of the one before: if no quorum was possible without this node, and it does not know
 //! the change, it has forgotten it.
 //!
 //! | a committed membership shown by another node | this node | it means |
 //! |---|---|---|
-//! | names nobody who is new here | any | nothing: this node is as far, or further |
-//! | names somebody new, and this node | others could change the members without it | it was away; the membership continues its history |
-//! | names somebody new, and this node | no majority was possible without it | its card is an old image |
-//! | names somebody new, and not this node | any | no verdict: it was removed, or the others are a cluster that was reset |
+//! | names no node that is new here | any | nothing: this node is as far, or further |
+//! | names a new node, and this node | others could change the members without it | it was away; the membership continues its history |
+//! | names a new node, and this node | no quorum was possible without it | its card is an old image |
+//! | names a new node, and not this node | any | no verdict: it was removed, or the others are a cluster that was reset |
 //!
 //! Pure.
 
@@ -50,7 +50,7 @@ impl Voters {
 pub enum Shown {
     /// Nothing new.
     Known,
-    /// What happened while this node was away: whoever is in it is to be heard.
+    /// What happened while this node was away: its members are to be heard.
     Continues,
     /// What this node had taken part in, and does not know any more.
     Forgotten,
@@ -74,7 +74,7 @@ pub fn read(node: NodeId, own: &Voters, shown: &Voters, knows: &dyn Fn(NodeId) -
     }
 }
 
-/// Whether the others had a majority without this node.
+/// Whether the others had a quorum without this node.
 pub fn could_change_without(node: NodeId, voters: &Voters) -> bool {
     let without = |config: &BTreeSet<NodeId>| {
         let others = config.iter().filter(|voter| **voter != node).count();

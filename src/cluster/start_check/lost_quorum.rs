@@ -2,7 +2,7 @@
 //! they had promised.
 //!
 //! A card image that is put back makes its server forget; it comes back under a new id, without a
-//! vote, and is let in by the leader. If so many forget at once that the others are no majority,
+//! vote, and is let in by the leader. If so many forget at once that the others are no quorum,
 //! there is no leader to let them in. Nothing unsafe happens, and nothing happens by itself: an
 //! operator has to say whose data counts.
 //!

@@ -127,8 +127,8 @@ fn vote(term: u64, node: u64) -> Vote {
 }
 
 impl Card {
-    /// Everybody's log and state are the same: three voters, a vote in term 1, entries up to 9,
-    /// start 4 of everybody known.
+    /// All nodes have the same log and state: three voters, a vote in term 1, entries up to 9,
+    /// start 4 of every node known.
     async fn new(id: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (env, path) = (host::env(), dir.path());
@@ -257,8 +257,8 @@ async fn one_of_three_waits_and_two_are_enough() {
     assert_eq!(waiting.await.unwrap(), Verdict::Welcome);
 }
 
-/// Two of three were put back from old images and have become others, before this one has asked
-/// anybody. It waits for a majority that cannot come.
+/// Two of three were put back from old images and have become others, before this one has asked any
+/// of them. It waits for a quorum that cannot come.
 #[tokio::test(start_paused = true)]
 async fn majority_that_forgot_is_not_waited_for_in_silence() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
@@ -371,7 +371,7 @@ async fn answer_of_an_earlier_round_welcomes_nobody() {
     assert!(matches!(verdict, Verdict::Amnesia { .. }), "{verdict:?}");
 }
 
-/// Simulated seed 80: while this node was away, everybody it knew was replaced.
+/// Simulated seed 80: while this node was away, every member it knew was replaced.
 #[tokio::test(start_paused = true)]
 async fn members_are_found_that_came_while_this_node_was_away() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));

@@ -11,11 +11,11 @@
 //!
 //! # Invariants
 //!
-//! - Nobody is welcome before a majority, this node included, has answered when asked last: only
+//! - No node is welcome before a quorum, this node included, has answered when asked last: only
 //!   members that are there can tell which node leads them now.
 //! - Nor before the leader that others follow has: it is the one to whom this node last
-//!   acknowledged entries, and may be the only one that remembers. A leader that nobody hears any
-//!   more is not waited for: without this node's vote there might never be another.
+//!   acknowledged entries, and may be the only one that remembers. A leader that no follower hears
+//!   any more is not waited for: without this node's vote there might never be another.
 //! - One answer is enough to refuse: what one other has seen has happened.
 //! - The order of the answers makes no difference.
 //!
@@ -51,9 +51,9 @@ pub struct Own {
     pub last: Option<LogId>,
     /// The members, as its state has them; for a joiner, as it was told.
     pub voters: Voters,
-    /// Everybody on record here, members or not, and their newest start.
+    /// Every node on record here, members or not, and their newest start.
     pub known: BTreeMap<NodeId, u64>,
-    /// Whether it is still to be admitted: then nobody remembers it, and one answer is enough.
+    /// Whether it is still to be admitted: then no member remembers it, and one answer is enough.
     pub joining: bool,
     /// Versions of the messages it reads.
     pub wire_versions: RangeInclusive<u32>,
@@ -292,7 +292,7 @@ pub fn decide(own: &Own, said: &BTreeMap<NodeId, Said>) -> Verdict {
         return Verdict::FlagsDiffer { found, who };
     }
     let verdict = gather(own, said, &usable);
-    // A reset elsewhere takes no majority's word away. Without one, this node was left behind.
+    // A reset elsewhere takes no quorum's word away. Without one, this node was left behind.
     let reset = said.iter().find_map(|(who, said)| Some((*who, said.retired.clone()?)));
     match (verdict, reset) {
         (Verdict::Wait { .. }, Some((who, reason))) => Verdict::Retired { reason, who },
@@ -327,7 +327,7 @@ impl Own {
         self.voters.members.contains(&node) || self.known.contains_key(&node)
     }
 
-    /// Somebody in this membership that this node had agreed to and does not know any more.
+    /// A node in this membership that this node had agreed to and does not know any more.
     fn forgot_member(&self, shown: &Voters) -> Option<Forgotten> {
         let met = |node| self.has_met(node);
         if self.joining || history::read(self.node, &self.voters, shown, &met) != Shown::Forgotten {
@@ -352,8 +352,8 @@ fn have_met(own: &Own, said: &Said) -> bool {
     said.has_met || 0 < said.epoch || said.voters.members.contains(&own.node)
 }
 
-/// Whether another node's data is an old image, as far as this node can tell: then it is not there
-/// for anybody, and what it says of members, leaders and flags is of the past.
+/// Whether another node's data is an old image, as far as this node can tell: then it counts as
+/// absent, and what it says of members, leaders and flags is of the past.
 fn is_outdated(own: &Own, who: NodeId, said: &Said) -> bool {
     let recorded = own.known.get(&who).copied().unwrap_or_default();
     let forgot_a_start = said.own_epoch.is_some_and(|epoch| epoch < recorded);
@@ -366,7 +366,8 @@ fn speaks(own: &Own, said: &Said) -> bool {
     said.wire_versions.as_ref().is_some_and(|theirs| versions::common(ours, theirs).is_some())
 }
 
-/// The newest membership that anybody knows who has heard of this node: others may only be behind.
+/// The newest membership among the answers of those that have heard of this node: others may only
+/// be behind.
 fn newest<'a>(own: &'a Own, usable: &BTreeMap<NodeId, &'a Said>) -> &'a Voters {
     let have_met = usable.values().filter(|said| own.joining || have_met(own, said));
     let known = have_met.map(|said| &said.voters);
@@ -433,7 +434,7 @@ fn gather(own: &Own, said: &BTreeMap<NodeId, Said>, usable: &BTreeMap<NodeId, &S
     Verdict::Wait { missing }
 }
 
-/// A joiner has promised nothing to anybody.
+/// A joiner has promised nothing.
 fn leaders_without_answer(own: &Own, said: &BTreeMap<NodeId, Said>) -> BTreeSet<NodeId> {
     let present = said.iter().filter(|(_, said)| !said.earlier && !own.joining);
     let leaders = present

@@ -193,7 +193,7 @@ fn release_that_a_majority_does_not_understand_is_refused_by_name() {
         found.contains("9.0") && found.contains("3 to 4") && found.contains("version 1"),
         "{found}"
     );
-    // One of three may be understood by nobody: the others are a majority.
+    // One of three may have an incompatible release: the others are a quorum.
     assert_eq!(decide(&own(), &by([(B, newer.clone()), (C, said())])), Verdict::Welcome);
     assert!(matches!(one(newer.clone()), Verdict::Wait { .. }), "the third may be understood");
     let two = Own { voters: voters(1, &[ME, B]), ..own() };
@@ -222,7 +222,7 @@ fn flags_are_compared_with_whoever_is_furthest_ahead() {
     assert_eq!(verdict, Verdict::FlagsDiffer { found, who: C });
 }
 
-/// Nobody remembers a joiner, and it is in no membership.
+/// No member remembers a joiner, and it is in no membership.
 #[test]
 fn joiner_needs_one_answer() {
     let joiner = Own {
@@ -240,7 +240,7 @@ fn joiner_needs_one_answer() {
     assert!(matches!(decide(&joiner, &by([(C, retired)])), Verdict::Retired { .. }));
 }
 
-/// The founder alone, before its first membership is durable.
+/// The first server alone, before its first membership is durable.
 #[test]
 fn founder_without_a_membership_is_welcome() {
     let founder = Own { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
@@ -255,8 +255,8 @@ fn whole_cluster_that_lost_power_comes_back() {
     assert_eq!(one(forgetful), Verdict::Welcome);
 }
 
-/// A founder's card, imaged before the others joined and put back: it is alone in its membership,
-/// and serves.
+/// A first server's card, imaged before the others joined and put back: it is alone in its
+/// membership, and serves.
 #[test]
 fn word_of_an_old_image_does_not_count() {
     let before_us = Said {
@@ -297,7 +297,7 @@ fn image_from_before_a_member_came_is_amnesia() {
     let what = Forgotten::Member { known: d };
     assert_eq!(decide(&own, &by([(B, later.clone())])), Verdict::Amnesia { what, who: B });
     assert_eq!(own.forgot_while_running(&later), Some(what));
-    // Whoever was removed since is on record.
+    // A node that was removed since is on record.
     let known = BTreeMap::from([(ME, 4), (B, 7), (d, 2)]);
     let own = Own { known, ..own };
     assert_eq!(own.forgot_while_running(&later), None);

@@ -6,7 +6,7 @@
 //! - Only promises that are durable before they are given count: a granted vote, and entries
 //!   acknowledged as kept. A node that refuses names a vote that may not be on its card yet.
 //! - To be told that it was removed counts for this node only when it asks for something that a
-//!   node with a leader of its own does not ask a third one for. A majority that goes on while
+//!   node with a leader of its own does not ask a third one for. A quorum that goes on while
 //!   another server is reset to a cluster of its own is none of that one's.
 
 use std::sync::Arc;
@@ -70,7 +70,7 @@ const fn tells_of_us(method: Method) -> bool {
         | Method::ReadIndex
         | Method::ChangeMembers
         | Method::Lease => true,
-        // Asked by leaders, of everybody; or answered in words.
+        // Asked by leaders, of every member; or answered in words.
         Method::Append
         | Method::Following
         | Method::TransferLeader
@@ -80,7 +80,7 @@ const fn tells_of_us(method: Method) -> bool {
 }
 
 /// Another node says that this one is out. A reset over there is none of this side's: it is told to
-/// the operator, and obeyed by nobody.
+/// the operator, and not obeyed.
 fn note_out(book: &HelloBook, node: NodeId, reason: &str, tells_of_us: bool) {
     if Leaving::was_reset(reason) {
         book.note_split(node, reason.to_owned());

@@ -1,9 +1,10 @@
 //! Remembers which passwords the cluster had: a configuration with one of them is known from a
-//! wrong one, and a founder whose card was replaced is called by the one that its file still has.
+//! wrong one, and the first server whose card was replaced is called by the one that its file still
+//! has.
 //!
-//! In the data directory, mode 0600: for each a line with its hash, which is all
-//! that earlier builds read, and one with itself. It opens
-//! nothing any more but backups of its time, and who can read it can read the authority's key.
+//! In the data directory, mode 0600: for each a line with its hash, which is all that earlier
+//! builds read, and one with itself. It opens nothing any more but backups of its time, and who can
+//! read it can read the CA's key.
 
 use std::io;
 use std::path::Path;

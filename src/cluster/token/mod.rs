@@ -1,10 +1,10 @@
 //! Reads, makes and keeps the token: the secret that lets a server into the cluster.
 //!
 //! K3s' formats, because people copy tokens from one to the other: `K10<hash>::server:<password>`,
-//! where the hash names the cluster's authority, or the password alone. K3s sends the password to
-//! whatever authority it was shown when there is no hash, and takes passwords of any length. Here
-//! the password never travels ([`crate::join::pake`]), and a short one is refused: what is worth a
-//! cluster must not be guessed.
+//! where the hash names the cluster's CA, or the password alone. K3s sends the password to whatever
+//! CA it was shown when there is no hash, and takes passwords of any length. Here the password
+//! never travels ([`crate::join::pake`]), and a short one is refused: what is worth a cluster must
+//! not be guessed.
 //!
 //! # Invariants
 //!
@@ -55,7 +55,7 @@ const FILE_MENTION: Duration = Duration::from_secs(30);
 pub struct AuthorityHash([u8; 32]);
 
 impl AuthorityHash {
-    /// The hash of an authority's certificate file.
+    /// The hash of a CA's certificate file.
     pub fn of(authority_pem: &[u8]) -> Self {
         Self(Sha256::digest(authority_pem).into())
     }
@@ -140,7 +140,7 @@ impl fmt::Debug for Password {
 /// A server's token.
 #[derive(Clone, Debug)]
 pub struct Token {
-    /// The authority that the cluster must have; `None` if the token does not say.
+    /// The CA that the cluster must have; `None` if the token does not say.
     pub authority: Option<AuthorityHash>,
     /// The secret.
     pub password: Password,
@@ -252,7 +252,7 @@ impl Token {
         let (hash, credentials) =
             rest.split_once("::").ok_or(TokenError::Format { missing: "::" })?;
         let authority = match hash.len() {
-            // K3s writes this when it does not know its authority.
+            // K3s writes this when it does not know its CA.
             0 => None,
             HASH_CHARACTERS => Some(AuthorityHash::parse(hash).ok_or(TokenError::HashDigits)?),
             _ => return Err(TokenError::HashLength { found: hash.chars().count() }),
@@ -269,7 +269,7 @@ impl Token {
         }
     }
 
-    /// The token of a cluster with this authority.
+    /// The token of a cluster with this CA.
     pub const fn full(authority: AuthorityHash, password: Password) -> Self {
         Self { authority: Some(authority), password }
     }
@@ -283,9 +283,9 @@ impl Token {
         })
     }
 
-    /// Whether a new cluster may have this token. Its authority cannot be known before it is made:
-    /// a token with a hash belongs to a cluster that exists, unless an interrupted founding made
-    /// `made` already.
+    /// Whether a new cluster may have this token. Its CA cannot be known before it is made: a token
+    /// with a hash belongs to a cluster that exists, unless an interrupted bootstrap made `made`
+    /// already.
     pub fn check_founding(&self, made: Option<AuthorityHash>) -> Result<(), FoundingToken> {
         match self.authority {
             Some(found) if Some(found) != made => Err(FoundingToken { found }),
@@ -294,7 +294,7 @@ impl Token {
     }
 }
 
-/// A cluster cannot be founded with the token of another one.
+/// A cluster cannot be bootstrapped with the token of another one.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
     "the token belongs to a cluster that exists: its authority has the hash {found}, and a new cluster makes its own"
@@ -374,8 +374,8 @@ pub async fn obtain(env: &Env, source: &TokenSource) -> Result<Token, ObtainErro
     }
 }
 
-/// systemd has put it there before the start, for nobody but this service: there is nothing to wait
-/// for, and its mode shows the access list by which it lets us read it.
+/// systemd has put it there before the start, for this service alone: there is nothing to wait for,
+/// and its mode shows the access list by which it lets us read it.
 fn obtain_credential(env: &Env, path: &Path) -> Result<Token, ObtainError> {
     let io = |source| ObtainError::Io { path: path.to_owned(), source };
     let bytes = small_file::read(&*env.disk, path).map_err(io)?;
@@ -441,8 +441,8 @@ pub async fn store(env: &Env, dir: &Path, token: &Token) -> Result<(), ObtainErr
         .map_err(|source| ObtainError::Io { path, source })
 }
 
-/// The token of a founder: the one kept, else the one configured, else a new one; kept when this
-/// returns. Repeating it after a crash gives the same token.
+/// The token of the first server: the one kept, else the one configured, else a new one; kept when
+/// this returns. Repeating it after a crash gives the same token.
 ///
 /// A configured password that differs from the kept one is refused, as in K3s: others have joined
 /// with the kept one.

@@ -1,8 +1,8 @@
 //! Seals a secret with the token's password, for files that leave the card: a backup carries the
-//! cluster's authority in this way.
+//! cluster's CA in this way.
 //!
-//! Whoever has the file can try passwords for as long as he likes, so each try is made to cost a
-//! Pi about a second. A token that the cluster has made itself is beyond guessing anyhow.
+//! An attacker with the file can try passwords without limit, so each try is made to cost a Pi
+//! about a second. A token that the cluster has made itself is beyond guessing anyhow.
 
 use std::num::NonZeroU32;
 

@@ -1,4 +1,4 @@
-//! Notices that this host has another address, and has the server begin anew there.
+//! Notices that this host has another address, and has the server start over there.
 //!
 //! Only where `node-ip` is not written: then the address was found on the host, as K3s does it, and
 //! another one is found when a router gives another one. A written address is what the operator
@@ -6,14 +6,14 @@
 //!
 //! # Shape
 //!
-//! [`Follow`] decides, from what is seen every two seconds. Another life in the same process does
-//! the rest: it listens there, has certificates with the new address, tells the others by its hello
-//! and its greetings, and then the cluster, through its log. A leader hands over before.
+//! [`Follow`] decides, from what is seen every two seconds. Another instance in the same process
+//! does the rest: it listens there, has certificates with the new address, tells the others by its
+//! hello and its greetings, and then the cluster, through its log. A leader hands over before.
 //!
 //! # Invariants
 //!
 //! - An address that the host still has is kept, whatever others it gets: a second interface, or
-//!   IPv6 addresses that change daily, move nobody.
+//!   IPv6 addresses that change daily, do not move the server.
 //! - Nothing is done for an address that is not there for a while, and the while grows if addresses
 //!   flap.
 //! - Without any address the server stays where it is: the network may come back as it was.
@@ -111,8 +111,8 @@ pub fn is_here(wanted: IpAddr) -> bool {
         })
 }
 
-/// Says which written addresses this host does not have: nobody reaches the server there before it
-/// has them.
+/// Says which written addresses this host does not have: the server cannot be reached there before
+/// it has them.
 pub(crate) fn tell_absent(config: &Config) {
     let written = config.node_ips.iter().filter(|_| !is_found(config));
     for absent in written.filter(|address| !is_here(**address)) {
@@ -131,7 +131,7 @@ pub(crate) fn is_found(config: &Config) -> bool {
     config.settings().items("node-ip").is_empty()
 }
 
-/// Follows the host for one life of a server.
+/// Follows the host for one instance of a server.
 #[derive(Clone)]
 pub(crate) struct Follower {
     pub(crate) config: Config,
@@ -170,7 +170,7 @@ impl Follower {
     }
 
     /// Waits for something, perhaps for hours, but not at an address that this host has lost: then
-    /// the wait begins anew elsewhere.
+    /// the wait starts over elsewhere.
     pub(crate) async fn unless_moved<T>(
         &self,
         waits: impl Future<Output = T>,

@@ -71,8 +71,8 @@ fn step(expected: SystemTime, found: SystemTime) -> String {
     }
 }
 
-/// Looks until the clock is synchronised, or for ever where nobody can tell. Certificates are
-/// looked at again through `names`.
+/// Looks until the clock is synchronised, or for ever where timedated does not answer. Certificates
+/// are looked at again through `names`.
 pub(crate) async fn follow(
     shown: &watch::Sender<ClockState>,
     names: &watch::Sender<Names>,

@@ -34,7 +34,7 @@ pub(crate) struct DbusState {
     phases: Phases,
     /// The clock, as far as it can be believed.
     pub(crate) clock: watch::Sender<ClockState>,
-    /// Names for this server's certificates. Told anew when certificates should be looked at.
+    /// Names for this server's certificates. Told again when certificates should be looked at.
     pub(crate) names: watch::Sender<Names>,
     pub(crate) db_dir: PathBuf,
     request: Request,
@@ -58,7 +58,7 @@ impl DbusState {
         })
     }
 
-    /// This node takes part now, or nobody does any more.
+    /// This node takes part now, or no longer does.
     pub(crate) fn show(&self, service: Option<BackupService>) {
         *self.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
     }

@@ -1,8 +1,7 @@
 //! Keeps this server on D-Bus, and answers SIGHUP.
 //!
 //! Runs beside everything else, from before the start to the end of the process. That there is no
-//! bus, that somebody does not let us, that the bus is restarted: none of it matters to the
-//! datastore.
+//! bus, that its policy refuses us, that the bus is restarted: none of it matters to the datastore.
 
 use std::path::Path;
 use std::sync::Arc;

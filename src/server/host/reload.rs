@@ -1,8 +1,9 @@
 //! Reads the configuration again, and says of each key that has changed what that means.
 //!
 //! Only what cannot make this server differ from its cluster, and needs no port or file opened
-//! anew, holds at once: the names in its certificates. Everything else waits for the next start,
-//! which checks it against the cluster; it is named, so that nobody believes it in force.
+//! again, holds at once: the names in its certificates. Everything else waits for the next start,
+//! which checks it against the cluster; it is named, so that the operator does not believe it in
+//! force.
 
 use crate::server::names::names;
 use k3s_server_base::env::threads::blocking;

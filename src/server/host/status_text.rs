@@ -74,8 +74,8 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
     }
 }
 
-/// Whether the leader has to be written to the journal. A server that is being filled knows its
-/// leader's id before it has the list of members, and the journal waits for the name.
+/// Whether the leader has to be written to the journal. A server that is being resynchronised knows
+/// its leader's id before it has the list of members, and the journal waits for the name.
 fn is_news(status: &Status, told: Option<Option<NodeId>>) -> bool {
     let is_member = |leader| status.members.iter().any(|member| member.id == leader);
     told != Some(status.leader) && status.leader.is_none_or(is_member)

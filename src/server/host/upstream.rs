@@ -1,11 +1,11 @@
-//! Tells a port that upstream k3s holds with its embedded etcd from one that anybody else holds.
+//! Tells a port that K3s holds with its embedded etcd from one that another program holds.
 
 use crate::server::error::RunError;
 use k3s_server_appliance::dbus;
 use k3s_server_appliance::dbus::units::{self, Datastore, UnitState};
 use k3s_server_cluster::listen::ListenError;
 
-/// The better error, if upstream k3s is behind this one: then starting again is of no use.
+/// The better error, if K3s is behind this one: then starting again is of no use.
 pub(crate) async fn explain(error: ListenError) -> RunError {
     let Some(bus) = dbus::connect().await else { return error.into() };
     match units::look(&bus, units::UPSTREAM).await.and_then(|unit| conflict(&unit)) {

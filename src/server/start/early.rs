@@ -5,10 +5,10 @@
 //! |---|---|
 //! | agrees, or there is none | go on: the comparison with the cluster follows |
 //! | differs, and there are no others | what the datastore itself has decides |
-//! | differs | it may be old, so another server is asked what a majority has; if none can say, go on |
+//! | differs | it may be old, so another server is asked what a quorum has; if none can say, go on |
 //!
-//! After a power cut nobody can say. What is on this card may then be from before a change that the
-//! others have.
+//! After a power cut no peer may answer. What is on this card may then be from before a change that
+//! the others have.
 
 use std::path::Path;
 

@@ -1,18 +1,18 @@
-//! How a start becomes a node that may take part: found, join or go on; then prove to the other
+//! How a start becomes a node that may take part: bootstrap, join or go on; then prove to the other
 //! members that it has forgotten nothing.
 //!
 //! ```text
-//! ports ─> lock ─> who am I ─┬─ nobody: found, or join with the token ─┐
+//! ports ─> lock ─> who am I ─┬─ none: bootstrap, or join with the token ─┐
 //!                            └─ a node: go on, or reset ───────────────┴─> count this start ─> log and state
-//!   ─> certificates ─> port 2380 answers hellos ─> hello to a majority ─> Raft may run
+//!   ─> certificates ─> port 2380 answers hellos ─> hello to a quorum ─> Raft may run
 //! ```
 //!
 //! # Invariants
 //!
 //! - Nothing is written before the configuration is known to fit: a joiner compares its critical
 //!   flags first.
-//! - Raft does not run before a majority has said that this node has forgotten nothing.
-//! - A node that has forgotten does not go on: its data is set aside, and it begins anew as another
+//! - Raft does not run before a quorum has said that this node has forgotten nothing.
+//! - A node that has forgotten does not go on: its data is set aside, and it starts over as another
 //!   one.
 
 use std::collections::BTreeSet;
@@ -93,7 +93,8 @@ pub(crate) struct Entered {
 }
 
 impl Entered {
-    /// Raft did not start: if that was for damage that the others make good, another life follows.
+    /// Raft did not start: if that was for damage that the others make good, another instance
+    /// follows.
     pub(crate) async fn refill_after(self, env: &Env, error: RunError) -> Result<Next, RunError> {
         let Self { dir, mut serving, .. } = self;
         serving.shutdown().await;
@@ -128,7 +129,7 @@ impl Ports {
     }
 }
 
-/// See the module documentation. Breaks off where another life has to follow, or none.
+/// See the module documentation. Breaks off where another instance has to follow, or none.
 pub(crate) async fn enter(
     config: &Config,
     context: &ProcessContext,
@@ -221,7 +222,7 @@ async fn meet(
     let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
-            // The next life opens the same files.
+            // The next instance opens the same files.
             serving.shutdown().await;
             let _closed = (dir.wal.close().await, dir.store.close().await);
             return Ok(ControlFlow::Break(next));
@@ -267,13 +268,14 @@ fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, R
     Ok(clients.with_tls(pki.accept(Port::Clients)?))
 }
 
-/// Whether this server is about to found a cluster for others, with a token that others may know.
+/// Whether this server is about to bootstrap a cluster for others, with a token that others may
+/// know.
 fn founds_with_a_known_token(config: &Config, own: &Own) -> bool {
     let is_new = !own.joining && own.voters.members.is_empty();
     is_new && matches!(config.start, Start::Found) && config.token.is_some()
 }
 
-/// If this card takes the place of a founder's, its cluster lives, and this server joins it
+/// If this card takes the place of the first server's, its cluster lives, and this server joins it
 /// instead.
 async fn join_former(env: &Env, path: &Path, book: &HelloBook) -> Result<Option<Next>, RunError> {
     let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
@@ -287,9 +289,9 @@ async fn join_former(env: &Env, path: &Path, book: &HelloBook) -> Result<Option<
     Ok(Some(Next::JoinThrough(server)))
 }
 
-/// Compares critical flags with the record on this card, if nobody else can have a newer one: then
-/// this node does not begin to take part. Where others vote, what a majority has is compared once
-/// this node has it, too (`settle`). Returns whether nobody else votes.
+/// Compares critical flags with the record on this card, if no other node can have a newer one:
+/// then this node does not begin to take part. Where others vote, what a quorum has is compared
+/// once this node has it, too (`settle`). Returns whether no other node votes.
 fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError> {
     let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
     let sets = tail.membership.membership.unwrap_or_default().configs;
@@ -548,7 +550,7 @@ impl Ties {
         )?)
     }
 
-    /// A card in the place of a founder's founds nothing while its cluster looks for it.
+    /// A card in the place of the first server's bootstraps nothing while its cluster looks for it.
     async fn unless_former(
         &self,
         config: &Config,
@@ -587,7 +589,7 @@ impl Ties {
             wal: &dir.wal,
             contacts,
             // What they have may be from before a change that others know of. Compared once a
-            // majority has spoken: see `settle`.
+            // quorum has spoken: see `settle`.
             compare: Arc::new(|_record| None),
         };
         let hello = Hello::new(asked).map_err(RunError::Hello)?;

@@ -13,7 +13,8 @@ use k3s_server_cluster::recovery::depart::Successor;
 use k3s_server_cluster::token;
 use k3s_server_settings::config::Config;
 
-/// Refuses to found a cluster with a token that cannot, or an empty one beside a datastore of K3s.
+/// Refuses to bootstrap a cluster with a token that cannot, or an empty one beside a datastore of
+/// K3s.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     check_token(config, env).await?;
     Ok(beside::may_found(config, env, path)?)
@@ -22,7 +23,7 @@ pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<()
 /// Refuses a first start for as long as K3s has the datastore open that this cluster begins with.
 pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
     let path = &config.db_dir;
-    // What cannot be read is told by whoever opens the directory.
+    // What cannot be read is reported when the directory is opened.
     let begins = matches!(Identity::load(env, path), Ok(None))
         && matches!(start_plan(None, config), Ok(Plan::Found))
         && !config.boolean(beside::EMPTY);

@@ -1,8 +1,8 @@
 //! Says for whom a server waits that has everything of its own in order, and does not take part
 //! yet.
 //!
-//! After a power cut that may last for hours, and what helps is a matter of seconds if somebody
-//! says it.
+//! After a power cut that may last for hours, and what helps is a matter of seconds if the operator
+//! is told.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -35,7 +35,7 @@ pub(crate) struct Missed {
 
 impl Missed {
     /// By what this server knows of its cluster. One that joins waits for one other server, not for
-    /// a majority: nobody is missed.
+    /// a quorum: no member is missed.
     pub(crate) fn of(dir: &DataDir, peers: &Peers) -> Self {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();

@@ -171,8 +171,8 @@ async fn given(config: &Config, env: &Env) -> Result<Option<Password>, RunError>
     })
 }
 
-/// What may open the backup, in this order: the token that somebody has given for it, this server's
-/// own, and those of data that was set aside because it was damaged.
+/// What may open the backup, in this order: the token that the operator has given for it, this
+/// server's own, and those of data that was set aside because it was damaged.
 async fn passwords(config: &Config, env: &Env, own: &Password) -> Result<Vec<Password>, RunError> {
     let given = given(config, env).await?;
     let former = env.disk.list(&config.db_dir).unwrap_or_default().into_iter().filter(|path| {

@@ -1,4 +1,4 @@
-//! Decides how long a server waits before it begins anew in the same process.
+//! Decides how long a server waits before it starts over in the same process.
 //!
 //! Once is nothing. A card or a link that fails again and again must not keep the others busy with
 //! filling this one, nor break its clients' connections every few seconds; so pauses double, and

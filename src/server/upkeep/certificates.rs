@@ -6,7 +6,7 @@ use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::pki::{Issued, Names, Pki, Role};
 
-/// Renews certificates before they end, and when `names` is told anew.
+/// Renews certificates before they end, and when `names` is told again.
 pub(crate) async fn keep_certificates(pki: Pki, names: watch::Receiver<Names>) {
     pki.keep_fresh(names, |renewed| match renewed {
         Ok(issued) => announce_issued(&issued),

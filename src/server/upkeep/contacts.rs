@@ -1,6 +1,6 @@
 //! Writes down who the members are and where they were last heard, beside the data: a server whose
-//! state is damaged has to find those who fill it again, and one that was switched off has to find
-//! those who moved before the cluster could agree on it.
+//! state is damaged has to find the peers that resynchronise it, and one that was switched off has
+//! to find those who moved before the cluster could agree on it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

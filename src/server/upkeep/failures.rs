@@ -15,7 +15,7 @@ use k3s_server_store::mvcc::{Failure, Fault};
 /// How often the log is looked at and the pulse is taken.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A barrier that takes longer is worth a line.
+/// An fsync that takes longer is worth a line.
 const SLOW_BARRIER: Duration = Duration::from_secs(3);
 
 /// Ends the process when the node cannot go on.

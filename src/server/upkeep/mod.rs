@@ -1,4 +1,4 @@
-//! The tasks that keep a running node fit, and those that end its life when it cannot go on.
+//! The tasks that keep a running node fit, and those that end its instance when it cannot go on.
 
 pub(super) mod backoff;
 pub(super) mod certificates;

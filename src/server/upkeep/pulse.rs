@@ -4,7 +4,7 @@
 //! | there is | then |
 //! |---|---|
 //! | a node | Raft's loop has to answer |
-//! | none: a start that waits or replays, a pause, the end of a life | the runtime has to turn, or files have to be read or written |
+//! | none: a start that waits or replays, a pause, the end of an instance | the runtime has to turn, or files have to be read or written |
 //!
 //! Hours may pass without a node while the others are away, and minutes in one step of a start on a
 //! slow card. Neither is a hang.
@@ -40,7 +40,7 @@ pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
         }
     };
     // On a thread of its own: one that hangs inside a task can keep the whole runtime from seeing
-    // its timers, and then nobody would say what hangs. Nobody waits for it: it ends with the
+    // its timers, and then nothing would say what hangs. It is never joined: it ends with the
     // process.
     std::thread::Builder::new()
         .name("watchdog".to_owned())

@@ -1,7 +1,7 @@
 //! Raises the cluster's NOSPACE alarm for this node's card, if too many cards are full, and clears
 //! it when there is room.
 //!
-//! One full card does not stop the others: while a majority has room, writes go on, and this server
+//! One full card does not stop the others: while a quorum has room, writes go on, and this server
 //! catches up when it has room again (`raft::storage::room`). The alarm stands in the replicated
 //! state, so it outlives the process that raised it, and the card.
 //!
@@ -38,7 +38,7 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 enum Standing {
     /// It has room.
     Room,
-    /// It is full, and a majority has room.
+    /// It is full, and a quorum has room.
     Full,
     /// It is full, and so are too many others.
     Stops,

@@ -74,7 +74,7 @@ impl HealthSource for Health {
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
             let Some(node) = self.node() else { return Err(self.reason()) };
-            // It is known already: nobody has to wait for the timeout to hear it.
+            // It is known already: the probe need not wait for the timeout to hear it.
             if let Some(outage) = Outage::of(&node) {
                 return Err(outage.sentence(&*node.env().clock));
             }
@@ -84,7 +84,7 @@ impl HealthSource for Health {
         })
     }
 
-    /// A server that starts is alive: to start it again would help nobody.
+    /// A server that starts is alive: to start it again would not help.
     fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { self.node().map_or(Ok(()), |node| read(&node)) })
     }

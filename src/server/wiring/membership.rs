@@ -33,8 +33,8 @@ impl Membership for NodeMembership {
     ) -> BoxFuture<'_, Result<Member, MembershipError>> {
         Box::pin(async move {
             if !learner {
-                // A voter counts towards the majority before it runs: with one member that stops
-                // all writes.
+                // A voter counts towards the quorum before it runs: with one member that stops all
+                // writes.
                 return Err(MembershipError::JoinsByItself);
             }
             let id = NodeId::new(self.0.env().entropy.next_u64());

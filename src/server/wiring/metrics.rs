@@ -1,5 +1,5 @@
-//! Puts on the metrics page what the parts of a running node know of themselves, when somebody
-//! asks.
+//! Puts on the metrics page what the parts of a running node know of themselves, when the page is
+//! requested.
 //!
 //! The names are etcd's where its dashboards and alerts use them, and ours for what etcd does not
 //! have: above all what the log does to the card. Where a name means something slightly different

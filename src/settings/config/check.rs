@@ -56,10 +56,10 @@ impl Check<'_> {
         if !path.is_absolute() {
             let shown = path.display().to_string();
             if self.settings.origin(name) == Origin::CommandLine {
-                // Typed by somebody who sees the working directory it is relative to.
+                // Typed by the operator, who sees the working directory it is relative to.
                 return path;
             }
-            // Upstream k3s is at home in data-dir, this daemon is not.
+            // K3s is at home in data-dir, this daemon is not.
             let severity = if name == "data-dir" { Severity::Warning } else { Severity::Error };
             self.problems.push(
                 Problem::error(

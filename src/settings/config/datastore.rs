@@ -14,7 +14,7 @@ const CERTIFICATES: [&str; 3] = ["datastore-cafile", "datastore-certfile", "data
 
 impl Check<'_> {
     /// This daemon is the datastore, so another one is a contradiction, except where it was only
-    /// meant for a first start that lies behind. One file for K3s and this daemon names this store,
+    /// meant for a first start that is past. One file for K3s and this daemon names this store,
     /// with the certificates that K3s shows here: nothing is wrong with that.
     pub(super) fn datastore(&mut self, host: &Host) -> Vec<DatastoreArgument> {
         let mut arguments = Vec::new();

@@ -2,7 +2,7 @@
 //!
 //! The rules are K3s': `K3S_CONFIG_FILE` wins over `--config`, an empty `--config=` means no file,
 //! drop-ins are the `.yaml` and `.yml` files of `<file>.d/`, and the main file may be missing where
-//! there are drop-ins. One rule is ours: a file that somebody named must exist.
+//! there are drop-ins. One rule is ours: a file that the operator named must exist.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ use k3s_server_base::env::account;
 /// Environment variable that names the file.
 const VARIABLE: &str = "K3S_CONFIG_FILE";
 
-/// Where files are looked for when nobody names one.
+/// Where files are looked for when the command line and the environment name none.
 #[derive(Clone, Debug)]
 pub struct Paths {
     /// Ours.

@@ -1,4 +1,4 @@
-//! Recognises names that are no keys, but were probably meant for one that decides who founds a
+//! Recognises names that are no keys, but were probably meant for one that decides who bootstraps a
 //! cluster.
 //!
 //! K3s skips what it does not know. Where that is `sever: https://pi-1:6443`, the server begins a
@@ -54,7 +54,7 @@ const FOUNDING: &[(&str, &[&str])] = &[
     ("token-file", &["token-path", "token-from-file", "server-token-file", "cluster-token-file"]),
 ];
 
-/// The founding key that somebody may have meant who wrote this name. The name itself is no key.
+/// The bootstrap key that this name may be a misspelling of. The name itself is no key.
 pub fn meant(name: &str) -> Option<&'static str> {
     // By convention such a key holds what other lines refer to.
     if name.starts_with("x-") {

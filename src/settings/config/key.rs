@@ -93,9 +93,9 @@ pub enum Repeat {
 pub enum Role {
     /// This daemon only.
     Ours,
-    /// This daemon and upstream k3s.
+    /// This daemon and K3s.
     Both,
-    /// Upstream k3s only: checked here, kept, passed on.
+    /// K3s only: checked here, kept, passed on.
     Upstream,
     /// An old name of another key.
     Renamed(&'static str),
@@ -106,7 +106,7 @@ pub enum Role {
 pub enum Group {
     /// Keys K3s does not have.
     Store,
-    /// Founding, joining, secrets.
+    /// Bootstrap, joining, secrets.
     Cluster,
     /// Pod and service networks.
     Networking,
@@ -134,7 +134,7 @@ pub enum Group {
     AgentFlags,
     /// Configuration file and logging.
     Logging,
-    /// Not stable upstream.
+    /// Not stable in K3s.
     Experimental,
 }
 
@@ -194,7 +194,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// A key with the commonest attributes: once, visible, for upstream.
+    /// A key with the commonest attributes: once, visible, for K3s.
     pub const fn new(name: &'static str, kind: Kind, group: Group, help: &'static str) -> Self {
         Self {
             name,
@@ -276,7 +276,7 @@ impl Key {
         self
     }
 
-    /// Acted on here and upstream.
+    /// Acted on here and in K3s.
     #[must_use]
     pub const fn both(mut self) -> Self {
         self.role = Role::Both;

@@ -28,7 +28,7 @@ pub const UPSTREAM_FILE: &str = "/etc/rancher/k3s/config.yaml";
 /// State of this daemon when systemd does not name a directory.
 pub const DEFAULT_DB_DIR: &str = "/var/lib/k3s-server";
 
-/// State of upstream k3s.
+/// State of K3s.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/rancher/k3s";
 
 /// Every key, in the order of the help text.

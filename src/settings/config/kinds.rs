@@ -2,7 +2,7 @@
 //!
 //! Accepts what Go's standard library accepts where K3s uses it (booleans, durations). What K3s
 //! takes and has trouble with later (an upper-case domain, a component that does not exist) is
-//! wrong here too, but keeps nobody from starting.
+//! wrong here too, but does not prevent a start.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -53,7 +53,7 @@ pub struct Assignment {
 pub struct Layer {
     /// In the order of the file.
     pub assignments: Vec<Assignment>,
-    /// Lines without effect that may have been meant to decide who founds a cluster.
+    /// Lines without effect that may have been meant to decide who bootstraps a cluster.
     pub doubts: Problems,
 }
 

@@ -34,7 +34,7 @@ impl Given {
 /// Environment variables.
 pub type Variables = BTreeMap<String, String>;
 
-/// All values that somebody set.
+/// All values that the configuration sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     items: BTreeMap<&'static str, Vec<Item>>,
@@ -67,7 +67,7 @@ impl Settings {
         Self { items }
     }
 
-    /// The values of a key; none if nobody set it.
+    /// The values of a key; none if it is not set.
     pub fn items(&self, name: &str) -> &[Item] {
         self.items.get(name).map_or(&[], Vec::as_slice)
     }
@@ -82,12 +82,12 @@ impl Settings {
         self.items(name).last().map_or(Origin::Default, |item| item.origin.clone())
     }
 
-    /// As if nobody had set the key.
+    /// As if the key had not been set.
     pub(super) fn unset(&mut self, name: &str) {
         self.items.remove(name);
     }
 
-    /// Rows that somebody set, in the order of the table.
+    /// Rows that the configuration sets, in the order of the table.
     pub fn set(&self) -> impl Iterator<Item = (&'static Key, &[Item])> {
         KEYS.iter().map(|key| (key, self.items(key.name))).filter(|(_, items)| !items.is_empty())
     }

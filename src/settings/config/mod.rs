@@ -168,8 +168,8 @@ impl Config {
         moved
     }
 
-    /// This configuration with `server` instead of `cluster-init`, for a founder that finds its old
-    /// cluster.
+    /// This configuration with `server` instead of `cluster-init`, for a first server that finds
+    /// its old cluster.
     #[must_use]
     pub fn joining(&self, server: ServerUrl) -> Self {
         let mut joining = self.clone();
@@ -184,7 +184,7 @@ impl Config {
     }
 
     /// What keeps a server from its first start, and only is a warning later: lines that may have
-    /// been meant to decide who founds a cluster, and do not.
+    /// been meant to decide who bootstraps a cluster, and do not.
     pub const fn doubts(&self) -> &Problems {
         &self.doubts
     }

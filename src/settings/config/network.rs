@@ -1,7 +1,7 @@
 //! The networks of a cluster: their defaults, and the rules between them.
 //!
-//! Upstream k3s uses them, this daemon only has all servers agree on them. So what K3s starts with
-//! is accepted here; where it would have trouble, there is a warning.
+//! K3s uses them, this daemon only has all servers agree on them. So what K3s starts with is
+//! accepted here; where it would have trouble, there is a warning.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,5 @@
-//! Notices what a value holds that its writer did not see or did not mean: quotes that are none,
-//! characters without a picture, variables that nobody has filled in.
+//! Notices what a value holds that its writer did not see or did not mean: typographic quotes,
+//! invisible characters, variables that were not expanded.
 
 use super::slips::look_alike;
 

@@ -29,7 +29,7 @@ pub enum Origin {
     CommandLine,
     /// An environment variable.
     Environment(&'static str),
-    /// Nobody: the built-in default.
+    /// The built-in default.
     #[default]
     Default,
 }

@@ -15,7 +15,7 @@ use super::secret::REDACTED;
 pub enum Severity {
     /// The server does not start.
     Error,
-    /// The server starts; somebody should look.
+    /// The server starts; the operator should look.
     Warning,
     /// Worth knowing.
     Note,

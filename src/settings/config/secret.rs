@@ -1,4 +1,4 @@
-//! Keeps secrets out of logs: a [`Secret`] prints as dots, whoever prints it and however.
+//! Keeps secrets out of logs: a [`Secret`] prints as dots, in every format.
 
 use std::fmt;
 

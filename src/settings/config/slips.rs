@@ -1,4 +1,4 @@
-//! Finds what somebody really typed where YAML sees nonsense.
+//! Finds what the operator really typed where YAML sees nonsense.
 //!
 //! A YAML reader complains about the line where it gave up, in words about its own insides. What
 //! people got wrong is usually one of a few things, on that line or where the reader began to go

@@ -1,9 +1,9 @@
 //! Says what lines without effect were probably meant to do: names that are no keys, and keys in
-//! places where nobody reads them.
+//! places where they are not read.
 //!
 //! # Invariants
 //!
-//! - Such a line is a warning, as in K3s, unless it may have been meant to decide who founds a
+//! - Such a line is a warning, as in K3s, unless it may have been meant to decide who bootstraps a
 //!   cluster ([`founding`]). Then it is also among the doubts that keep a server from its first
 //!   start.
 

@@ -77,7 +77,7 @@ impl ServerUrl {
         }
     }
 
-    /// Whether the port is where etcd's clients are served, as a rule: nobody joins there.
+    /// Whether the port is where etcd's clients are served, as a rule: no server joins there.
     pub fn is_for_clients(&self) -> bool {
         self.port == Some(CLIENT_PORT)
     }

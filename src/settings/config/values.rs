@@ -16,9 +16,9 @@ use super::url::ServerUrl;
 /// What this server shall be at its first start. Later starts continue what is on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Nothing said: continue, or found a cluster of one.
+    /// Nothing said: continue, or bootstrap a cluster of one.
     Standalone,
-    /// `cluster-init`: continue, or found a cluster that others may join.
+    /// `cluster-init`: continue, or bootstrap a cluster that others may join.
     Found,
     /// `server`: continue, or join through it. Whether that can be meant is decided where the disk
     /// is known.
@@ -108,7 +108,7 @@ pub struct Network {
     pub cluster_dns: Vec<IpAddr>,
 }
 
-/// Keys of upstream k3s that somebody set, in the order of the table.
+/// Keys of K3s that the configuration sets, in the order of the table.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Passthrough(pub(super) Vec<(&'static Key, Vec<String>)>);
 
@@ -130,7 +130,7 @@ impl fmt::Debug for Passthrough {
 pub struct Values {
     /// State of this daemon.
     pub db_dir: PathBuf,
-    /// State of upstream k3s.
+    /// State of K3s.
     pub data_dir: PathBuf,
     /// Name of this node, lower case.
     pub node_name: String,
@@ -157,7 +157,7 @@ pub struct Values {
     pub insecure_http: bool,
     /// Settings by etcd's names.
     pub etcd: EtcdOptions,
-    /// How long a lease renewal may wait for company, if somebody said so.
+    /// How long a lease renewal may wait to be batched with other writes, if that is configured.
     pub wal_linger: Option<Duration>,
     /// What the datastore lives on.
     pub storage_medium: StorageMedium,
@@ -167,6 +167,6 @@ pub struct Values {
     pub backups: Backups,
     /// Log more.
     pub debug: bool,
-    /// What upstream k3s is to be told.
+    /// What K3s is to be told.
     pub passthrough: Passthrough,
 }

@@ -12,8 +12,8 @@
 //! - Scalars keep the text that was typed: `0644` is `0644` here. What it means is for the key to
 //!   say.
 //! - Keys come out in the order of the file, repeated ones too.
-//! - Only the first document counts, as in K3s; the keys of a later one are told apart, so that
-//!   nobody believes them in force.
+//! - Only the first document counts, as in K3s; the keys of a later one are told apart, so that the
+//!   operator does not believe them in force.
 
 use std::fmt;
 use std::sync::Arc;
@@ -109,7 +109,7 @@ pub fn parse(name: &str, bytes: &[u8]) -> Result<Content, Problems> {
     })?;
     let document = Document::new(&file, &text)?;
     let entries = document.entries(0)?;
-    // What K3s never reads cannot keep anybody from starting.
+    // What K3s never reads cannot prevent a start.
     let behind = document.entries(1).unwrap_or_default();
     Ok(Content { entries, behind })
 }

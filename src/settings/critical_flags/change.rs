@@ -110,8 +110,8 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
         paths: Paths::default(),
     };
     let loaded = resolve(&[], Problems::default(), &request)?;
-    // A file with such a value starts a server, as in K3s. Here somebody sees the answer, and can
-    // write it right.
+    // A file with such a value starts a server, as in K3s. Here the operator sees the answer, and
+    // can write it right.
     let own = format!("{flag} ");
     let doubtful = loaded
         .problems
@@ -122,7 +122,7 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
     if refused.is_empty() { Ok(CriticalFlags::of(&loaded.config)) } else { Err(refused) }
 }
 
-/// A name that somebody typed, for a message.
+/// A name that the operator typed, for a message.
 fn printable(name: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 64;
     name.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS_MAX).collect()

@@ -9,8 +9,8 @@ use super::flag::Flag;
 use super::value::Value;
 
 /// Proof that a server's flags are those of its cluster. Made by [`CriticalFlags::found`],
-/// [`CriticalFlags::matches`] and [`ClusterFlags::agrees_with`] only; whoever adds or starts a
-/// member asks for it.
+/// [`CriticalFlags::matches`] and [`ClusterFlags::agrees_with`] only; the code that adds or starts
+/// a member asks for it.
 #[must_use = "the right to become or to be a member"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MatchedFlags(());
@@ -73,7 +73,7 @@ impl ClusterSide {
         }
     }
 
-    /// Name of the server that set it, if anybody did.
+    /// Name of the server that set it, if one did.
     pub fn set_by(&self) -> Option<&str> {
         match self {
             Self::Recorded(recorded) => Some(&recorded.set_by),
@@ -93,7 +93,7 @@ pub struct Mismatch {
     pub origin: Origin,
     /// The cluster's.
     pub cluster: ClusterSide,
-    /// The cluster had the value that is here, before somebody changed it on purpose.
+    /// The cluster had the value that is here, before the operator changed it on purpose.
     pub outdated: bool,
 }
 
@@ -140,7 +140,7 @@ impl CriticalFlags {
         self.entries.get(&flag).map(|(value, _)| value)
     }
 
-    /// For the leader that is asked to admit this server: a record as if it had founded the
+    /// For the leader that is asked to admit this server: a record as if it had bootstrapped the
     /// cluster.
     pub fn encode(&self, node_name: &str) -> Vec<u8> {
         self.record(SystemTime::UNIX_EPOCH, node_name).encode()

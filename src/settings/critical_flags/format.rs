@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A value has one encoding. An entry with an unknown flag number is kept as bytes: its length says
-//! where the next one begins. The record as a whole is protected by whoever stores it.
+//! where the next one begins. The record as a whole is protected by the store that holds it.
 //!
 //! What a flag was before it was changed on purpose has an entry of its own, numbered 128 above the
 //! flag's:

@@ -2,16 +2,16 @@
 //!
 //! | door | compared | with |
 //! |---|---|---|
-//! | founding | nothing: the flags become the record | |
-//! | a start | own configuration | the record as a majority has it; while there is none, the start goes on |
+//! | bootstrap | nothing: the flags become the record | |
+//! | a start | own configuration | the record as a quorum has it; while there is none, the start goes on |
 //! | joining | own configuration | the record in the credentials, before anything is written |
 //! | admission, on the leader | the joiner's flags | the leader's record |
 //!
 //! A member whose configuration still has what the cluster had before a change on purpose starts,
-//! with a warning ([`start`]): whoever changes a flag has not written the new line everywhere when
-//! the power goes. Whoever joins needs the cluster's values.
+//! with a warning ([`start`]): the power may fail before the operator has written the new line
+//! everywhere. A server that joins needs the cluster's values.
 //!
-//! Pure. A record is bytes to whoever carries it.
+//! Pure. A record is bytes to the code that carries it.
 //!
 //! # Not here
 //!
@@ -38,13 +38,13 @@ pub enum FlagsError {
     /// The cluster's record cannot be read.
     #[error(transparent)]
     Record(#[from] DecodeError),
-    /// The cluster is being founded, and its founder has not come to that yet.
+    /// The cluster is being bootstrapped, and its first server has not come to that yet.
     #[error("the cluster has not recorded its critical flags yet")]
     Unrecorded,
 }
 
 impl FlagsError {
-    /// Whether starting again changes nothing before somebody changes the configuration.
+    /// Whether starting again changes nothing before the operator changes the configuration.
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::Differ(_))
     }

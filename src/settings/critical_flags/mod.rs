@@ -10,13 +10,13 @@
 //!
 //! [`CriticalFlags::of`] takes a checked configuration. [`CriticalFlags::found`] makes the record
 //! of a new cluster; [`CriticalFlags::matches`] compares with an existing [`ClusterFlags`]. Both
-//! end in [`MatchedFlags`], the proof that founding and joining ask for. Pure: the record is bytes
-//! to its keeper. [`matching`] says what is compared at which door; [`change`](change()) makes the
+//! end in [`MatchedFlags`], the proof that bootstrap and joining ask for. Pure: the record is bytes
+//! to the store. [`matching`] says what is compared at which door; [`change`](change()) makes the
 //! record in which one flag has another value, on purpose.
 //!
 //! # Invariants
 //!
-//! - Only a comparison without a difference, or founding, makes a [`MatchedFlags`].
+//! - Only a comparison without a difference, or bootstrap, makes a [`MatchedFlags`].
 //! - [`Flag::ALL`] and the rows of the table marked critical are the same set.
 //! - Flags this version does not know stay in a record it rewrites.
 //!

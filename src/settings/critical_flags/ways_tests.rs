@@ -1,8 +1,8 @@
 //! Every critical flag, and every way in which two servers can or cannot differ in it.
 //!
 //! For each flag: groups of texts that mean the same. Within a group servers match, whichever of
-//! them founded the cluster; between groups they do not, exactly the flags named differ, and the
-//! lines that the message tells to write make them match.
+//! them bootstrapped the cluster; between groups they do not, exactly the flags named differ, and
+//! the lines that the message tells to write make them match.
 
 use std::time::{Duration, UNIX_EPOCH};
 

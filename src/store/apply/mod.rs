@@ -13,7 +13,7 @@
 //!
 //! # Invariants
 //!
-//! - Deterministic: no clock, no chance, no configuration. Equal stores and equal commands give
+//! - Deterministic: no clock, no randomness, no configuration. Equal stores and equal commands give
 //!   equal stores.
 //! - Total: whatever decodes has an outcome. A refusal changes nothing but the applied entry's id.
 //! - Only the store's own failure is an `Err`; the batch is undone then, and the node must not go
@@ -180,7 +180,7 @@ fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, ReadError> {
     }
 }
 
-/// [`settle`] for what asked nobody for room.
+/// [`settle`] for a step that reserved no room.
 fn settle_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
     settle(step).map_err(|error| match error {
         ReadError::Store(error) => error,

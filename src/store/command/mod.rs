@@ -46,10 +46,10 @@ pub enum Command {
     Cluster(ClusterChange),
 }
 
-/// How long an entry may wait for company before its barrier starts.
+/// How long an entry may wait for company before its fsync starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Somebody is waiting: the barrier starts at once.
+    /// A client is waiting: the fsync starts at once.
     Urgent,
     /// Only keeps leases going, ends one that ran out, or is a step of a compaction while others
     /// write: may wait `wal-linger`.

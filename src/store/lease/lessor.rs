@@ -63,7 +63,7 @@ enum Written {
     No,
     /// It is on its way.
     UnderWay,
-    /// Nobody knows: it may be applied later, or never.
+    /// The outcome is unknown: it may be applied later, or never.
     Unknown,
 }
 
@@ -104,7 +104,7 @@ impl Lessor {
     }
 
     /// Replaces everything by what the store says: at start and after a snapshot. On the leader the
-    /// clocks start anew.
+    /// clocks start over.
     pub fn restore(&mut self, now: Instant, records: impl IntoIterator<Item = Record>) {
         self.leases.clear();
         self.expiries.clear();
@@ -517,7 +517,7 @@ mod tests {
         let now = start + secs(301);
         assert_eq!(lessor.take_checkpoints(now, 9), [(A, 699)]);
         assert_eq!(lessor.renew(now, A), Err(RenewError::CheckpointUnderWay));
-        // Nobody knows what became of it.
+        // Its outcome is unknown.
         lessor.checkpoints_ended([A], false);
         assert_eq!(lessor.renew(now, A), Err(RenewError::ClearCheckpoint));
         assert!(lessor.take_checkpoints(now + secs(301), 9).is_empty(), "one at a time");

@@ -56,7 +56,7 @@ const CHUNK_BYTES: u64 = 128 << 10;
 /// So many are written between two looks, if nothing else is.
 const CHUNKS_IDLE: usize = 32;
 
-/// Pause after each chunk and its barrier: the log's turn.
+/// Pause after each chunk and its fsync: the log's turn.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// How much room there is to be.
@@ -184,7 +184,7 @@ impl Ballast {
 
     /// Takes the room, or the next chunks of it. What a full card leaves of it is given back.
     ///
-    /// On the host it blocks, as barriers do.
+    /// On the host it blocks, as fsyncs do.
     pub async fn extend(&mut self, chunks_max: usize) -> io::Result<()> {
         let taken = self.try_extend(chunks_max).await;
         if taken.is_err() {
@@ -285,7 +285,7 @@ impl SpaceGuard {
                 // Closed with the store, which the next round finds out.
                 _ = starved.changed() => {}
                 // Servers that began together would take their chunks together, and clients notice
-                // a majority.
+                // a quorum.
                 () = self.env.clock.sleep(self.env.entropy.about(LOOK_EVERY).min(LOOK_EVERY)) => {}
             }
         }
@@ -319,7 +319,7 @@ impl SpaceGuard {
                     Space::Enough => 1,
                 };
                 match self.ballast.extend(chunks_max).await {
-                    // Somebody was faster; the next look decides.
+                    // Another writer took the room first; the next look decides.
                     Err(error) if backend::is_full(&error) => {}
                     taken => {
                         taken?;

@@ -11,7 +11,7 @@
 //! # Shape
 //!
 //! [`DumpStream`] gives one *unit* after the other, the start or a chunk, and keeps only its place
-//! between two; so whoever sends decides when, and no thread waits for a slow receiver.
+//! between two; so the sender decides when, and no thread waits for a slow receiver.
 //! [`StreamReader`] takes the units in the same way.
 //!
 //! # Invariants
@@ -144,7 +144,7 @@ impl ReadTxn {
         }
     }
 
-    /// The same, unit by unit, for whoever cannot wait in the middle of it.
+    /// The same, unit by unit, for a caller that cannot wait in the middle of it.
     pub fn into_stream(self) -> DumpStream {
         DumpStream { view: self, packer: Packer::default(), ended: false }
     }

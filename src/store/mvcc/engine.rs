@@ -155,8 +155,7 @@ impl Engine {
 
     /// Closes the file and completes when everything is on the card.
     ///
-    /// Whoever else still uses the engine delays that; what was committed is made durable without
-    /// them.
+    /// Other users of the engine delay that; what was committed is made durable without them.
     pub(super) async fn close(engine: Arc<Self>) -> Result<(), StoreError> {
         let drained = engine.backend.drained();
         if let Err(shared) = Arc::try_unwrap(engine).map(drop) {
@@ -170,7 +169,7 @@ impl Engine {
         Ok(self.database.begin_read()?)
     }
 
-    /// Passes an operation's result on. What makes the file useless is told to whoever awaits
+    /// Passes an operation's result on. What makes the file useless is told to the tasks that await
     /// [`super::Store::failed`], and an operation that only met the consequences is told the cause.
     pub(super) fn noted<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         result.map_err(|error| {
@@ -214,7 +213,7 @@ impl Engine {
         Ok(txn.commit()?)
     }
 
-    /// Begins to gather writes. Waits for whoever else does.
+    /// Begins to gather writes. Waits for any other writer.
     pub(super) fn begin_write(&self) -> Result<Batch, StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::None)?;

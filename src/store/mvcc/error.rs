@@ -11,7 +11,7 @@ use k3s_server_base::types::LogId;
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// Stored bytes are not what was written. This node's copy cannot be trusted: stop serving it,
-    /// refill from peers.
+    /// resync from peers.
     #[error("state table {table} is damaged: {what}")]
     Damaged {
         /// The table.

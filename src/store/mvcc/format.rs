@@ -558,7 +558,7 @@ mod tests {
         assert_eq!(Position::from_key(&AT.to_key()), AT);
     }
 
-    /// Written by version 1 of the format; a change here is a change of everybody's files.
+    /// Written by version 1 of the format; a change here is a change of every cluster's files.
     #[test]
     fn version_1_bytes_never_change() {
         let golden = [

@@ -2,7 +2,7 @@
 //! compacted.
 //!
 //! The log (`wal`) is what makes a write durable; this file only has to be *rebuildable*. Commands
-//! are applied without a barrier, a checkpoint now and then makes everything so far durable in one
+//! are applied without an fsync, a checkpoint now and then makes everything so far durable in one
 //! go, and a start replays the log from the last checkpoint. There is no index in memory: a start
 //! is instant and memory does not grow with the number of keys.
 //!
@@ -12,7 +12,7 @@
 //! later writes do not disturb; [`Store::write`] runs a closure with the one [`WriteTxn`] and
 //! commits what it did, or nothing. [`View`] is what both can answer. Tables: `rev` (revision →
 //! record, linked to the key's previous revision), `cur` (key → newest revision), `lease`,
-//! `lease_key`, `meta`. [`backend`] is the file under redb: barriers that never wait for the card,
+//! `lease_key`, `meta`. [`backend`] is the file under redb: fsyncs that never wait for the card,
 //! and a checksum of every block. [`ballast`] keeps room on the card.
 //!
 //! # Invariants
@@ -25,7 +25,7 @@
 //! - Equal sequences of writes give equal tables ([`ReadTxn::state_hash`]), however they were
 //!   batched.
 //! - Compaction reads its own window only.
-//! - Whoever meets damage, be it a reader, the writer or the drain, [`Store::failed`] says so.
+//! - Whether a reader, the writer or the drain meets damage, [`Store::failed`] says so.
 //!
 //! # Not here
 //!

@@ -51,7 +51,7 @@ impl ReadTxn {
         Keys { cur: &self.cur, rev: &self.rev, compacted: self.head.compacted }
     }
 
-    /// Runs a read. Damage that it meets is told to whoever awaits [`super::Store::failed`].
+    /// Runs a read. Damage that it meets is told to the tasks that await [`super::Store::failed`].
     pub(super) fn checked<T>(
         &self,
         read: impl FnOnce() -> Result<T, StoreError>,

@@ -2,7 +2,8 @@
 //!
 //! A snapshot from a peer and a defragmentation both write a new file beside the old one, make it
 //! durable and rename it over. So a power cut leaves either the old or the new, and readers that
-//! are under way keep the file they started on: nobody waits for them, and they wait for nobody.
+//! are under way keep the file they started on: the replacement does not wait for them, nor they
+//! for it.
 //!
 //! # Invariants
 //!
@@ -10,8 +11,8 @@
 //! - The name `state.redb` always refers to a complete file.
 //! - A commit is durable only when its [`Checkpoint`] says so, after a replacement, or after
 //!   [`Store::close`].
-//! - A file that was replaced is never written again under its old name, and what befalls it is
-//!   nobody's business.
+//! - A file that was replaced is never written again under its old name, and its failures are
+//!   ignored.
 
 use std::future::Future;
 use std::io::{self, Read, Write};
@@ -56,7 +57,7 @@ struct Inner {
     engine: RwLock<Option<Arc<Engine>>>,
     /// Whether there are writes that a reader must commit before it can see them.
     uncommitted: AtomicBool,
-    /// Whether anybody has read since the last lazy write.
+    /// Whether there was a read since the last lazy write.
     was_read: AtomicBool,
     /// Held while a file is built beside this one, which has only one name for that.
     replacing: tokio::sync::Mutex<()>,
@@ -86,7 +87,7 @@ enum Open {
     #[default]
     None,
     Batch(Batch),
-    /// They are gone, and somebody may have been told of them: only the log has them now.
+    /// They are gone, and a client may have been told of them: only the log has them now.
     Lost,
 }
 
@@ -154,8 +155,8 @@ impl Store {
         })
     }
 
-    /// Builds a store from a snapshot stream, in place of whatever file is at `path`. Nobody may
-    /// have that open.
+    /// Builds a store from a snapshot stream, in place of whatever file is at `path`. That file
+    /// must not be open.
     pub async fn load_from(
         env: &Env,
         path: &Path,
@@ -215,8 +216,8 @@ impl Store {
     }
 
     /// Like [`Store::write`], but leaves the commit, which costs more than a small write, to the
-    /// next reader. For who has what is written in a log: if `body` fails, the writes before it
-    /// that nobody has read fall with it, and the store refuses everything from then on.
+    /// next reader. For a caller that has the writes in a log: if `body` fails, the earlier writes
+    /// that no reader has seen fall with it, and the store refuses everything from then on.
     pub fn write_lazily<T>(
         &self,
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
@@ -231,8 +232,7 @@ impl Store {
         Ok(value)
     }
 
-    /// Commits lazy writes now: whoever reads from here on waits neither for that nor for the next
-    /// write.
+    /// Commits lazy writes now: a later reader waits neither for that nor for the next write.
     pub fn publish(&self) -> Result<(), StoreError> {
         self.commit(&mut self.writer())
     }
@@ -309,15 +309,15 @@ impl Store {
         }
     }
 
-    /// Somebody waits until all that is committed now is durable.
+    /// A task waits until all that is committed now is durable.
     pub fn hurry(&self) {
         if let Ok(engine) = self.engine() {
             engine.backend.hurry();
         }
     }
 
-    /// Completes when what this was opened with survives a power cut: whoever stopped before may
-    /// have been killed, and left it in the page cache only.
+    /// Completes when what this was opened with survives a power cut: the previous process may have
+    /// been killed, and left it in the page cache only.
     pub async fn settled(&self) -> Result<(), StoreError> {
         let settled = {
             let backend = &self.engine()?.backend;
@@ -451,7 +451,7 @@ impl Store {
         self.inner.room_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
     }
 
-    /// What whoever watches the room on the card has found: see [`super::ballast`].
+    /// What the watch over the card's free space has found: see [`super::ballast`].
     pub fn set_room_low(&self, low: bool) {
         self.inner.room_low.store(low, Ordering::Relaxed);
     }
@@ -490,7 +490,7 @@ impl Store {
             backend::remove(&inner.env, from)?;
             return Err(StoreError::Overtaken);
         }
-        // What nobody has read is part of what is replaced, or older.
+        // What no reader has read is part of what is replaced, or older.
         writer.open = Open::None;
         self.inner.uncommitted.store(false, Ordering::Release);
         match self.install(from) {
@@ -531,7 +531,7 @@ impl Store {
     /// A writer that panicked has committed nothing, so its lock may be taken over.
     fn writer(&self) -> MutexGuard<'_, Writer> {
         let lock = &self.inner.writer;
-        // Whoever has it may be waiting for the card.
+        // Its holder may be waiting for the card.
         let free = lock.try_lock().ok();
         free.unwrap_or_else(|| blocking(|| lock.lock().unwrap_or_else(PoisonError::into_inner)))
     }

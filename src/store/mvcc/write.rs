@@ -50,7 +50,7 @@ impl std::fmt::Debug for WriteTxn<'_> {
 }
 
 impl<'txn> WriteTxn<'txn> {
-    /// Opens the tables of a founded file.
+    /// Opens the tables of an initialised file.
     pub(super) fn open(txn: &'txn WriteTransaction) -> Result<Self, StoreError> {
         let meta = txn.open_table(META)?;
         let head = tables::read_head(&meta)?;
@@ -269,8 +269,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Writes a change into the table of revisions. Whoever calls it brings `new` into the one of
-    /// keys.
+    /// Writes a change into the table of revisions. The caller brings `new` into the one of keys.
     pub(super) fn remember(
         &mut self,
         key: &[u8],

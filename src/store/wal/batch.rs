@@ -1,22 +1,22 @@
-//! Decides when records are written, and which of them share one barrier.
+//! Decides when records are written, and which of them share one fsync.
 //!
-//! On an SD card the barrier is the cost, not the bytes: one barrier for ten records costs about as
+//! On an SD card the fsync is the cost, not the bytes: one fsync for ten records costs about as
 //! much as one for one. An idle cluster writes almost only lease renewals, whose clients wait for
 //! seconds; those may wait for company.
 //!
 //! # Company for urgent entries
 //!
 //! Clients that were answered together come back together, a moment later. The first of them would
-//! start a barrier of its own, and keep the others waiting for all of it. So right after a barrier
-//! a batch waits for company: until it has half as many urgent records as that barrier answered and
+//! start an fsync of its own, and keep the others waiting for all of it. So right after an fsync a
+//! batch waits for company: until it has half as many urgent records as that fsync answered and
 //! left waiting, but for no more than a quarter of the time it took. A lone client never waits, and
-//! one that comes at random hardly ever does: half of such records came while the barrier ran.
+//! one that comes at random hardly ever does: half of such records came while the fsync ran.
 //! PostgreSQL knows this as `commit_delay`. Waiting for all of them made every client as slow as
-//! the slowest one, and half of the barrier's time saved no more barriers than a quarter.
+//! the slowest one, and half of the fsync's time saved no more fsyncs than a quarter.
 //!
 //! # A card that need not hurry
 //!
-//! An entry is answered when a majority has it, and for that the leader's own card is one too many:
+//! An entry is answered when a quorum has it, and for that the leader's own card is one too many:
 //! its followers write the same entry at the same time. So while a majority of other cards answers
 //! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`Policy::grace`]).
 //! Normally it hears within that time that they have the entry, and then its own copy has time
@@ -35,28 +35,28 @@
 //!
 //! # Invariants
 //!
-//! - A record becomes [`Durable`] only when a barrier that started *after* it was written returns.
+//! - A record becomes [`Durable`] only when an fsync that started *after* it was written returns.
 //! - Order is the order of appending ([`WriteSeq`], one per record), never the log index: votes and
 //!   truncations are records too, and after a truncation indexes go back.
-//! - At most one barrier is in flight. What arrives meanwhile forms the next batch: the slower the
+//! - At most one fsync is in flight. What arrives meanwhile forms the next batch: the slower the
 //!   card, the larger the batch, without tuning.
 //! - An urgent record, a vote or an explicit flush releases everything before it, after
 //!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `Policy::linger` from
-//!   the oldest of its batch, and `Policy::grace` where others write it too, unless a barrier is in
+//!   the oldest of its batch, and `Policy::grace` where others write it too, unless an fsync is in
 //!   flight.
-//! - What others have waits for `Policy::spared` at most, and not at all once they are no majority
+//! - What others have waits for `Policy::spared` at most, and not at all once they are no quorum
 //!   any more.
-//! - `RideAlong` alone never causes a barrier.
+//! - `RideAlong` alone never causes an fsync.
 //!
 //! # Not here
 //!
-//! Bytes (`frame`), and what happens when a barrier fails: that is final, see `writer`.
+//! Bytes (`frame`), and what happens when an fsync fails: that is final, see `writer`.
 
 use std::time::{Duration, Instant};
 
 use k3s_server_base::types::WriteSeq;
 
-/// Longest time that an urgent record waits for company, however long the barrier before it took.
+/// Longest time that an urgent record waits for company, however long the fsync before it took.
 const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// When a batch that is not urgent is ready. Whichever is hit first starts it.
@@ -77,9 +77,9 @@ pub struct Policy {
 pub enum Urgency {
     /// With whatever is written next: knowledge that may be lost, or whose loss only repeats work.
     RideAlong,
-    /// Somebody waits, but patiently: a lease renewal.
+    /// A client waits, but patiently: a lease renewal.
     Lease,
-    /// Somebody waits.
+    /// A client waits.
     Urgent,
 }
 
@@ -92,11 +92,11 @@ pub enum Step {
     WaitUntil(Instant),
     /// Write the batch now.
     Write,
-    /// A barrier is running.
+    /// An fsync is running.
     InFlight,
 }
 
-/// Proof that a barrier covering this record, and all before it, has returned.
+/// Proof that an fsync covering this record, and all before it, has returned.
 ///
 /// The field is private and only [`Batcher::finished`] makes a new one, so code that acknowledges a
 /// write takes a `Durable` and cannot be called too early.
@@ -117,7 +117,7 @@ pub struct Batcher {
     policy: Policy,
     /// A majority of other cards is given the same entries, and answers.
     backed: bool,
-    /// Records that no barrier has been started for.
+    /// Records that no fsync has been started for.
     pending: Option<Pending>,
     in_flight: Option<InFlight>,
     durable: Durable,
@@ -126,7 +126,7 @@ pub struct Batcher {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Pending {
-    /// When the first record arrived that somebody waits for.
+    /// When the first record arrived that a client waits for.
     waiting_since: Option<Instant>,
     /// When the first word came that others have what had arrived.
     spared_since: Option<Instant>,
@@ -144,7 +144,7 @@ struct InFlight {
     urgent: u32,
 }
 
-/// What a batch may wait for after a barrier.
+/// What a batch may wait for after an fsync.
 #[derive(Clone, Copy, Debug)]
 struct Company {
     /// So many urgent records.
@@ -153,8 +153,8 @@ struct Company {
 }
 
 impl Batcher {
-    /// Starts with nothing pending and everything that was recovered durable: opening ends with a
-    /// barrier.
+    /// Starts with nothing pending and everything that was recovered durable: opening ends with an
+    /// fsync.
     pub const fn new(policy: Policy) -> Self {
         let durable = Durable(WriteSeq::new(0));
         Self { policy, backed: false, pending: None, in_flight: None, durable, company: None }
@@ -181,7 +181,7 @@ impl Batcher {
     }
 
     /// A majority of cards has everything appended so far, but for what arrived at `rest` and
-    /// later. Where this card is not needed for that majority, nobody waits for it any more.
+    /// later. Where this card is not needed for that quorum, no client waits for it any more.
     pub fn committed(&mut self, now: Instant, rest: Option<Instant>) {
         if let Some(pending) = self.pending.as_mut().filter(|_| self.backed)
             && let Some(since) = pending.waiting_since
@@ -192,7 +192,7 @@ impl Batcher {
         }
     }
 
-    /// Somebody waits for everything appended so far.
+    /// A caller waits for everything appended so far.
     pub const fn flush(&mut self, now: Instant) {
         if let Some(pending) = &mut self.pending {
             pending.release = true;
@@ -232,7 +232,7 @@ impl Batcher {
     }
 
     /// The writer starts on records up to `last`. If `rest_bytes` remain, because they do not fit
-    /// the frame, they follow without lingering: somebody has waited for them long enough.
+    /// the frame, they follow without lingering: they have waited long enough.
     pub fn started(&mut self, now: Instant, last: WriteSeq, rest_bytes: u64) {
         assert!(self.in_flight.is_none(), "a second barrier while one is in flight");
         assert!(self.durable.0 < last, "barrier for {last}, which is durable");
@@ -247,7 +247,7 @@ impl Batcher {
         self.in_flight = Some(InFlight { last, since: now, urgent });
     }
 
-    /// The running barrier returned success.
+    /// The running fsync returned success.
     pub fn finished(&mut self, now: Instant) -> Durable {
         let Some(in_flight) = self.in_flight.take() else {
             unreachable!("a barrier returned that this batcher never started");
@@ -267,12 +267,12 @@ impl Batcher {
         self.durable
     }
 
-    /// Whether a barrier is running.
+    /// Whether an fsync is running.
     pub const fn is_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// Whether nothing waits for a barrier to start.
+    /// Whether nothing waits for an fsync to start.
     pub const fn is_empty(&self) -> bool {
         self.pending.is_none()
     }
@@ -282,7 +282,7 @@ impl Batcher {
         self.pending.as_ref().map_or(0, |pending| pending.bytes)
     }
 
-    /// Since when the running barrier, segment switch included, keeps everybody waiting.
+    /// Since when the running fsync, segment switch included, keeps all writes waiting.
     pub fn stalled_since(&self) -> Option<Instant> {
         self.in_flight.map(|in_flight| in_flight.since)
     }

@@ -93,7 +93,7 @@ impl OpenError {
 /// Why the log takes and acknowledges nothing any more. Final.
 #[derive(Clone, Debug, Error)]
 pub enum Failed {
-    /// A write or a barrier failed. What it covered may or may not be on the card.
+    /// A write or an fsync failed. What it covered may or may not be on the card.
     #[error("cannot {action} {}: {source}; stopping so that nothing unsafe is acknowledged", path.display())]
     Io {
         /// What was tried.

@@ -3,8 +3,8 @@
 //!
 //! A log file (a *slot*) is a row of 4 KiB blocks. The first is the slot's header, the last has
 //! room for a copy of it; every other block belongs to a *frame*: one batch of records, aligned,
-//! zero-padded, written once in a life of the slot. All numbers are little-endian. The frames of a
-//! segment have the version of its header.
+//! zero-padded, written once in a generation of the slot. All numbers are little-endian. The frames
+//! of a segment have the version of its header.
 //!
 //! ```text
 //! slot header (first 180 bytes of block 0, or of the last block: see `recovery`)
@@ -25,7 +25,8 @@
 //!   frame. It is the next frame's `chain`: a frame is valid only after the very frame it was
 //!   written after.
 //! - Segment, generation and block are under the checksum: a stale, copied or misdirected frame is
-//!   not valid anywhere but where it was written, in the life of the slot in which it was written.
+//!   not valid anywhere but where it was written, in the generation of the slot in which it was
+//!   written.
 //! - Decoding never panics and never allocates more than a frame's limit, whatever the bytes.
 //! - Version 1 never changes (golden bytes in the tests).
 //!
@@ -109,7 +110,7 @@ pub enum Defect {
         /// The limit.
         expected: usize,
     },
-    /// A frame of another life of this slot.
+    /// A frame of another generation of this slot.
     #[error("generation {found:x}, expected {expected:x}")]
     Generation {
         /// In the frame.
@@ -231,7 +232,7 @@ pub enum SlotHeader {
         /// Length of the file.
         slot_bytes: u64,
     },
-    /// One life of the slot.
+    /// One generation of the slot.
     Segment(SegmentHeader),
 }
 
@@ -242,7 +243,7 @@ pub struct SegmentHeader {
     pub identity: Identity,
     /// Position among segments.
     pub segment: SegmentNo,
-    /// Random; every frame of this life of the slot carries it.
+    /// Random; every frame of this use of the slot carries it.
     pub generation: u64,
     /// Length of the file.
     pub slot_bytes: u64,
@@ -272,7 +273,7 @@ pub struct FrameHeader {
     pub chain: u32,
     /// Its number; one more than the frame before it.
     pub seq: u64,
-    /// The slot's life it belongs to.
+    /// The slot's generation it belongs to.
     pub generation: u64,
     /// The segment it belongs to.
     pub segment: SegmentNo,
@@ -441,7 +442,8 @@ impl FrameHeader {
         Ok(header)
     }
 
-    /// Whether it stands where it was written, in the life of the slot in which it was written.
+    /// Whether it stands where it was written, in the generation of the slot in which it was
+    /// written.
     pub fn check_place(
         &self,
         generation: u64,

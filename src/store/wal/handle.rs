@@ -1,4 +1,4 @@
-//! The log as everybody else sees it, and the state it shares with the writer and the filler.
+//! The log as its users see it, and the state it shares with the writer and the filler.
 //!
 //! # Shape
 //!
@@ -171,7 +171,7 @@ impl Wal {
         let answer = state.refusal().map(Err).or_else(|| state.idle().map(Ok));
         if answer.is_none() {
             state.batcher.flush(self.shared.env.clock.now());
-            // The receiver may be gone; then nobody asks any more.
+            // The receiver may be gone; then the answer is not needed.
             let done = state.when_durable(Box::new(move |result| {
                 sender.send(result).ok();
             }));
@@ -189,7 +189,7 @@ impl Wal {
 
     /// Tells whether a majority of other cards is given the same entries and answers, as the leader
     /// sees it. Renewals then wait a little for word that those have them ([`Record::Committed`]),
-    /// and their own barrier has time. Ends by itself with the next vote, because a node that votes
+    /// and their own fsync has time. Ends by itself with the next vote, because a node that votes
     /// does not lead.
     pub fn set_backed(&self, backed: bool) {
         let now = self.shared.env.clock.now();
@@ -213,7 +213,7 @@ impl Wal {
         self.shared.lock().view.state()
     }
 
-    /// The same as of the last barrier that returned: what a power cut now would leave.
+    /// The same as of the last fsync that returned: what a power cut now would leave.
     pub fn durable(&self) -> HardState {
         self.shared.lock().durable
     }
@@ -252,13 +252,13 @@ impl Wal {
         self.shared.counters.bytes_written.load(Ordering::Relaxed)
     }
 
-    /// How long the running barrier has kept everybody waiting: [`Stats::stalled_for`] alone.
+    /// How long the running fsync has kept all writes waiting: [`Stats::stalled_for`] alone.
     pub fn stalled_for(&self) -> Option<Duration> {
         let now = self.shared.env.clock.now();
         self.shared.lock().batcher.stalled_since().map(|since| now.duration_since(since))
     }
 
-    /// Bytes that wait in memory for the running barrier.
+    /// Bytes that wait in memory for the running fsync.
     pub fn waiting_bytes(&self) -> u64 {
         self.shared.lock().batcher.waiting_bytes()
     }
@@ -305,7 +305,7 @@ pub(super) struct State {
     blanks: Vec<usize>,
     /// The slot that is being removed; its number is not free yet.
     removing: Option<usize>,
-    /// The slot of a segment whose first barrier is under way: neither spare nor, yet, a segment.
+    /// The slot of a segment whose first fsync is under way: neither spare nor, yet, a segment.
     taken: Option<usize>,
     batcher: Batcher,
     last_write: WriteSeq,
@@ -316,7 +316,7 @@ pub(super) struct State {
     /// Blocks left in the active segment.
     room: u32,
     filler: FillerState,
-    /// A slot is being filled: the filler wants to know when a barrier has returned.
+    /// A slot is being filled: the filler wants to know when an fsync has returned.
     filling: bool,
     closing: bool,
     closers: Vec<oneshot::Sender<Result<(), Failed>>>,
@@ -351,7 +351,7 @@ pub(super) struct Batch {
 )]
 pub(super) enum Next {
     Write(Batch),
-    /// Nothing is pending and nobody will append.
+    /// Nothing is pending and nothing more will be appended.
     Close,
     /// The log failed or is closed.
     Stop,
@@ -449,7 +449,7 @@ impl Shared {
         }
     }
 
-    /// A frame's barrier returned.
+    /// A frame's fsync returned.
     pub(super) fn finished(&self, batch: Batch, at: FrameAt, bytes: u64, appender: &Appender) {
         let Batch { mut frame, state: hard, started, effects, .. } = batch;
         let elapsed = self.env.clock.now().duration_since(started);
@@ -637,7 +637,7 @@ impl Shared {
         state.spares.is_empty().then(|| segment::offset_of(state.room))
     }
 
-    /// A chunk written now would share the card with somebody's barrier.
+    /// A chunk written now would share the card with an fsync of the log.
     pub(super) fn must_filling_wait(&self) -> bool {
         let state = self.lock();
         state.failed.is_none()

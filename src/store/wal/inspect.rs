@@ -193,7 +193,7 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Found, OpenError> {
     }
 }
 
-/// What the slots' first blocks say; changes whenever a slot starts another life.
+/// What the slots' first blocks say; changes whenever a slot starts another generation.
 fn headers(disk: &dyn Disk, dir: &Path) -> Vec<Option<SlotHeader>> {
     segment::list(disk, dir)
         .unwrap_or_default()

@@ -1,10 +1,10 @@
 //! Keeps every acknowledged write through any crash, at one 4 KiB block and one device flush for an
 //! isolated one.
 //!
-//! On an SD card the barrier is the cost, and a file that grows pays it twice: once for the data,
+//! On an SD card the fsync is the cost, and a file that grows pays it twice: once for the data,
 //! once for the metadata. So log files (*slots*) are zero-filled once, in the background, and
 //! overwritten for ever after; every batch is one frame in blocks of its own; and whatever arrives
-//! while a barrier runs shares the next one.
+//! while an fsync runs shares the next one.
 //!
 //! # Shape
 //!
@@ -17,36 +17,36 @@
 //!   log holds (pure).
 //! - `frame`, `segment`: one frame in memory, one slot on disk. `recovery`: what a directory holds
 //!   after any crash.
-//! - `salvage`: what a damaged log still proves. `start_over`: a log that begins anew, in place of
+//! - `salvage`: what a damaged log still proves. `start_over`: a log that starts over, in place of
 //!   another.
 //! - `writer`: the only code that writes frames of a running log. `prepare`: fills slots ahead.
 //!   `reader`, `scrub`, `inspect`: read only.
 //!
 //! # Invariants
 //!
-//! - A record is acknowledged only with a [`Durable`], which only a barrier that started after the
+//! - A record is acknowledged only with a [`Durable`], which only an fsync that started after the
 //!   record was written can make.
 //! - Votes, entries, truncations and purges share one order, the order of `append`.
 //! - A block that holds acknowledged data is not written again until a later *durable* segment
 //!   header says that the whole segment is not needed.
-//! - One frame, one barrier, one at a time: a valid frame proves that every frame before it was
-//!   durable. So a bad frame before a valid one is corruption, and a bad frame at the end was
-//!   promised to nobody.
-//! - The first failed write or barrier is final: nothing is acknowledged afterwards, nothing is
+//! - One frame, one fsync, one at a time: a valid frame proves that every frame before it was
+//!   durable. So a bad frame before a valid one is corruption, and a bad frame at the end was never
+//!   acknowledged.
+//! - The first failed write or fsync is final: nothing is acknowledged afterwards, nothing is
 //!   retried.
 //! - In steady state no file is created, renamed, extended or removed.
 //!
 //! # Decisions
 //!
 //! - *Slots keep their names.* Recycling writes a new header (new random generation) in the same
-//!   write as the segment's first frame, so a switch costs no barrier of its own and touches no
+//!   write as the segment's first frame, so a switch costs no fsync of its own and touches no
 //!   directory.
 //! - *A slot is free only when the newest durable header says so*, not when a purge is durable:
 //!   then the header that recovery starts from always finds every segment it names.
-//! - *Opening repeats the last frame it found in a new one, behind a barrier.* After a failed
+//! - *Opening repeats the last frame it found in a new one, behind an fsync.* After a failed
 //!   `fdatasync` the page cache shows data that is not on the card, and after a kill it shows data
-//!   that is not there yet; nobody may be told about either. The repeated frame also takes the
-//!   place of a torn one, whose remains can then never complete into something valid.
+//!   that is not there yet; neither may be acknowledged. The repeated frame also takes the place of
+//!   a torn one, whose remains can then never complete into something valid.
 //! - *An orderly stop writes one more frame*, so damage to the last acknowledged frame is found at
 //!   the next start instead of passing for a torn write.
 //!
@@ -107,7 +107,7 @@ pub enum Record {
     },
     /// The promise this node made last.
     Vote(Vote),
-    /// Entries up to here are known to be on a majority.
+    /// Entries up to here are known to be on a quorum.
     Committed(LogId),
     /// Forget every entry after this one; `None` forgets all that are not purged.
     TruncateAfter(Option<LogId>),
@@ -130,7 +130,7 @@ pub struct Entry {
 pub struct HardState {
     /// The promise made last.
     pub vote: Option<Vote>,
-    /// Known to be on a majority; a hint that saves waiting after a restart.
+    /// Known to be on a quorum; a hint that saves waiting after a restart.
     pub committed: Option<LogId>,
     /// The last entry that was forgotten because a checkpoint or snapshot covers it.
     pub purged: Option<LogId>,
@@ -162,7 +162,7 @@ pub struct Options {
     pub slots_max: usize,
     /// Newest durable entries kept in memory.
     pub cache_bytes: u64,
-    /// Pause between two chunks of background filling, while somebody writes.
+    /// Pause between two chunks of background filling, while records are appended.
     pub fill_pause: Duration,
 }
 

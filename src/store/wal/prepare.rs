@@ -3,16 +3,16 @@
 //!
 //! The first write to a block of a new file costs a journal commit besides the data; a block that
 //! was written before costs nothing extra. So a slot is written once, in full, before its first
-//! life.
+//! use.
 //!
 //! # Shape
 //!
-//! [`Filler`] runs on its own thread (or as its own task), because the barriers of filling must not
-//! delay those of the log. It fills small chunks with a pause between them, lets a barrier that is
+//! [`Filler`] runs on its own thread (or as its own task), because the fsyncs of filling must not
+//! delay those of the log. It fills small chunks with a pause between them, lets an fsync that is
 //! in flight return first, and hurries only when the writer would otherwise have to wait for it.
 //!
 //! Clients notice a chunk only if a majority of the cards is busy with one. All logs of a cluster
-//! grow alike, so the moment of each chunk is left to chance.
+//! grow alike, so the moment of each chunk is random.
 //!
 //! # Invariants
 //!
@@ -41,17 +41,17 @@ use super::{Failed, Identity};
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::mutants::{Mutant, is_planted};
 
-/// Bytes filled between two pauses. A write that finds the cards of a majority busy with it waits
-/// as long as one chunk takes.
+/// Bytes filled between two pauses. A write that finds the cards of a quorum busy with it waits as
+/// long as one chunk takes.
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// Most chunks in one turn at the card: as much as the writer takes when it catches up.
 const CHUNKS_MAX: u64 = 16;
 
-/// Pauses are so many times shorter while nobody writes.
+/// Pauses are so many times shorter while the log is idle.
 const IDLE: u32 = 20;
 
-/// Pause after a failure nobody waits for: a full card, mostly.
+/// Pause after a failure that no write waits for: a full card, mostly.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Chunks that are due now, to be as fast as the writer. It needs the slot after `left` more bytes;
@@ -66,7 +66,7 @@ pub(super) fn free_number(used: impl Fn(usize) -> bool) -> usize {
     (0..).find(|number| !used(*number)).unwrap_or(usize::MAX)
 }
 
-/// Fills a slot without pauses and with few barriers, for the first start.
+/// Fills a slot without pauses and with few fsyncs, for the first start.
 pub(super) async fn fill_at_once(
     env: &Env,
     dir: &Path,
@@ -196,8 +196,8 @@ impl Filler {
             let before = std::mem::replace(&mut barriers, shared.counters.barriers.load(Relaxed));
             let pause = shared.options.fill_pause / if before == barriers { IDLE } else { 1 };
             self.pause_unless(|_| 0 < due(lead), shared.env.entropy.about(pause)).await;
-            // One barrier is waited for, not more: under load there is always another, and a slot
-            // that is not ready in time stalls everybody.
+            // One fsync is waited for, not more: under load there is always another, and a slot
+            // that is not ready in time stalls all writes.
             if shared.must_filling_wait() {
                 shared.wake_filler.notified().await;
             }

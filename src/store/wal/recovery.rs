@@ -8,14 +8,14 @@
 //!
 //! [`replay`] only reads: it surveys the slots, orders segments by number, follows the chain of
 //! frames and judges what it meets. [`open`] then makes the result safe to build on, with one frame
-//! and one barrier.
+//! and one fsync.
 //!
 //! # How a bad frame is judged
 //!
 //! Only one frame is ever in flight, so a later frame (of the same segment and generation, with a
 //! higher sequence number, its header intact) proves that the bad one was durable once: *damage*.
 //! The same if a later segment's header chains to it. With nothing after it, it is a *torn* write
-//! that was promised to nobody, and is cut; but not if the card refuses to read it, because that is
+//! that was never acknowledged, and is cut; but not if the card refuses to read it, because that is
 //! no mark of a torn write. Damage to exactly the last frame looks the same; an orderly stop and
 //! every start write a frame behind it, so the window is what was written since.
 //!
@@ -26,8 +26,8 @@
 //! - After a failed `fdatasync` and a restart, the page cache shows a last frame that is not on the
 //!   card. Its copy is. If the original then turns out bad, the copy stands in for it, and that is
 //!   not damage.
-//! - After a kill, the last frame is in the page cache only. The barrier makes it durable before
-//!   anybody hears of it.
+//! - After a kill, the last frame is in the page cache only. The fsync makes it durable before a
+//!   peer or client hears of it.
 //! - A torn frame's remains are overwritten before anything else is promised, so they can never
 //!   complete.
 //!
@@ -40,8 +40,8 @@
 //! - Replaying is idempotent, and a crash while opening leaves a log that opens to the same state.
 //! - A slot whose header block is bad is searched for frames beyond the log's end before it is
 //!   reused.
-//! - So is one whose header is an old one, where the next life would begin: a card may give back a
-//!   block as it was.
+//! - So is one whose header is an old one, where the next generation would begin: a card may give
+//!   back a block as it was.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ pub struct Recovery {
     pub segments: usize,
     /// Frames replayed.
     pub frames: u64,
-    /// A torn write that was cut. Nobody was promised what was in it.
+    /// A torn write that was cut. Nothing in it was acknowledged.
     pub cut: Option<Cut>,
     /// Frames that were not on the card though the kernel had shown them, and whose repetition was
     /// used instead.
@@ -249,8 +249,9 @@ pub(super) fn segment_header(slot: &Slot) -> Result<SegmentHeader, Defect> {
     }
 }
 
-/// The copy counts only where the first block is an earlier life's: then the first block never
-/// reached the card. A first block that is bad is no such case, because what it held is unknown.
+/// The copy counts only where the first block is an earlier generation's: then the first block
+/// never reached the card. A first block that is bad is no such case, because what it held is
+/// unknown.
 fn best_header(
     first: Result<SlotHeader, Defect>,
     copy: Result<SlotHeader, Defect>,
@@ -313,9 +314,9 @@ fn damage(
 /// its start on.
 const FREE_BLOCKS_SEARCHED: u32 = 64;
 
-/// A frame beyond the log's end, of a life that the slot's header knows nothing of. The first block
-/// proves nothing: its frame is written together with the header, and either may be all that got to
-/// the card. What stands after it was only written when both were durable.
+/// A frame beyond the log's end, of a generation that the slot's header knows nothing of. The first
+/// block proves nothing: its frame is written together with the header, and either may be all that
+/// got to the card. What stands after it was only written when both were durable.
 fn later_life(slot: &Slot, generation: Option<u64>, end: u64) -> Option<FrameHeader> {
     let mut buffer = Vec::new();
     for block in 2..FREE_BLOCKS_SEARCHED.min(slot.blocks) {
@@ -664,7 +665,7 @@ impl Replay {
         match record {
             // The first entry may have any index.
             RecordRef::Entry { .. } => state.last = None,
-            // Nobody truncates beyond the end.
+            // Raft never truncates beyond the end.
             RecordRef::TruncateAfter(Some(keep)) if keep.index <= covered => {
                 state.last = Some(*keep);
             }
@@ -676,8 +677,8 @@ impl Replay {
         self.end_unknown = None;
     }
 
-    /// Remembers a torn write, if the bytes show that there was one. Zeros and an earlier life's
-    /// frames do not.
+    /// Remembers a torn write, if the bytes show that there was one. Zeros and an earlier
+    /// generation's frames do not.
     fn note_cut(&mut self, segment: &Segment, defect: &Defect, block: &[u8]) {
         let ours = match FrameHeader::decode(block) {
             Ok(frame) => frame.generation == segment.generation,
@@ -763,7 +764,7 @@ pub(super) struct Opened {
     pub(super) appender: Appender,
 }
 
-/// Reads the directory, makes a log if there is none, and repeats the last frame behind a barrier.
+/// Reads the directory, makes a log if there is none, and repeats the last frame behind an fsync.
 pub(super) async fn open(
     env: &Env,
     dir: &Path,
@@ -840,7 +841,7 @@ async fn resume(
         SlotHeader::Segment(tail.header).encode(&mut block);
         let (slot, at) = (&last.slot, segment::offset_of(last.slot.copy_block()));
         slot.file.write_at(&block, at).map_err(OpenError::io("write", &slot.path))?;
-        // A barrier of its own: if the repeated frame got to the card alone, the slot would look
+        // An fsync of its own: if the repeated frame got to the card alone, the slot would look
         // like one whose header the card has lost.
         slot.file.sync().await.map_err(OpenError::io("sync", &slot.path))?;
     }

@@ -1,7 +1,7 @@
 //! Checks the closed segments of a running log on the card itself, a little at a time.
 //!
-//! Entries that followers have and the state covers are read by nobody for hours. Rot in them is
-//! found here while there are peers and backups, not at the start after the next power cut.
+//! Entries that followers have and the state covers are not read for hours. Rot in them is found
+//! here while there are peers and backups, not at the start after the next power cut.
 //!
 //! # Shape
 //!

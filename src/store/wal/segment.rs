@@ -225,7 +225,7 @@ impl Slot {
         }
     }
 
-    /// Calls back with every frame header that can be read, of whatever life of the slot.
+    /// Calls back with every frame header that can be read, of whatever generation of the slot.
     pub(super) fn each_frame_header(&self, mut note: impl FnMut(&FrameHeader)) {
         let searched = self.search(0, |frame, _| {
             note(frame);
@@ -262,7 +262,7 @@ pub(super) fn offset_of(block: u32) -> u64 {
     u64::from(block) * BLOCK as u64
 }
 
-/// A slot in one of its lives.
+/// A slot in one of its generations.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub(super) number: SegmentNo,

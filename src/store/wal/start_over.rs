@@ -1,4 +1,4 @@
-//! Begins a log anew: after an entry that is safe elsewhere, with what is to follow it, in place of
+//! Starts a log over: after an entry that is safe elsewhere, with what is to follow it, in place of
 //! whatever log is there.
 //!
 //! # Shape
@@ -67,8 +67,8 @@ pub enum Old<'a> {
     MoveTo(&'a Path),
 }
 
-/// Replaces the log in a directory, which nobody may have open. Repeating it after a crash finishes
-/// the job.
+/// Replaces the log in a directory, which must not be open. Repeating it after a crash finishes the
+/// job.
 pub async fn start_over(
     env: &Env,
     dir: &Path,

@@ -1,6 +1,6 @@
 //! Counts what the log does to the card.
 //!
-//! Plain atomics: the writer adds, `/metrics` and the stall watchdog read, nobody waits.
+//! Plain atomics: the writer adds, `/metrics` and the stall watchdog read, and none of them waits.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub struct Stats {
     pub records: u64,
     /// Bytes of records appended, before compression and padding.
     pub record_bytes: u64,
-    /// Barriers that returned, one per frame.
+    /// fsyncs that returned, one per frame.
     pub barriers: u64,
     /// Bytes of frames and segment headers written.
     pub bytes_written: u64,
@@ -24,13 +24,13 @@ pub struct Stats {
     pub fill_failures: u64,
     /// Segments started.
     pub segments_started: u64,
-    /// Records that waited for company instead of starting a barrier.
+    /// Records that waited for company instead of starting an fsync.
     pub lingered: u64,
     /// Records per frame.
     pub batch_records: Observations,
-    /// Microseconds from the start of a write to the return of its barrier.
+    /// Microseconds from the start of a write to the return of its fsync.
     pub barrier_micros: Observations,
-    /// How long the running barrier has kept everybody waiting.
+    /// How long the running fsync has kept all writes waiting.
     pub stalled_for: Option<Duration>,
     /// Segments that hold live records.
     pub live_segments: usize,

@@ -65,7 +65,7 @@ fn slot(number: usize) -> PathBuf {
     segment::path_of(Path::new(DIR), number)
 }
 
-/// Barriers the log has had.
+/// fsyncs the log has had.
 fn barriers(bench: &Bench) -> u64 {
     bench.wal.stats().barriers
 }
@@ -105,8 +105,8 @@ async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
     assert_eq!(barriers(&bench), start + 2, "a vote is urgent whatever the caller says");
 }
 
-/// A minute with a renewal every half second, which others have a quarter of a second later;
-/// barriers it takes here.
+/// A minute with a renewal every half second, which others have a quarter of a second later; fsyncs
+/// it takes here.
 async fn barriers_of_a_minute(backed: bool) -> u64 {
     let bench = bench().await;
     bench.wal.set_backed(backed);
@@ -219,8 +219,8 @@ async fn steady_state_creates_renames_and_grows_nothing() {
     assert_eq!(written, 4096 * (200 + switches), "a block a frame, and a header a segment");
 }
 
-/// A slot that was taken for a segment whose first barrier is under way was taken for free by the
-/// filler, which zeroed it. Nobody noticed in one thread and without delays, because the filler
+/// A slot that was taken for a segment whose first fsync is under way was taken for free by the
+/// filler, which zeroed it. That did not show in one thread and without delays, because the filler
 /// slept just then.
 #[tokio::test]
 async fn filler_keeps_away_from_the_slot_of_a_switch_under_way() {
@@ -385,7 +385,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
     assert!(matches!(wal.failed(), Some(Failed::Closed)));
 }
 
-/// The log's barriers do not cut the pauses short, and yet nobody ever waits for the slot.
+/// The log's fsyncs do not cut the pauses short, and yet no write ever waits for the slot.
 #[tokio::test]
 async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
     let fill_pause = Duration::from_secs(3600);

@@ -299,7 +299,7 @@ impl Core {
     }
 
     /// Takes over what was applied. Revisions are consecutive; a gap means that some were not seen,
-    /// and then everybody reads history.
+    /// and then every watcher reads history.
     pub(super) fn publish(&mut self, batch: &[Arc<RevisionEvents>], revision: Revision) {
         let known = batch.partition_point(|events| events.revision <= self.published);
         let news = batch.get(known..).unwrap_or_default();

@@ -50,13 +50,13 @@ impl Scene {
         self.end().await
     }
 
-    /// The process of a leader ends, its host stays: nobody waits for its silence. With five members the
-    /// others must agree in the same way.
+    /// The process of a leader ends, its host stays: no follower waits for its silence. With five
+    /// members the others must agree in the same way.
     pub(super) async fn killed_leader(&mut self, members: usize) -> Result<(), String> {
         self.replaced_leaders(members, REPLACED_WITHIN, Machine::kill).await
     }
 
-    /// The host of a leader is switched off: nobody answers for it, so it takes longer.
+    /// The host of a leader is switched off: nothing answers for it, so it takes longer.
     pub(super) async fn leader_switched_off(&mut self, members: usize) -> Result<(), String> {
         self.replaced_leaders(members, SWITCHED_OFF_MAX, Machine::power_cut).await
     }

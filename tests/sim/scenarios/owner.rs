@@ -26,8 +26,9 @@ pub(super) enum Back {
 }
 
 impl Scene {
-    /// The first card's image was made before the others joined, so in it the founder is the whole
-    /// cluster. Alone it serves. What the others acknowledged must be there when it has met them.
+    /// The first card's image was made before the others joined, so in it the first server is the
+    /// whole cluster. Alone it serves. What the others acknowledged must be there when it has met
+    /// them.
     pub(super) async fn founders_image(&mut self, back: Back) -> Result<(), String> {
         const WRITES: usize = 20;
         let founder = self.form(1).await?;
@@ -66,8 +67,8 @@ impl Scene {
         self.end().await
     }
 
-    /// Two of three cards come back as they were some writes ago. Nobody knows of a majority that
-    /// has everything, so nobody serves.
+    /// Two of three cards come back as they were some writes ago. No quorum is known to have
+    /// everything, so no node serves.
     pub(super) async fn two_old_images(&mut self) -> Result<(), String> {
         self.form(3).await?;
         self.write_within(ELECTED_WITHIN).await?;
@@ -75,7 +76,7 @@ impl Scene {
         let (old, newest) = machines.split_at(2);
         let images: Vec<_> = old.iter().map(|machine| machine.card.image()).collect();
         // Each has started once more since: the number of its starts tells the image apart, also
-        // when nobody's memory is left.
+        // when no peer remembers anything else.
         for machine in old {
             machine.kill();
             machine.start();
@@ -114,7 +115,7 @@ impl Scene {
         self.cluster.machines().into_iter().filter(|machine| machine.id != one.id).collect()
     }
 
-    /// It takes writes, which are nobody else's: only the owner can know that others exist.
+    /// It takes writes, which no other node has: only the owner can know that others exist.
     async fn serves_alone(&self, machine: &Machine) -> Result<(), String> {
         machine.start();
         let leads = || machine.live().filter(|live| live.node.status().role == Role::Leader);

@@ -3,10 +3,10 @@
 //! An account is a connection. What it holds may not exceed its own maximum, nor what would still
 //! be free beside it: the more accounts hold on to theirs, the less is in reach of each, and the
 //! last of the room is never one account's. A small minimum is every account's in any case, so that
-//! somebody who reads is served however many others do not.
+//! a client that reads is served however many others do not.
 //!
 //! An answer larger than an account's maximum takes the one *large place* there is instead. It
-//! waits for nobody but another such answer, and so cannot be starved by small ones.
+//! waits for nothing but another such answer, and so cannot be starved by small ones.
 //!
 //! # Shape
 //!
@@ -18,7 +18,7 @@
 //!
 //! - `used` is the sum of all parts held. It exceeds the total at most by the minimum of each
 //!   account, unless [`Core::force`] was used.
-//! - Nobody in the queue fits: whatever changes that hands the room out in the same call.
+//! - No request in the queue fits: whatever changes that hands the room out in the same call.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -54,7 +54,7 @@ struct Waiting {
     bytes: u64,
 }
 
-/// Room handed out to somebody who waited.
+/// Room handed out to a request that waited.
 pub(super) type Granted = Vec<(Ticket, Hold)>;
 
 /// See the module documentation.

@@ -1,9 +1,9 @@
 //! Bounds the memory of answers that are being made, wait for their connection or for their client.
 //!
 //! HTTP/2 lets a client ask for 4,096 answers at once and read none of them: 400 ranges of 4 MiB, a
-//! few kilobytes of requests, took 1.3 GiB. So whoever makes an answer first reserves room for it,
-//! and the room is given back when the answer's last byte has left for the socket, or when nobody
-//! wants it any more.
+//! few kilobytes of requests, took 1.3 GiB. So a call that makes an answer first reserves room for
+//! it, and the room is given back when the answer's last byte has left for the socket, or when the
+//! call is cancelled.
 //!
 //! # Shape
 //!
@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - Nobody waits for room while holding some, except for a bounded time: there is no deadlock. An
+//! - No call waits for room while holding some, except for a bounded time: there is no deadlock. An
 //!   answer too large for an account waits only for another such answer.
 //! - A wait ends with its deadline, with its caller (a dropped future leaves the queue), and when
 //!   the server stops.
@@ -45,7 +45,7 @@ pub(super) use connection::{Observed, Payer};
 /// Scans of many keys that one connection may have running, of those that run in all.
 const SCANS_PER_ACCOUNT: usize = 4;
 
-/// Those who wait look this often whether somebody holds room and does not use it.
+/// Waiting calls check this often whether a connection holds room and does not use it.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A connection that was written nothing for so long, though answers wait for it, takes nothing.
@@ -79,9 +79,9 @@ impl State {
         hold
     }
 
-    /// A connection that held nothing until now was idle through nobody's fault. It has to be said
-    /// in the moment in which it is given room, not when it wakes and takes it: others who wait may
-    /// look in between.
+    /// A connection that held nothing until now was idle through no fault of its own. It has to be
+    /// said in the moment in which it is given room, not when it wakes and takes it: others who
+    /// wait may look in between.
     fn touch_begun(&mut self) {
         for account in self.core.take_begun() {
             if let Some(activity) = self.accounts.get(&account).and_then(Weak::upgrade) {
@@ -108,7 +108,7 @@ impl Budget {
     }
 
     /// Room for requests instead: so much in all, and for one connection. What they wait for is
-    /// this server's own work, so nobody loses a connection over it.
+    /// this server's own work, so no client loses a connection over it.
     pub(super) fn of_requests(clock: Arc<dyn Clock>, total: u64, account: u64) -> Self {
         Self::with_limits(clock, Limits { total, account, account_min: 0 }, false)
     }
@@ -140,7 +140,7 @@ impl Budget {
         self.lock().core.used()
     }
 
-    /// Whoever waits is told that the server stops, now and later.
+    /// Every call that waits is told that the server stops, now and later.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
@@ -156,7 +156,8 @@ impl Budget {
     fn deliver(state: &mut State, granted: Granted) {
         state.touch_begun();
         for (ticket, hold) in granted {
-            // Whoever waits takes the room out of its channel even when it gives up; see `Wait`.
+            // A call that waits takes the room out of its channel even when it gives up; see
+            // `Wait`.
             if let Some(waiting) = state.waiting.remove(&ticket) {
                 drop(waiting.send(hold));
             }

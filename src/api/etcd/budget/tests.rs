@@ -161,7 +161,7 @@ async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before(
     drop(far);
 }
 
-/// Room that somebody waited for longer than a deaf client may hold its own is not taken for
+/// Room that a connection waited for longer than a deaf client may hold its own is not taken for
 /// deafness before it was even used.
 #[tokio::test(start_paused = true)]
 async fn connection_that_was_just_given_room_is_not_ended_for_its_wait() {

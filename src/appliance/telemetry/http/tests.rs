@@ -177,7 +177,7 @@ async fn check_that_hangs_fails_after_its_timeout() {
     assert!(started.elapsed() >= CHECK_TIMEOUT);
 }
 
-/// Otherwise a few idle connections keep everyone else out (the slow-loris attack).
+/// Otherwise a few idle connections keep all other clients out (the slow-loris attack).
 #[tokio::test(start_paused = true)]
 async fn connection_without_headers_is_closed() {
     let (mut client, _served) = connect(Node::default(), &metrics());

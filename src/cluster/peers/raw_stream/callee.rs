@@ -1,4 +1,4 @@
-//! The end of a duct that answers. Who is heard is decided as for gRPC, by [`Service`].
+//! The end of a raw stream that answers. Who is heard is decided as for gRPC, by [`Service`].
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::peers::envelope;
 use crate::peers::service::{self, Service};
 use crate::pki::Caller;
 
-/// Answers the one stream of a duct.
+/// Answers the one stream of a raw stream.
 pub(in crate::peers) async fn answer<S>(service: Arc<Service>, caller: Caller, io: S)
 where
     S: AsyncRead + AsyncWrite + Send + 'static,

@@ -1,4 +1,4 @@
-//! The end of a duct that opens it.
+//! The end of a raw stream that opens it.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(in crate::peers) async fn open(
 }
 
 impl RawStream<TlsStream<TcpStream>> {
-    /// The callee's answers. Whoever waits for the next one also sends the requests.
+    /// The callee's answers. The task that waits for the next one also sends the requests.
     pub(in crate::peers) fn carry(
         mut self,
         requests: BoxStream<Bytes>,

@@ -30,8 +30,8 @@ fn encode(envelope: &Envelope, out: &mut Vec<u8>) -> io::Result<()> {
     Ok(envelope.encode(out)?)
 }
 
-/// Sends each as soon as it is there. Those that are there together leave together: one barrier of
-/// a follower answers many appends.
+/// Sends each as soon as it is there. Those that are there together leave together: one fsync of a
+/// follower answers many appends.
 pub(super) async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
     envelopes: impl Stream<Item = Envelope> + Unpin,

@@ -47,7 +47,7 @@ impl Node {
         self.change(Change::Remove(id, Leaving::Removed), deadline).await
     }
 
-    /// Takes this node out, to come back as another one, if the others are a majority without it.
+    /// Takes this node out, to come back as another one, if the others are a quorum without it.
     pub async fn set_aside(&self, deadline: Instant) -> Result<(), ChangeError> {
         match self.change(Change::Remove(self.id(), Leaving::SetAside), deadline).await {
             // Another leader has finished it meanwhile.
@@ -57,7 +57,7 @@ impl Node {
     }
 
     /// The same for a node whose state is lost: its own Raft may have ended, so it asks the other
-    /// members, one after the other. None of them takes it out if they are no majority without it.
+    /// members, one after the other. None of them takes it out if they are no quorum without it.
     pub async fn set_aside_by_others(&self, deadline: Instant) -> Result<(), ChangeError> {
         let members = self.status().members;
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();

@@ -239,8 +239,8 @@ impl Node {
             .collect()
     }
 
-    /// The members that answer now, this node included, and for how long each one's card has kept a
-    /// barrier waiting. As leader.
+    /// The members that answer now, this node included, and for how long each one's card has kept
+    /// an fsync waiting. As leader.
     pub(in crate::raft) async fn probe(&self, roster: &Roster) -> BTreeMap<NodeId, Health> {
         let room = self.room().has_majority(self.env().clock.now());
         let request = encode_following(roster.vote, roster.find(self.id()).ok(), room);

@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //!
-//! - No change leaves fewer living voters than a majority; the last voter is never removed.
+//! - No change leaves fewer living voters than a quorum; the last voter is never removed.
 //! - A learner gets its vote only when it has what the leader has, and answers.
 //! - A change starts from a membership that is uniform, that is the one it was checked against, and
 //!   whose leader has committed in its own term. Two leaders' changes of one membership then have a

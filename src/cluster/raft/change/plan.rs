@@ -71,8 +71,8 @@ impl Leaving {
         format!("{RESET_TO}{} ({}) alone", to.name, to.id)
     }
 
-    /// Whether one that is retired in these words was left behind by a reset: nobody agreed to that
-    /// but its operator.
+    /// Whether one that is retired in these words was left behind by a reset: an operator decided
+    /// that, not a quorum.
     pub fn was_reset(words: &str) -> bool {
         words.starts_with(RESET_TO)
     }

@@ -12,7 +12,7 @@ pub(super) fn asked(change: &Change) -> Asked {
     match change {
         Change::AddLearner(member) => Asked::AddLearner(types::wire_member(member)),
         Change::Remove(id, Leaving::SetAside) => Asked::SetAside(id.get()),
-        // Only the leader gives anybody up, and asks nobody for it.
+        // Only the leader gives up a learner, so that request never travels.
         Change::Remove(id, Leaving::Removed | Leaving::GivenUp) => Asked::Remove(id.get()),
         Change::Promote(id) => Asked::Promote(id.get()),
         Change::Update(member) => Asked::Update(types::wire_member(member)),

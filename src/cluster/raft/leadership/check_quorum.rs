@@ -1,5 +1,5 @@
-//! Silences a leader that no majority answers: a majority that can talk to each other then gets
-//! another one, even if the old one still reaches some of it.
+//! Silences a leader that no quorum answers: a quorum that can talk to each other then gets another
+//! one, even if the old one still reaches some of it.
 //!
 //! openraft has the same, but begins when its lease is over, after 1.7 s. A switch that restarts
 //! within two seconds would always cost an election: the network is back, and the leader is silent.
@@ -18,7 +18,7 @@ use crate::raft::types::TypeConfig;
 
 type Now = InstantOf<TypeConfig>;
 
-/// When a majority answered this node last. Clones share it.
+/// When a quorum answered this node last. Clones share it.
 #[derive(Clone)]
 pub(in crate::raft) struct CheckQuorum {
     raft: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>>>,

@@ -9,9 +9,9 @@
 //!
 //! # Invariants
 //!
-//! - Each learner is judged alone: one that is stuck delays nobody.
-//! - Half a change, and a removal that nobody wrote down, are finished by whoever leads next.
-//!   Before it touches what another node may still be busy with, it looks twice.
+//! - Each learner is judged alone: one that is stuck delays no other.
+//! - Half a change, and a removal that was not recorded, are finished by the next leader. Before it
+//!   touches what another node may still be busy with, it looks twice.
 //! - Leadership is not handed over for a pause that the others bridge: while the leader's card
 //!   hangs, commits go on with the others' cards, and a transfer is an election. It is handed over
 //!   before the node gives up on its card ([`limits::CARD_HUNG_EXIT`]), because the exit would be a
@@ -37,7 +37,7 @@ pub(in crate::raft) struct Peer {
     pub(in crate::raft) replaces: Option<NodeId>,
     /// The last entry that it surely has.
     pub(in crate::raft) matched: Option<LogIndex>,
-    /// `None` if it does not answer, else for how long its card has kept a barrier waiting.
+    /// `None` if it does not answer, else for how long its card has kept an fsync waiting.
     pub(in crate::raft) stalled: Option<Duration>,
     /// Its card has no room.
     pub(in crate::raft) full: bool,
@@ -67,7 +67,7 @@ impl Peer {
 pub(in crate::raft) struct View {
     /// End of the leader's log.
     pub(in crate::raft) last_index: LogIndex,
-    /// For how long the leader's own card has kept a barrier waiting.
+    /// For how long the leader's own card has kept an fsync waiting.
     pub(in crate::raft) stalled: Duration,
     /// Bytes of the log that wait for the leader's card.
     pub(in crate::raft) waiting_bytes: u64,
@@ -110,7 +110,7 @@ pub(in crate::raft) enum Duty {
     RaiseFormat(u32),
 }
 
-/// What is remembered between two looks. Starts anew with every term.
+/// What is remembered between two looks. Starts over with every term.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Duties {
     /// A learner that has not answered for so long is given up.
@@ -228,7 +228,7 @@ fn judge(
     }
 }
 
-/// Whether the others are a majority without the leader's card, and write what they are given at
+/// Whether the others are a quorum without the leader's card, and write what they are given at
 /// once: then its own copy of a lease renewal need not hurry (`wal::batch`).
 pub(in crate::raft) fn is_backed(view: &View) -> bool {
     let voters = || view.peers.iter().filter(|peer| !peer.learner);
@@ -240,9 +240,8 @@ pub(in crate::raft) fn is_backed(view: &View) -> bool {
         && crate::raft::quorum::majority(voters().count() + 1) <= voters().filter(writes).count()
 }
 
-/// The voter that can lead best: it answers, its card does, and it lacks least. Nobody if the
-/// others are no majority without it and the leader's card, because then an election would not
-/// help.
+/// The voter that can lead best: it answers, its card does, and it lacks least. `None` if the
+/// others are no quorum without it and the leader's card, because then an election would not help.
 pub(in crate::raft) fn successor(view: &View) -> Option<NodeId> {
     let voters = || view.peers.iter().filter(|peer| !peer.learner);
     let healthy = |peer: &&Peer| peer.can_lead(view.last_index) && !(view.full && peer.full);

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //!
-//! - Nobody stands for what it alone has noticed.
+//! - No follower stands for election for what it alone has noticed.
 //! - Safety does not hang on it: what follows is an election like any other, in a new term, with
 //!   votes that look at the log.
 //! - When nothing comes of it, the silence decides as ever. So do releases that know nothing of
@@ -52,13 +52,13 @@ const PAUSES: [Duration; 8] = [
 /// Longest round. Answers come from memory.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// How long an election may take before the others are asked anew.
+/// How long an election may take before the others are asked again.
 const ELECTION: Duration = Duration::from_secs(1);
 
 /// How long after a silent leader's host has answered it is asked again.
 const HOST_ANSWERED: Duration = Duration::from_millis(250);
 
-/// How long nobody is asked again after nothing came of it.
+/// How long the peers are not asked again after nothing came of it.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// The leader that this node has lost, as far as it knows.
@@ -202,7 +202,7 @@ impl LeaderMonitor {
 }
 
 impl Node {
-    /// Asks until somebody else leads, or for so long that the silence will tell.
+    /// Asks until another node leads, or for so long that the silence will tell.
     async fn fill(
         &self,
         lost: Vote,
@@ -230,7 +230,7 @@ impl Node {
         false
     }
 
-    /// Whether a majority has lost the same leader and would elect this node.
+    /// Whether a quorum has lost the same leader and would elect this node.
     async fn would_be_elected(&self, lost: Vote) -> bool {
         let Ok((own, members, sets)) = self.voter().await else { return false };
         if own.vote != lost || !own.stands {

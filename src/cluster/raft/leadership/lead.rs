@@ -4,8 +4,8 @@
 //! # Shape
 //!
 //! One task on every node. It acts only while the node leads; on every node it warns of an even
-//! number of voters, and notices when no majority answers ([`super::quorum_loss`]). It holds the
-//! node weakly and ends with it.
+//! number of voters, and notices when no quorum answers ([`super::quorum_loss`]). It holds the node
+//! weakly and ends with it.
 //!
 //! # Not here
 //!
@@ -135,7 +135,7 @@ impl Node {
         }
     }
 
-    /// Whether a majority is there, and has room on its cards.
+    /// Whether a quorum is there, and has room on its cards.
     fn take_notice(&self, roster: &Roster, view: &View) {
         let there = view.peers.iter().filter(|peer| peer.stalled.is_some());
         let has_room = there.clone().filter(|peer| !peer.full).map(|peer| peer.id);
@@ -243,7 +243,7 @@ impl Node {
         })
     }
 
-    /// Lets `to` lead, as the leader, and returns when somebody else does.
+    /// Lets `to` lead, as the leader, and returns when another node does.
     ///
     /// openraft's leader takes no more writes from the moment it is told, whether or not the other
     /// takes over, so it is told only when that one is there and has the log.
@@ -294,7 +294,7 @@ impl Node {
         self.hand_over_as_seen(to, &view).await
     }
 
-    /// Whether this node is about to stop: then nobody hands leadership to it.
+    /// Whether this node is about to stop: then no leader hands leadership to it.
     pub fn will_stop(&self, stops: bool) {
         self.stopping().store(stops, Relaxed);
     }
@@ -303,8 +303,8 @@ impl Node {
         self.stopping().load(Relaxed)
     }
 
-    /// Before this node stops: if it leads and another voter can, that one does, so that nobody has
-    /// to notice a silence.
+    /// Before this node stops: if it leads and another voter can, that one does, so that the
+    /// followers need not wait for an election timeout.
     pub async fn leave_leadership(&self) {
         let leave = async {
             if let Ok(roster) = self.roster().await

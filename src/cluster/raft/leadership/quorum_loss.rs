@@ -45,7 +45,7 @@ struct Ear {
 }
 
 impl Ear {
-    /// `there` have answered; `led`: somebody leads, perhaps only for itself.
+    /// `there` have answered; `led`: a node leads, perhaps only for itself.
     fn hear(
         &mut self,
         now: Instant,
@@ -81,7 +81,7 @@ impl Silences {
 }
 
 impl Node {
-    /// Whether writes wait for a majority, and for whom; follows it.
+    /// Whether writes wait for a quorum, and for whom; follows it.
     pub fn silence(&self) -> watch::Receiver<Option<QuorumLoss>> {
         self.silences().now.subscribe()
     }
@@ -148,8 +148,8 @@ mod tests {
         ids.iter().copied().map(NodeId::new).collect()
     }
 
-    /// Columns: who answers, whether somebody leads, who is missed after a while; `None`: writes go
-    /// on.
+    /// Columns: which nodes answer, whether one leads, which are missed after a while; `None`:
+    /// writes go on.
     #[test]
     fn writes_wait_when_no_majority_answers_and_when_nobody_leads() {
         let start = Instant::now();

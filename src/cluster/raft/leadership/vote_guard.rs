@@ -1,10 +1,10 @@
 //! After a leader has lost the tail of its log, blocks its votes for candidates that lack that
 //! tail.
 //!
-//! A leader's own card counts towards the majority that commits an entry. If that card loses what
-//! it called durable, nobody was promised anything that could be missed; but others have entries of
-//! this node's own term that it has not. Perhaps its card was only slow, and a majority without it
-//! has them. Perhaps it was one of the majority, and one other card is all that is left. Both look
+//! A leader's own card counts towards the quorum that commits an entry. If that card loses what it
+//! called durable, no peer remembers a promise of it that is now broken; but others have entries of
+//! this node's own term that it has not. Perhaps its card was only slow, and a quorum without it
+//! has them. Perhaps it was one of the quorum, and one other card is all that is left. Both look
 //! the same, so until this node has those entries again, it votes only for candidates that have
 //! them, and does not stand itself.
 //!
@@ -51,7 +51,7 @@ impl VoteGuard {
         self.over.load(Relaxed)
     }
 
-    /// Whether somebody whose log ends there may be elected with this node's help.
+    /// Whether a candidate whose log ends there may be elected with this node's help.
     pub(in crate::raft) fn allows(&self, last: Option<LogId>) -> Result<(), Refused> {
         if self.is_over() || self.upto <= last {
             return Ok(());

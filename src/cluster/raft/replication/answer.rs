@@ -93,7 +93,7 @@ fn failed(error: RaftError<TypeConfig>) -> Refused {
 impl Node {
     /// Answers a heartbeat. openraft's own answer waits until the card has all that was taken in
     /// before; but what a heartbeat promises has long been durable, and a leader that hears nothing
-    /// from a majority falls silent.
+    /// from a quorum falls silent.
     async fn answer_append(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_append(from, request)?;
         let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());

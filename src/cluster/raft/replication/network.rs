@@ -9,8 +9,8 @@
 //! # Invariants
 //!
 //! - No call outlives the time that openraft gives it.
-//! - A pre-vote that nobody answered is not granted: openraft's own default would let a cut-off
-//!   node believe in a majority.
+//! - A pre-vote that got no answer is not granted: openraft's own default would let a cut-off node
+//!   believe in a quorum.
 //! - What a peer refuses is retried with growing pauses; what was interrupted, at once.
 
 use std::future::Future;

@@ -277,7 +277,7 @@ async fn accept(
     Ok(vote)
 }
 
-/// This node's vote, if it follows somebody newer or has everything already.
+/// This node's vote, if it follows a newer leader or has everything already.
 async fn not_wanted(node: &Node, header: &SnapshotHeader) -> Result<Option<RaftVote>, Refused> {
     let now =
         node.raft().with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));

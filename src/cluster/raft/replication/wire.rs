@@ -273,13 +273,13 @@ pub(in crate::raft) fn decode_transfer_reply(
     })
 }
 
-/// Who asks, and whether a majority has room on its cards.
+/// Who asks, and whether a quorum has room on its cards.
 pub(in crate::raft) fn decode_following(message: Bytes) -> Result<(RaftVote, bool), Malformed> {
     let request = wire::FollowingRequest::decode(message)?;
     Ok((read_leader(request.vote)?, request.room))
 }
 
-/// `leader` says where the one who asks is, `room` that a majority has room on its cards.
+/// `leader` says where the one who asks is, `room` that a quorum has room on its cards.
 pub(in crate::raft) fn encode_following(vote: Vote, leader: Option<&Member>, room: bool) -> Bytes {
     let leader = leader.map(types::wire_member);
     bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room })

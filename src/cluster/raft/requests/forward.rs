@@ -38,8 +38,7 @@ use k3s_server_base::types::{LogIndex, NodeId, Term};
 use k3s_server_store::apply::Outcome;
 use k3s_server_store::command::{Class, Command, Encoded};
 
-/// Rest before a command that entered no log is offered again, unless somebody becomes leader
-/// sooner.
+/// Rest before a command that entered no log is offered again, unless a node becomes leader sooner.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// An outcome, and where its command stands in the log.
@@ -54,7 +53,7 @@ pub(in crate::raft) struct Accepted {
 pub(in crate::raft) enum Attempt {
     /// It is applied at the leader.
     Done(Accepted),
-    /// It entered no log; somebody else may lead.
+    /// It entered no log; another node may lead.
     NotEntered(Option<NodeId>),
     /// It ends here.
     Failed(ProposeError),
@@ -142,7 +141,7 @@ pub(in crate::raft) fn millis_until(now: Instant, deadline: Instant) -> u64 {
 const OWN_CARD: Duration = Duration::from_millis(50);
 const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
 
-/// A log that catches up after a pause has one barrier after the other, none of them long. So the
+/// A log that catches up after a pause has one fsync after the other, none of them long. So the
 /// time that the client has `waited` counts as well as that of the running `barrier`.
 fn is_card_in_the_way(barrier: Option<Duration>, waited: Duration) -> bool {
     barrier.is_some_and(|barrier| OWN_CARD <= barrier.max(waited))
@@ -194,7 +193,7 @@ impl Trail {
         target(&self.status.borrow_and_update(), self.named)
     }
 
-    /// That one did not do it, and named somebody, or not. Returns when it makes sense to try
+    /// That one did not do it, and named a leader, or not. Returns when it makes sense to try
     /// again; false if the node stops.
     pub(in crate::raft) async fn missed(&mut self, named: Option<NodeId>) -> bool {
         let rumour = self.named.is_some() || named.is_none();
@@ -333,7 +332,7 @@ impl Node {
             if !self.leads(term).await? {
                 return Err(ProposeError::NoLeader);
             }
-            // It leads, but a majority has not been heard for a while.
+            // It leads, but a quorum has not been heard for a while.
             tokio::time::sleep(PAUSE).await;
         }
     }

@@ -23,10 +23,10 @@
 //!   because L was elected. L confirms nothing before an entry of T is committed; so i is beyond
 //!   `w`.
 //! - `w` was acknowledged in a later term: then the first leader after T had been elected before
-//!   the read began, by a majority that shares a member with the majority L asks. That member
-//!   promised a later vote *before* the round began, and its promise is visible in memory at once
-//!   and never goes back. It answers "no". So L's round is lost, however long L was paused and
-//!   whatever its timers say: no clock is part of the argument.
+//!   the read began, by a quorum that shares a member with the quorum L asks. That member promised
+//!   a later vote *before* the round began, and its promise is visible in memory at once and never
+//!   goes back. It answers "no". So L's round is lost, however long L was paused and whatever its
+//!   timers say: no clock is part of the argument.
 //!
 //! Majorities share a member also while the members change: L asks a majority of each voter set of
 //! the newest membership in its log. openraft changes one step at a time, each step committed
@@ -39,7 +39,7 @@
 //!
 //! # Not here
 //!
-//! Serializable reads: they ask nobody. Leases: nothing here relies on a clock.
+//! Serializable reads: they ask no peer. Leases: nothing here relies on a clock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node;
 use k3s_server_base::types::{LogIndex, NodeId, Term, Vote};
 
-/// Longest round. A member that has not answered by then is asked anew.
+/// Longest round. A member that has not answered by then is asked again.
 const ROUND: Duration = Duration::from_millis(500);
 
 /// Rest between a round that confirmed nothing and the next.
@@ -74,7 +74,7 @@ const FOR_FOLLOWER: Duration = Duration::from_millis(1_000);
 /// Readers that may wait for the task; more wait for a place.
 pub(in crate::raft) const WAITING_MAX: usize = 4_096;
 
-/// Somebody wants to read.
+/// A client wants to read.
 pub(in crate::raft) struct Request {
     /// A question that one node asks for another is not sent on to a third.
     leading_only: bool,
@@ -246,8 +246,7 @@ fn follows(own: Vote, asked: Vote) -> bool {
 }
 
 impl Node {
-    /// Confirms with a majority that everything acknowledged before this call is in the local
-    /// store.
+    /// Confirms with a quorum that everything acknowledged before this call is in the local store.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<ReadBarrier, ReadError> {
         let start = self.counters().now();
         let confirm = async {
@@ -267,12 +266,12 @@ impl Node {
         result
     }
 
-    /// Confirms with a majority that this node leads in exactly this term, and that everything
+    /// Confirms with a quorum that this node leads in exactly this term, and that everything
     /// acknowledged before this call is in the local store. For what the leader of that term alone
     /// may promise, as how long a lease still has.
     ///
-    /// The term is looked at after a majority has confirmed this node's leadership, which may have
-    /// been in an earlier term; then a majority has elected it for this one since the call began.
+    /// The term is looked at after a quorum has confirmed this node's leadership, which may have
+    /// been in an earlier term; then a quorum has elected it for this one since the call began.
     pub async fn leads_in(&self, term: Term, deadline: Instant) -> Result<ReadBarrier, ReadError> {
         let confirm = async {
             let index = self.read_index(true).await?;

@@ -44,7 +44,7 @@ const WAITING_MAX: usize = 512;
 
 /// How long the answer of a leader that was replaced is waited for: one that lost its place in good
 /// order still answers, one that is gone or cut off does not, and its clients need not wait until
-/// their deadlines to hear that nobody knows.
+/// their deadlines to hear that the outcome is unknown.
 const DEPOSED: Duration = Duration::from_millis(500);
 
 /// A command on its way, and the caller that waits for its outcome.
@@ -174,7 +174,7 @@ impl Lane {
         }
     }
 
-    /// Hands one message with whatever waits to the carrier. False when nobody can bring any more.
+    /// Hands one message with whatever waits to the carrier. False when no more commands can come.
     /// Nothing is lost when it is dropped half-way.
     async fn send_next(&mut self) -> bool {
         if self.loading.is_empty() {
@@ -216,7 +216,7 @@ impl Lane {
     }
 }
 
-/// Completes when somebody else leads: what has not left for `leader` shall not.
+/// Completes when another node leads: what has not left for `leader` shall not.
 async fn replaced(mut leads: watch::Receiver<Option<NodeId>>, leader: NodeId) -> CallError {
     let other = |now: &Option<NodeId>| now.is_some_and(|other| other != leader);
     if leads.wait_for(other).await.is_err() {

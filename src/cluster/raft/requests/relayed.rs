@@ -64,8 +64,8 @@ struct Relayed {
 }
 
 impl Relayed {
-    /// The next answers, as many as there are; none when all are given and nobody will ask any
-    /// more.
+    /// The next answers, as many as there are; none when all are given and no more requests will
+    /// come.
     async fn next_reply(&mut self) -> Option<wire::ProposeReply> {
         loop {
             let full = OWED_MAX <= self.owed.len();
@@ -117,7 +117,7 @@ impl Relayed {
     }
 
     /// What cannot be read here would stop every member once it stood in the log: its caller may
-    /// look for somebody else.
+    /// look for another leader.
     fn admit(&self, command: Bytes) -> Result<(Encoded, OwnedRwLockReadGuard<()>), ProposeError> {
         self.node.check_backlog()?;
         let inside = Arc::clone(self.node.offers()).try_read_owned();
@@ -144,7 +144,7 @@ impl Relayed {
     }
 }
 
-/// An answer that is too large for a message would end the stream, and with it everybody else's:
+/// An answer that is too large for a message would end the stream, and with it all other answers:
 /// then the outcome is unknown.
 fn within_a_message(answer: wire::Proposed) -> wire::Proposed {
     if answer.encoded_len() + MESSAGE_BYTES <= MESSAGE_BYTES_MAX {
@@ -174,7 +174,7 @@ fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
             failed(ProposeFailure::TooManyRequests, None)
         }
         Attempt::Failed(ProposeError::Stopped) => failed(ProposeFailure::Stopped, None),
-        // Nobody waits here by the clock, so there is no time that could be out.
+        // This wait has no deadline, so it cannot time out.
         Attempt::Failed(ProposeError::LeaderChanged | ProposeError::TimedOut) => {
             failed(ProposeFailure::LeaderChanged, None)
         }

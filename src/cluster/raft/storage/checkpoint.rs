@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Before the store's commit there is a log barrier: applied may be ahead of locally durable, and
-//!   a store ahead of its log would contradict the log after a power cut.
+//! - Before the store's commit there is a log fsync: applied may be ahead of locally durable, and a
+//!   store ahead of its log would contradict the log after a power cut.
 //! - The log is purged only up to a checkpoint that *is* durable ([`CheckpointMark`]).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -39,7 +39,7 @@ pub(in crate::raft) enum Pending {
 const TURN: Duration = Duration::from_secs(2);
 
 /// Whether the member at `place` among `members` may begin now. All write the same log, so that
-/// their checkpoints would fall together; one after the other, a majority always has its cards for
+/// their checkpoints would fall together; one after the other, a quorum always has its cards for
 /// the log. Clocks that differ only shift the turns.
 pub(in crate::raft) fn has_turn(wall: SystemTime, place: usize, members: usize) -> bool {
     let turns = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / TURN.as_secs();

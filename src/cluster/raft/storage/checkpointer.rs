@@ -1,5 +1,8 @@
-//! Makes checkpoints when [`Schedule`] says so or somebody asks, and lets the log forget what they
+//! Makes checkpoints when [`Schedule`] says so or a caller asks, and lets the log forget what they
 //! cover.
+//!
+//! One checkpoint at a time: beginning the next before the last is on the card writes more bytes,
+//! and doubles the longest tenth of the waits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +23,7 @@ use k3s_server_base::types::ByteCount;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::Wal;
 
-/// Somebody wants a checkpoint now, and to be told when it is durable.
+/// A caller wants a checkpoint now, and to be told when it is durable.
 pub(in crate::raft) struct CheckpointRequest(
     pub(in crate::raft) oneshot::Sender<Result<(), StoreError>>,
 );

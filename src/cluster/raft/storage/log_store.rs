@@ -2,8 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - `save_vote` returns after its barrier; `append` calls back after its barrier; nothing else
-//!   waits.
+//! - `save_vote` returns after its fsync; `append` calls back after its fsync; nothing else waits.
 //! - Truncation and purge are ordered records in the same log, so no reordering is possible on the
 //!   card.
 //! - A purge never passes the last durable checkpoint of the state machine, whatever openraft asks.
@@ -202,7 +201,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // One entry that somebody waits for takes the whole append along.
+        // One entry that a client waits for takes the whole append along.
         let mut most_urgent = Urgency::Lease;
         let records = entries
             .into_iter()

@@ -3,7 +3,7 @@
 //! Every safety argument of Raft rests on it: a vote that was granted, an entry that was
 //! acknowledged and an accepted leader survive the next power cut. openraft and the log each keep
 //! to it; this looks at the answer itself, in release builds too, because a promise that was broken
-//! is not noticed before it has cost somebody's writes.
+//! is not noticed before it has cost acknowledged writes.
 
 use crate::raft::types::{self, RaftLogId, RaftVote};
 use k3s_server_base::types::LogId;
@@ -12,7 +12,7 @@ use k3s_server_store::wal::HardState;
 /// What an answer promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::raft) struct Promise {
-    /// To follow nobody older.
+    /// To follow no older leader.
     pub(in crate::raft) vote: Option<RaftVote>,
     /// To have everything up to here.
     pub(in crate::raft) upto: Option<RaftLogId>,
@@ -26,7 +26,7 @@ pub(in crate::raft) fn breach(
 ) -> Option<String> {
     if let Some(vote) = promise.vote {
         let durable = log.vote.map(types::raft_vote);
-        // Whether a majority granted it is knowledge, not a promise.
+        // Whether a quorum granted it is knowledge, not a promise.
         if durable.is_none_or(|durable| durable.leader_id < vote.leader_id) {
             let found = log.vote.map_or_else(|| "none".to_owned(), |vote| vote.to_string());
             return Some(format!("vote {vote} was promised, durable is {found}"));

@@ -2,7 +2,7 @@
 //! room.
 //!
 //! Every second the leader hears of every voter whether its card has room, and tells all of them
-//! what that comes to. A server whose card is full goes by it: while the others are a majority with
+//! what that comes to. A server whose card is full goes by it: while the others are a quorum with
 //! room, it neither refuses its clients' writes nor raises an alarm. It falls behind, and catches
 //! up when it has room again.
 //!
@@ -22,7 +22,7 @@ const FRESH: Duration = Duration::from_secs(5);
 /// How a member does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::raft) struct Health {
-    /// How long its card has kept a barrier waiting.
+    /// How long its card has kept an fsync waiting.
     pub(in crate::raft) stalled: Duration,
     /// Its card has room for deletes and compaction only.
     pub(in crate::raft) full: bool,
@@ -33,7 +33,7 @@ pub(in crate::raft) struct Health {
 /// What was heard last of the others' room.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Room {
-    /// When a majority had room, whichever of them.
+    /// When a quorum had room, whichever of them.
     majority: Mutex<Option<Instant>>,
     /// When one had that this node is not needed for.
     others: Mutex<Option<Instant>>,
@@ -48,7 +48,7 @@ fn is_fresh(time: &Mutex<Option<Instant>>, now: Instant) -> bool {
 }
 
 impl Room {
-    /// A majority has room. `without`: also without this node.
+    /// A quorum has room. `without`: also without this node.
     pub(in crate::raft) fn note(&self, now: Instant, without: bool) {
         *lock(&self.majority) = Some(now);
         if without {

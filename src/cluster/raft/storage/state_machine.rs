@@ -1,5 +1,5 @@
-//! Feeds committed entries to [`k3s_server_store::apply`] in batches, and tells everybody what came
-//! of it.
+//! Feeds committed entries to [`k3s_server_store::apply`] in batches, and tells watchers and
+//! proposers what came of it.
 //!
 //! One store write per batch: what openraft hands over at once becomes visible at once, to the
 //! first read after a reply.
@@ -265,7 +265,7 @@ pub(in crate::raft) fn stored_membership(view: &ReadTxn) -> io::Result<StoredMem
     Ok(StoredMembership::new(log_id, membership))
 }
 
-/// The store at this moment, as openraft's snapshot: nothing is copied until somebody reads it.
+/// The store at this moment, as openraft's snapshot: nothing is copied until it is read.
 fn snapshot_of(view: ReadTxn) -> io::Result<Snapshot> {
     let meta = SnapshotMeta {
         last_log_id: view.applied().map(types::raft_log_id),

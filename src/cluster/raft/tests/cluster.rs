@@ -161,7 +161,7 @@ impl Cluster {
         self.peers.keys().copied().filter(|id| *id != than).collect()
     }
 
-    /// The power of one node goes: what no barrier covered is lost.
+    /// The power of one node goes: what no fsync covered is lost.
     async fn kill(&mut self, id: NodeId) {
         self.network.leave(id);
         let peer = self.peers.get_mut(&id).unwrap();
@@ -186,7 +186,7 @@ impl Cluster {
         }
     }
 
-    /// A node that leads and that a majority follows.
+    /// A node that leads and that a quorum follows.
     fn leads(&self) -> Option<Node> {
         let running = self.peers.values().filter_map(|peer| peer.node.as_ref());
         let leaders = running.clone().filter(|node| node.status().role == Role::Leader);
@@ -367,7 +367,7 @@ async fn who_was_cut_off_does_not_disturb_the_leader_when_it_comes_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_that_is_whole_gets_a_leader_even_if_the_old_one_reaches_part_of_it() {
-    // A bridge: the leader reaches one follower only, that follower reaches everybody.
+    // A bridge: the leader reaches one follower only, that follower reaches all nodes.
     let cluster = Cluster::of(5).await;
     let old = cluster.leader().await.status();
     let others = cluster.others(old.node);
@@ -391,7 +391,7 @@ async fn a_majority_that_is_whole_gets_a_leader_even_if_the_old_one_reaches_part
     cluster.converge().await;
 }
 
-/// Barriers of this disk take so long.
+/// fsyncs of this disk take so long.
 fn stall(disk: &FaultDisk, duration: Duration) {
     disk.set_sync_delay(Some(Arc::new(move |_: &Path| -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(duration))

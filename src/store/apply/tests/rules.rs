@@ -623,7 +623,7 @@ fn long_list_is_the_same_whoever_reads_its_halves() {
 fn list_that_gets_too_long_ends_early_and_goes_on_behind_its_last_key() {
     const HALF_MAX: usize = 20_000;
     let mut machine = Machine::new();
-    // The large values lie in the front half of the whole, then in the back half of what is left.
+    // The large values are in the front half of the whole, then in the back half of what is left.
     let length = |number: usize| if (300..500).contains(&number) { 9_000 } else { 10 };
     let puts: Vec<_> = (0..1_200)
         .map(|number| put(&format!("k{number:04}"), &"v".repeat(length(number))))

@@ -53,7 +53,7 @@ impl std::fmt::Debug for Drain {
 impl Drop for Drain {
     fn drop(&mut self) {
         if !self.finished {
-            // Nobody will write what is held: say so to whoever waits for it.
+            // What is held will never be written: say so to the tasks that wait for it.
             self.shared.stop(&Failure::Abandoned);
         }
     }
@@ -68,7 +68,7 @@ impl Drain {
         let mut result = self.drain().await;
         self.finished = true;
         if self.shared.lock().retired {
-            // Whoever still reads finds in memory what did not reach the file.
+            // A remaining reader finds in memory what did not reach the file.
             result = Ok(());
         }
         match &result {
@@ -127,7 +127,7 @@ impl Drain {
                     changes.insert(block, self.append(&mut row, &packed).await?);
                     self.shared.lock().stats.blocks_moved += 1;
                 }
-                // Whoever needs it will say so, or the weekly check.
+                // A read that needs it will report it, or the weekly check.
                 Err(_) => self.space.mark_stuck(place.zone()),
             }
         }
@@ -209,7 +209,7 @@ impl Drain {
         if row.turn.is_over() {
             self.write_out().await?;
             self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
-            // For whoever waits to write more.
+            // For a writer that waits to write more.
             self.shared.progress.send_modify(|_| {});
             row.turn = self.next_turn().await;
         }
@@ -298,8 +298,8 @@ impl Drain {
         Ok(())
     }
 
-    /// One copy is durable before the other one is written. The next barrier, which is never far,
-    /// is the other one's.
+    /// One copy is durable before the other one is written. The next fsync, which is never far, is
+    /// the other one's.
     async fn write_root(&mut self) -> Result<(), Failure> {
         let bytes = self.root.encode();
         self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
@@ -311,7 +311,7 @@ impl Drain {
     }
 
     /// Makes sure, before anything else is written, that what `open` found is on the card, and not
-    /// only in the page cache. A barrier alone would not do: after one that failed the cache shows
+    /// only in the page cache. An fsync alone would not do: after one that failed the cache shows
     /// what is not on the card.
     async fn begin(&mut self) -> Result<(), Failure> {
         if self.root.number == 0 {
@@ -319,7 +319,7 @@ impl Drain {
             return self.write_root().await;
         }
         if self.root.zones[0].is_empty() {
-            // Whoever made it was killed; there must be one before the file grows.
+            // The process that made it was killed; there must be one before the file grows.
             self.sync().await?;
         }
         let found = self.found;
@@ -345,7 +345,7 @@ impl Drain {
                 return Err(failure);
             }
             self.shared.starve(Some(&failure));
-            // Whoever can make room gets a turn, even where sleeping takes no time.
+            // A task that can make room gets a turn, even where sleeping takes no time.
             tokio::task::yield_now().await;
             tokio::select! {
                 () = self.env.clock.sleep(self.shared.options.starved_retry) => {

@@ -45,7 +45,7 @@ pub enum Operation {
     Read,
     /// Writing the database file.
     Write,
-    /// A barrier on the database file.
+    /// An fsync on the database file.
     Sync,
     /// Writing where its blocks are.
     Map,
@@ -70,7 +70,7 @@ impl fmt::Display for Operation {
 pub enum Fault {
     /// The card has no room. Nothing is wrong with what is on it: make room, open the file again.
     Full,
-    /// What is on the card is not what was written: refill the node from the log or its peers.
+    /// What is on the card is not what was written: rebuild the node from the log or its peers.
     Damaged,
     /// The card, or the way to it, does not work: nothing written from now on can be trusted.
     Card,
@@ -91,7 +91,7 @@ pub enum Failure {
     /// A block read from the card is not what was written.
     #[error(transparent)]
     Damaged(#[from] DamagedBlock),
-    /// The blocks are whole, but what whoever reads them found inside makes no sense.
+    /// The blocks are whole, but what their reader found inside makes no sense.
     #[error("state table {table} is damaged: {what}")]
     Record {
         /// The table.

@@ -21,8 +21,8 @@
 //! block that was never written.
 //!
 //! The records continue the snapshot without a gap. Behind the last one may be anything: zones are
-//! used again. The id, which nobody outside knows, keeps a value that a client stored from being
-//! taken for a record.
+//! used again. The id, which no client knows, keeps a value that a client stored from being taken
+//! for a record.
 //!
 //! # Invariants
 //!

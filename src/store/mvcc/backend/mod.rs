@@ -1,7 +1,7 @@
-//! Gives redb a file whose barriers never wait for the card, whose blocks are compressed and
-//! written one behind the other, and whose every block is checked when it is read.
+//! Gives redb a file whose fsyncs never wait for the card, whose blocks are compressed and written
+//! one behind the other, and whose every block is checked when it is read.
 //!
-//! redb has one writer, and an SD card may keep a barrier waiting for seconds. On a plain file a
+//! redb has one writer, and an SD card may keep an fsync waiting for seconds. On a plain file a
 //! checkpoint would stop applying, and with it every client, for as long as the card likes. redb
 //! also writes a page wherever one was free: for a card that is the slowest thing there is, and
 //! what wears it out. And redb checks its own page checksums only when it repairs: on a plain file
@@ -10,7 +10,7 @@
 //! # Shape
 //!
 //! - [`overlay`] (pure): where the newest bytes of each block are. Writes are held in memory,
-//!   grouped into *epochs*; redb's barrier seals the open epoch and returns at once.
+//!   grouped into *epochs*; redb's fsync seals the open epoch and returns at once.
 //! - [`space`] (pure): where in the file the next blocks go. Never where they were.
 //! - [`map`] (pure): the bytes that tell which place holds which block, with its checksum.
 //! - [`pack`] (pure): a block, compressed.
@@ -27,10 +27,10 @@
 //! 2. a *record* that says which blocks are where, behind both copies of the map.
 //!
 //! So whenever the power fails the file holds the state at the end of an epoch: of the last one
-//! whose record is whole. That is what a plain file could hold whose barriers were taken where redb
+//! whose record is whole. That is what a plain file could hold whose fsyncs were taken where redb
 //! asked for them, and where every write before them, and none after, had arrived; hence redb's own
 //! recovery is right for it, whatever commit mode is used. (Closing an epoch early, when it grows
-//! large, only adds a barrier, which no reader of the file can tell from luck.) Nothing that was
+//! large, only adds an fsync, which no reader of the file can tell from luck.) Nothing that was
 //! durable is ever overwritten, so there is no torn block to tell from a damaged one.
 //!
 //! # Invariants
@@ -38,16 +38,16 @@
 //! - A block read from the card has the checksum the map says, or the read fails with
 //!   [`DamagedBlock`].
 //! - A place is written to again only when a durable record says that its block is elsewhere.
-//! - A failed barrier is final, and so is a failed write, unless it failed for lack of room: the
+//! - A failed fsync is final, and so is a failed write, unless it failed for lack of room: the
 //!   drain stops, every later call fails with the same [`Failure`].
 //! - After `open` no path is used again, only handles: a file that takes this one's name is not
 //!   written to.
 //! - No call waits for the card, with two exceptions, and those only when the drain has a thread of
 //!   its own: a write beyond [`Options::held_bytes_max`], and `close`. In a simulation, where the
 //!   drain is a task of the same thread, waiting would hang it: there the memory bound is not
-//!   enforced, and whoever dropped the database awaits [`Backend::drained`].
-//! - Whoever awaits [`Backend::eased`] before a batch of writes does not meet the first of these
-//!   exceptions.
+//!   enforced, and the task that dropped the database awaits [`Backend::drained`].
+//! - A task that awaits [`Backend::eased`] before a batch of writes does not meet the first of
+//!   these exceptions.
 //!
 //! # A full card
 //!
@@ -55,21 +55,21 @@
 //! the drain says that it is *starved* ([`Reports::starved`]) and tries again, every second and
 //! when it is told that room was made ([`Backend::room_made`]). Until then reads and writes go on,
 //! but nothing becomes durable: [`Backend::wait_durable`] says so at once. Only when the memory for
-//! held writes is used up as well, and nobody makes room for [`Options::starved_max`] attempts, is
-//! it a failure. (A *barrier* that fails with "no space" is a failure like any other: the kernel
-//! has then dropped data.)
+//! held writes is used up as well, and no room is made for [`Options::starved_max`] attempts, is it
+//! a failure. (An *fsync* that fails with "no space" is a failure like any other: the kernel has
+//! then dropped data.)
 //!
 //! # Damage
 //!
-//! Of the map and of its root there are two copies; what is lost of one is written anew at the next
-//! checkpoint. A *block* that does not match is refused: the state can be rebuilt from the log, a
-//! snapshot or the peers.
+//! Of the map and of its root there are two copies; what is lost of one is written again at the
+//! next checkpoint. A *block* that does not match is refused: the state can be rebuilt from the
+//! log, a snapshot or the peers.
 //!
 //! # Cost
 //!
 //! A record takes two blocks per 330 changed ones, and a checkpoint, which has two epochs, two
-//! barriers more than a plain file. When the records are as long as the whole map, and 128 KiB at
-//! least, that is written anew (twice 200 KiB for a database of 100 MB). The file may be twice as
+//! fsyncs more than a plain file. When the records are as long as the whole map, and 128 KiB at
+//! least, that is written again (twice 200 KiB for a database of 100 MB). The file may be twice as
 //! long as what it holds; before it grows further, blocks in half-empty zones are written once
 //! more. Memory: 12 bytes per block, and the held writes. Processor: some 10 us to compress a
 //! block, against the 200 that a card takes to write it.
@@ -110,7 +110,7 @@ use overlay::{Overlay, Source};
 use read::{From, Miss};
 use space::BLOCK_BYTES;
 
-/// Everything written between two of redb's barriers. Numbered from 1, across restarts.
+/// Everything written between two of redb's fsyncs. Numbered from 1, across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(u64);
 
@@ -149,9 +149,9 @@ pub struct Options {
     /// counts what is written of an epoch until all of it is. Right after a checkpoint more may
     /// wait, because redb's own buffer is empty then.
     pub eased_bytes: usize,
-    /// An open epoch this large is closed without waiting for redb's barrier.
+    /// An open epoch this large is closed without waiting for redb's fsync.
     pub epoch_bytes_max: usize,
-    /// Largest single write, and the most in one turn while there is time: a barrier of the log
+    /// Largest single write, and the most in one turn while there is time: an fsync of the log
     /// waits for it.
     pub chunk_bytes: usize,
     /// The shortest turn of the state at a busy card. The more waits, the more of these make a
@@ -212,7 +212,7 @@ pub struct Stats {
     pub blocks_moved: u64,
     /// Bytes written to say where they are.
     pub map_bytes: u64,
-    /// Barriers.
+    /// fsyncs.
     pub barriers: u64,
     /// Epochs that redb closed, and that were closed for their size.
     pub epochs: u64,
@@ -245,9 +245,9 @@ struct State {
     waiting: bool,
     /// Until then the log has more of the card.
     unhurried_until: Option<Instant>,
-    /// Somebody waits for all of it.
+    /// A task waits for all of it.
     is_hurried: bool,
-    /// redb has written nothing since its last barrier: its own buffer takes the next batches.
+    /// redb has written nothing since its last fsync: its own buffer takes the next batches.
     is_flushed: bool,
     /// What is on the card of the oldest sealed epoch.
     written_bytes: usize,
@@ -372,7 +372,7 @@ impl Backend {
         self.shared.lock().unhurried_until = Some(until);
     }
 
-    /// Somebody waits until all that is held now is on the card.
+    /// A task waits until all that is held now is on the card.
     pub fn hurry(&self) {
         self.shared.lock().is_hurried = true;
     }
@@ -405,7 +405,7 @@ impl Backend {
         {
             let mut state = self.shared.lock();
             state.retired = true;
-            // Nobody may wait for a drain that is gone.
+            // No task may wait for a drain that is gone.
             state.threaded = false;
         }
         self.shared.starve(None);
@@ -420,7 +420,7 @@ impl Backend {
         self.shared.stop(failure);
     }
 
-    /// Tells the owner of something that whoever reads the file has found out.
+    /// Tells the owner of something that a reader of the file has found out.
     pub fn report_failure(&self, failure: &Failure) {
         self.shared.report(failure);
     }
@@ -445,10 +445,10 @@ impl Backend {
         }
     }
 
-    /// Completes when so little is held that another batch of writes need not wait for the card.
-    /// Whoever awaits this before writing waits as a task; in the write it would wait as a thread,
-    /// and redb's readers with it. Completes as well when waiting is no use: then the write says
-    /// why.
+    /// Completes when so little is held that another batch of writes need not wait for the card. A
+    /// writer that awaits this before writing waits as a task; in the write it would wait as a
+    /// thread, and redb's readers with it. Completes as well when waiting is no use: then the write
+    /// says why.
     pub fn eased(&self) -> impl Future<Output = ()> + Send + 'static {
         let (shared, mut progress) = (Arc::clone(&self.shared), self.shared.progress.subscribe());
         async move {
@@ -465,7 +465,7 @@ impl Backend {
         }
     }
 
-    /// The first failure, be it of a read, a write or a barrier.
+    /// The first failure, be it of a read, a write or an fsync.
     pub fn failure(&self) -> watch::Receiver<Option<Failure>> {
         self.shared.reports.failure()
     }
@@ -483,8 +483,8 @@ impl Backend {
     }
 
     /// Reads and checks up to `count` blocks from block `from` on, on the card itself: the weekly
-    /// patrol against rot in blocks nobody reads. What it finds is told to the caller only; whoever
-    /// needs the block will meet it.
+    /// patrol against rot in blocks that are never read. What it finds is told to the caller only;
+    /// a read that needs the block will meet it.
     pub fn scrub(&self, from: u32, count: u32) -> io::Result<Scrubbed> {
         let mut scrubbed = Scrubbed::default();
         let end = self.shared.lock().overlay.len().min(from.saturating_add(count));

@@ -60,7 +60,7 @@ struct Found {
     /// Which copy of the root says so.
     root_copy: usize,
     map: Map,
-    /// Sectors that are not free before the drain has written the map anew.
+    /// Sectors that are not free before the drain has written the map again.
     doubtful: Vec<Range<u32>>,
 }
 
@@ -76,7 +76,8 @@ pub(super) fn open(
     let Found { root, root_copy, map, doubtful } = match find(&*file)? {
         Some(found) => found,
         None => {
-            // Also of a file that is there: whoever made it may have been killed before this.
+            // Also of a file that is there: the process that made it may have been killed before
+            // this.
             env.disk.sync_dir(parent(path))?;
             Found {
                 root: Root { id: env.entropy.next_u64(), number: 0, zones: Default::default() },
@@ -162,7 +163,7 @@ fn shared(
 /// `None`: the file was never finished.
 fn find(file: &dyn DiskFile) -> Result<Option<Found>, OpenError> {
     let len = file.len()?;
-    // From the card: after a barrier that failed, the page cache may show in both places what is in
+    // From the card: after an fsync that failed, the page cache may show in both places what is in
     // one, and the next root would be written over that one.
     let read_root = |copy: usize| {
         let place = [(Root::OFFSETS[copy], BLOCK_BYTES)];

@@ -192,8 +192,8 @@ impl Overlay {
         self.sealed.front().cloned()
     }
 
-    /// The oldest closed epoch is durable, as this record says. Tells the places that nobody needs
-    /// any more.
+    /// The oldest closed epoch is durable, as this record says. Tells the places that are no longer
+    /// needed.
     pub fn complete(&mut self, record: &Record, unneeded: impl FnMut(Place)) {
         let Some(writes) = self.sealed.pop_front() else {
             unreachable!("an epoch became durable that was never closed");

@@ -9,7 +9,7 @@
 //!
 //! Pure bookkeeping: how many sectors of each zone are in use. [`super::Drain`] asks where to
 //! write, and says what is not needed any more once that is durable. While the file is small for
-//! what it holds it grows; after that the emptiest zones are emptied: whoever writes takes their
+//! what it holds it grows; after that the emptiest zones are emptied: the next write takes their
 //! blocks along ([`Space::to_empty`]).
 //!
 //! # Invariants
@@ -162,7 +162,7 @@ impl Space {
         (!self.next.is_multiple_of(ZONE_SECTORS)).then_some(self.next / ZONE_SECTORS)
     }
 
-    /// Nobody needs what is there.
+    /// What is there is no longer needed.
     pub fn release(&mut self, sectors: &Range<u32>) {
         self.used[(sectors.start / ZONE_SECTORS) as usize] -= sectors.end - sectors.start;
     }

@@ -1,7 +1,10 @@
 //! Shares the card between the state and the log.
 //!
-//! A barrier of the log waits for all that was given to the card before it. So the state writes in
+//! An fsync of the log waits for all that was given to the card before it. So the state writes in
 //! turns, and a turn is what a client waits for at worst.
+//!
+//! Turns grow under load. If they stayed small, 64 and more clients with values of 2 KiB would get
+//! 30 % fewer writes, and wait longer too.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A whole state as a stream, and files that are made anew.
+//! A whole state as a stream, and files that are made again.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What writes leave behind: whole revisions or nothing, read by everybody or nobody.
+//! What writes leave behind: whole revisions or nothing, seen by all readers or by none.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Golden bytes, and bytes that nobody wrote.
+//! Golden bytes, and bytes that no writer produces.
 
 use bytes::Bytes;
 
@@ -51,7 +51,7 @@ fn le(parts: &[&[u8]]) -> Vec<u8> {
     parts.concat()
 }
 
-/// The polynomial is part of the format: this is the check value everybody publishes for CRC-32C.
+/// The polynomial is part of the format: this is the published check value for CRC-32C.
 #[test]
 fn checksum_is_crc32c() {
     assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283);
