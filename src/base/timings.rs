@@ -1,9 +1,16 @@
-//! How long a running server waits for what takes minutes or weeks. Tests of whole processes cannot
-//! wait so long.
+//! The waits and sizes that a test of whole processes may reduce. A release has the usual ones and
+//! reads none of the variables named here.
+//!
+//! Election timeouts are not among them: a busy machine stalls a process for longer than a short
+//! timeout, and tests would see elections that they did not cause.
 
 use std::time::Duration;
 
 use crate::limits;
+
+/// Set to anything, this variable selects [`Timings::small`].
+#[cfg(feature = "testkit")]
+pub const SMALL: &str = "K3S_SERVER_TEST_SMALL";
 
 /// See the module documentation.
 #[derive(Clone, Copy, Debug)]
@@ -14,14 +21,20 @@ pub struct Timings {
     pub scrub_interval: Duration,
     /// Between a start and the first check.
     pub scrub_settle: Duration,
-    /// Between two attempts to have a damaged card filled again, while the others cannot.
+    /// Between two attempts to resync a damaged card, while the cluster cannot spare the server.
     pub refill_retry: Duration,
     /// Between a start and the first scheduled backup, and between attempts to make one.
     pub backup_settle: Duration,
+    /// Slots that the log fills ahead.
+    pub wal_slots_min: usize,
+    /// Size of the ballast.
+    pub ballast_bytes: u64,
+    /// See [`Self::pause`].
+    pause_divisor: u32,
 }
 
 impl Timings {
-    /// What everybody has.
+    /// What a release has.
     pub const fn usual() -> Self {
         Self {
             learner_silent: limits::LEARNER_SILENT_MAX,
@@ -29,7 +42,22 @@ impl Timings {
             scrub_settle: limits::SCRUB_SETTLE,
             refill_retry: limits::REFILL_RETRY,
             backup_settle: limits::BACKUP_SETTLE,
+            wal_slots_min: limits::WAL_SLOTS_MIN,
+            ballast_bytes: limits::BALLAST_BYTES,
+            pause_divisor: 1,
         }
+    }
+
+    /// A new server writes 17 MiB instead of 104, and polls five times as often.
+    #[cfg(feature = "testkit")]
+    pub const fn small() -> Self {
+        Self { wal_slots_min: 2, ballast_bytes: 1 << 20, pause_divisor: 5, ..Self::usual() }
+    }
+
+    /// The length of a pause between two polls or retries. Not for timeouts: a busy machine needs
+    /// those whole.
+    pub fn pause(&self, usual: Duration) -> Duration {
+        usual / self.pause_divisor
     }
 
     /// What this process has.
@@ -38,20 +66,22 @@ impl Timings {
         Self::usual()
     }
 
-    /// What this process has: a test may say how many seconds. No release is built with this.
+    /// What this process has. A wait of minutes or weeks has a variable of its own, in seconds,
+    /// because a short one starts work that most tests do not expect.
     #[cfg(feature = "testkit")]
     pub fn of_process() -> Self {
         let seconds = |name: &str, usual: Duration| {
             let text = std::env::var(format!("K3S_SERVER_TEST_{name}")).ok();
             text.and_then(|text| text.parse().ok()).map_or(usual, Duration::from_secs)
         };
-        let usual = Self::usual();
+        let base = if std::env::var_os(SMALL).is_some() { Self::small() } else { Self::usual() };
         Self {
-            learner_silent: seconds("LEARNER_SILENT", usual.learner_silent),
-            scrub_interval: seconds("SCRUB", usual.scrub_interval),
-            scrub_settle: seconds("SCRUB", usual.scrub_settle),
-            refill_retry: seconds("REFILL_RETRY", usual.refill_retry),
-            backup_settle: seconds("BACKUP", usual.backup_settle),
+            learner_silent: seconds("LEARNER_SILENT", base.learner_silent),
+            scrub_interval: seconds("SCRUB", base.scrub_interval),
+            scrub_settle: seconds("SCRUB", base.scrub_settle),
+            refill_retry: seconds("REFILL_RETRY", base.refill_retry),
+            backup_settle: seconds("BACKUP", base.backup_settle),
+            ..base
         }
     }
 }

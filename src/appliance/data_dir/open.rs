@@ -15,6 +15,7 @@ use k3s_server_base::hardware;
 use k3s_server_base::layout::{BALLAST, LOCK, LOG, STATE, log_dir};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node::FormatRecord;
+use k3s_server_base::timings::Timings;
 use k3s_server_base::versions;
 use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_cluster::raft;
@@ -251,7 +252,8 @@ impl Locked {
     /// Makes the directory if need be, and keeps other processes off it.
     pub fn take(env: &Env, path: &Path) -> Result<Self, DataDirError> {
         let lock = lock(env, path)?;
-        let space = SpaceGuard::open(env, &path.join(BALLAST), Sizes::default())
+        let sizes = Sizes { ballast: Timings::of_process().ballast_bytes, ..Sizes::default() };
+        let space = SpaceGuard::open(env, &path.join(BALLAST), sizes)
             .map_err(|source| directory_error(path, source))?;
         Ok(Self { path: path.to_owned(), lock, space })
     }
@@ -294,7 +296,8 @@ impl Locked {
         store.set_room_low(*space.space().borrow() == Space::Low);
         consistency::check(env, &path, &store, identity).map_err(|error| unfit(&path, error))?;
         let Tuning { linger, fill_pause, .. } = *tuning;
-        let options = wal::Options { linger, fill_pause, ..wal::Options::default() };
+        let slots_min = Timings::of_process().wal_slots_min;
+        let options = wal::Options { linger, slots_min, fill_pause, ..wal::Options::default() };
         let (wal, recovery, writer) = open_log(env, &path, &store, identity, options).await?;
         refuse_newer(&path, &store, &wal)?;
         raft::reconcile(&wal, store.read()?.applied())?;

@@ -12,6 +12,7 @@ use super::ending::{Next, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::raft::transport::{Method, Transport};
 use k3s_server_cluster::raft::{self, Leaving, Node, Role};
 use k3s_server_cluster::start_check::HelloBook;
@@ -73,7 +74,7 @@ impl Removable {
             }
             tokio::select! {
                 changed = told.changed() => if changed.is_err() { return pending().await },
-                () = node.env().clock.sleep(LEARNER_ASKS) => {}
+                () = node.env().clock.sleep(Timings::of_process().pause(LEARNER_ASKS)) => {}
             }
         }
     }

@@ -37,6 +37,7 @@ use k3s_server_base::proto::node::{
     BeginReply, BeginRequest, Credentials, FinishReply, FinishRequest, IntroduceReply,
     IntroduceRequest, StoredMembership,
 };
+use k3s_server_base::timings::Timings;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
 use k3s_server_settings::config::ServerUrl;
@@ -287,7 +288,7 @@ impl Enrolment {
             }
             attempts = attempts.saturating_add(1);
             self.env.clock.sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_LAST);
+            pause = (pause * 2).min(Timings::of_process().pause(PAUSE_LAST));
         }
     }
 

@@ -28,6 +28,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster};
+use k3s_server_base::timings::Timings;
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, matching};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
@@ -140,7 +141,8 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                 Err(error) => tracing::debug!(%error, "the critical flags cannot be read"),
             }
         }
-        clock.sleep(if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { LOOK_INTERVAL }).await;
+        let interval = Timings::of_process().pause(LOOK_INTERVAL);
+        clock.sleep(if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval }).await;
     }
 }
 

@@ -19,6 +19,7 @@ use crate::start_check::HelloBook;
 use crate::start_check::seeker::{Former, Seeker};
 use crate::token::{Password, Token};
 use k3s_server_base::env::{Clock, Env};
+use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::ServerUrl;
 
 /// How long a founder listens: members call every [`CALL_EVERY`].
@@ -36,7 +37,7 @@ pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
     };
     tokio::select! {
         former = called => former,
-        () = clock.sleep(LISTEN) => None,
+        () = clock.sleep(Timings::of_process().pause(LISTEN)) => None,
     }
 }
 

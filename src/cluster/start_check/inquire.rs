@@ -30,6 +30,7 @@ use crate::raft::transport::{Method, Transport};
 use crate::raft::{Leaving, Member, Node};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
+use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_store::apply;
 
@@ -84,7 +85,7 @@ impl Inquirer {
                 leader = now.leader;
                 unasked = members.iter().copied().filter(|id| *id != self.own.node).collect();
                 next = clock.now();
-                all_again = next + ALL_AGAIN;
+                all_again = next + Timings::of_process().pause(ALL_AGAIN);
             }
             // A new server goes through memberships from before its time. It hears everybody
             // until it reads its own name, because its leader may have come later than those.
@@ -99,13 +100,13 @@ impl Inquirer {
             // The status changes with every write, and a board that is off answers none of these.
             if !unasked.is_empty() && next <= clock.now() {
                 self.find_splits(&now.members, &mut unasked).await;
-                next = clock.now() + ANSWERS_AGAIN;
+                next = clock.now() + Timings::of_process().pause(ANSWERS_AGAIN);
             }
             clock.sleep(PAUSE).await;
             let is_open = tokio::select! {
                 called = callers.wait_for(|callers| !callers.is_empty()) => called.is_ok(),
                 changed = status.changed() => changed.is_ok(),
-                () = clock.sleep(ANSWERS_AGAIN) => true,
+                () = clock.sleep(Timings::of_process().pause(ANSWERS_AGAIN)) => true,
             };
             if !is_open {
                 // This task ends with the node.

@@ -22,6 +22,7 @@ use crate::pki::Pki;
 use crate::raft::Node;
 use k3s_server_base::env::{Entropy, Env};
 use k3s_server_base::layout::FORMER_TOKENS;
+use k3s_server_base::timings::Timings;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// Where the datastore has it.
@@ -132,7 +133,7 @@ impl Follower {
                     Err(error) => tracing::debug!(%error, "the cluster's token cannot be read"),
                 }
             }
-            clock.sleep(LOOK_INTERVAL).await;
+            clock.sleep(Timings::of_process().pause(LOOK_INTERVAL)).await;
         }
     }
 

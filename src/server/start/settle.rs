@@ -23,6 +23,7 @@ use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::cluster_reply::Result as Recorded;
 use k3s_server_base::proto::node::{AdmitReply, Boot, ClusterChange};
 use k3s_server_base::systemd::{Latch, Notifier};
+use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_base::versions;
 use k3s_server_cluster::identity::Identity;
@@ -147,7 +148,8 @@ impl Settling {
         if attempt.is_multiple_of(MENTION_EVERY) && 0 < attempt {
             tracing::info!("still {what}: {why}");
         }
-        let pause = PAUSE_FIRST.saturating_mul(1 << attempt.min(8)).min(PAUSE_LAST);
+        let longest = Timings::of_process().pause(PAUSE_LAST);
+        let pause = PAUSE_FIRST.saturating_mul(1 << attempt.min(8)).min(longest);
         self.node.env().clock.sleep(pause).await;
     }
 
