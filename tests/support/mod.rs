@@ -12,7 +12,10 @@
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
 pub mod certificates;
+pub mod cluster;
 pub mod etcd;
+pub mod lan;
+pub mod machine;
 pub mod ours;
 pub mod process;
 pub mod random;

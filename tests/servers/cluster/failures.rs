@@ -1,0 +1,291 @@
+//! Servers that are killed and servers that hang, under load: writes go on, and nothing promised is
+//! lost.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use etcd_client::GetOptions;
+
+use crate::cluster::ledger::{Load, connect, connect_needing_leader, connect_within, runtime};
+use crate::support::cluster::Cluster;
+use crate::support::machine::{Machine, until};
+
+/// Promised is five seconds; a loaded machine gets twice that.
+const NEW_LEADER_MAX: Duration = Duration::from_secs(10);
+
+/// Promised is ten seconds from the last start.
+const POWER_CYCLE_MAX: Duration = Duration::from_secs(20);
+
+/// Longer than any follower trusts a silent leader.
+const BEYOND_LEASE: Duration = Duration::from_secs(5);
+
+#[test]
+fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let load = Load::start(&cluster.machines);
+    load.goes_on(30);
+
+    cluster.machines[leader].kill();
+    load.goes_on(30);
+
+    let next = cluster.leader();
+    assert_ne!(next, leader);
+    let back = cluster.machines[leader].up();
+    load.goes_on(30);
+    let ledger = load.stop();
+    println!("longest gap {:?}, back in {back:?}, {} promises", ledger.gap, ledger.promises());
+    for machine in &cluster.machines {
+        ledger.check(machine);
+    }
+    // Of those writers that had a server to talk to.
+    assert!(ledger.gap < NEW_LEADER_MAX + back, "{:?}", ledger.gap);
+    cluster.serves("again");
+}
+
+#[test]
+fn survivors_write_on_within_the_promised_time() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let followers = cluster.followers();
+    let load = Load::start(followers.iter().map(|at| &cluster.machines[*at]));
+    load.goes_on(30);
+
+    cluster.machines[leader].kill();
+    let goes_on = load.goes_on(1);
+    load.goes_on(50);
+
+    let ledger = load.stop();
+    println!("first answer {goes_on:?} after the kill, longest gap {:?}", ledger.gap);
+    assert!(ledger.gap < NEW_LEADER_MAX, "{:?}", ledger.gap);
+    for at in followers {
+        ledger.check(&cluster.machines[at]);
+    }
+}
+
+#[test]
+fn paused_leader_never_answers_with_the_past() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    cluster.machines[leader].put("truth", "old");
+    let runtime = runtime();
+    let mut client =
+        runtime.block_on(connect_within(&cluster.machines[leader], Duration::from_secs(40)));
+    runtime.block_on(client.get("truth", None)).unwrap();
+
+    cluster.machines[leader].pause();
+    let others = cluster.followers_without(leader);
+    let began = Instant::now();
+    let endpoints = others.iter().map(|at| cluster.machines[*at].client_url());
+    let endpoints = endpoints.collect::<Vec<_>>().join(",");
+    loop {
+        let machine = &cluster.machines[others[0]];
+        let (status, said) = machine.etcdctl_at(&endpoints, &["put", "truth", "new"]);
+        if status == 0 {
+            break;
+        }
+        assert!(began.elapsed() < 3 * NEW_LEADER_MAX, "{said}");
+    }
+    println!("written past a leader that hangs in {:?}", began.elapsed());
+    thread::sleep(BEYOND_LEASE.saturating_sub(began.elapsed()));
+    // Sent while it hangs, so that it is the first thing the old leader sees when it wakes.
+    let asked: Vec<_> = (0..8)
+        .map(|_| {
+            let mut client = client.clone();
+            runtime.spawn(async move { client.get("truth", None).await })
+        })
+        .collect();
+    thread::sleep(Duration::from_millis(300));
+    cluster.machines[leader].resume();
+
+    let mut answers = Vec::new();
+    for one in asked {
+        match runtime.block_on(one).unwrap() {
+            Ok(reply) => {
+                let value = reply.kvs()[0].value_str().unwrap().to_owned();
+                assert_eq!(value, "new", "a stale answer from a leader that had been paused");
+                answers.push(value);
+            }
+            Err(error) => answers.push(error.to_string()),
+        }
+    }
+    println!("{answers:?}");
+    cluster.machines[leader].says("leader is");
+    assert_eq!(cluster.machines[leader].value("truth"), "new");
+    cluster.serves("again");
+}
+
+#[test]
+fn paused_follower_holds_nobody_up_and_catches_up() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let [one, other] = cluster.followers()[..] else { panic!() };
+    let load = Load::start([&cluster.machines[leader], &cluster.machines[other]]);
+    load.goes_on(20);
+    cluster.machines[one].pause();
+    thread::sleep(BEYOND_LEASE);
+    let went_on = load.goes_on(20);
+    cluster.machines[one].resume();
+    load.goes_on(20);
+    let ledger = load.stop();
+    println!("20 writes in {went_on:?} with a follower that hangs, longest gap {:?}", ledger.gap);
+    assert_eq!(cluster.leader(), leader, "a follower that hung has cost the leader its place");
+    assert_eq!(ledger.failed, 0, "a hanging follower must not fail a write through others");
+    ledger.check(&cluster.machines[one]);
+}
+
+/// Every order of three.
+const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+#[test]
+fn cluster_that_lost_power_serves_again_in_every_order_of_starts() {
+    let mut cluster = Cluster::of(3, "");
+    for (round, order) in ORDERS.into_iter().enumerate() {
+        let load = Load::start(&cluster.machines);
+        load.goes_on(30);
+        cluster.machines.iter_mut().for_each(Machine::kill);
+        let ledger = load.stop();
+        for at in order {
+            cluster.machines[at].start();
+        }
+        let began = Instant::now();
+        let client = &cluster.machines[order[2]];
+        while client.etcdctl(&["put", "power", &round.to_string()]).0 != 0 {
+            assert!(began.elapsed() < 2 * POWER_CYCLE_MAX);
+        }
+        let served = began.elapsed();
+        println!(
+            "{order:?}: serves {served:?} after the last start; {} promises",
+            ledger.promises()
+        );
+        assert!(served < POWER_CYCLE_MAX, "{served:?}");
+        cluster.machines.iter_mut().for_each(|machine| {
+            machine.ready();
+        });
+        cluster.machines.iter().for_each(|machine| ledger.check(machine));
+        cluster.all_have("power", &round.to_string());
+    }
+}
+
+#[test]
+fn two_of_three_down_write_nothing_and_come_back() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let [one, other] = cluster.followers()[..] else { panic!() };
+    cluster.machines[leader].put("before", "yes");
+    cluster.machines[one].kill();
+    cluster.machines[other].kill();
+    let machine = &cluster.machines[leader];
+    let (status, said) = machine.etcdctl(&["put", "lonely", "no", "--command-timeout=4s"]);
+    assert_ne!(status, 0, "{said}");
+    // What is there can be read from the one that is left, if the client says that it may be old.
+    assert_eq!(
+        machine.ctl(&["get", "before", "--consistency=s", "--print-value-only"]).trim(),
+        "yes"
+    );
+    let (status, said) = machine.etcdctl(&["get", "before", "--command-timeout=4s"]);
+    assert_ne!(status, 0, "{said}");
+    // A client that is ready to wait is answered when a majority is back.
+    let runtime = runtime();
+    let mut client = runtime.block_on(connect(machine));
+    let waiting = runtime.spawn(async move { client.put("patient", "yes", None).await });
+    cluster.machines[one].start();
+    let back = cluster.machines[one].ready();
+    println!(
+        "one back in {back:?}; the waiting write: {:?}",
+        runtime.block_on(waiting).unwrap().is_ok()
+    );
+    cluster.serves("two of three");
+    cluster.machines[other].up();
+    cluster.serves("three of three");
+    let mut client = runtime.block_on(connect(&cluster.machines[other]));
+    let options = GetOptions::new().with_count_only();
+    let reply = runtime.block_on(client.get("before", Some(options))).unwrap();
+    assert_eq!(reply.count(), 1);
+}
+
+/// A card must not be worn out by lines that say the same.
+#[test]
+fn dead_member_costs_the_journal_a_few_lines_and_no_more() {
+    let mut cluster = Cluster::of(3, "");
+    let dead = cluster.followers()[0];
+    cluster.machines[dead].kill();
+    let leader = cluster.leader();
+    cluster.machines[leader].says("cannot be reached");
+    cluster.serves("two");
+    let lines = |cluster: &Cluster| -> usize {
+        let running = cluster.machines.iter().filter(|machine| machine.runs());
+        running.map(|machine| machine.printed().lines().count()).sum()
+    };
+    let before = lines(&cluster);
+    let waited = Duration::from_secs(6);
+    // What is measured is what happens in this time.
+    thread::sleep(waited);
+    let said = lines(&cluster) - before;
+    println!("{said} lines in {waited:?}");
+    assert!(said < 5, "{}", cluster.machines[leader].printed());
+}
+
+/// After a power cut a board may be up long before the others. What runs on it need not be told "no
+/// leader" a thousand times.
+#[test]
+fn watches_opened_before_the_first_leader_wait_for_it() {
+    // Long enough to look at a server that takes part and knows no leader.
+    let mut cluster = Cluster::of(3, "etcd-arg: election-timeout=8000\n");
+    cluster.machines[0].put("before", "yes");
+    for machine in &mut cluster.machines {
+        machine.kill();
+    }
+    cluster.machines[1].start();
+    cluster.machines[2].start();
+    let machine = &cluster.machines[1];
+    until("the client port answers", || {
+        machine.etcdctl(&["get", "before", "--consistency=s", "--command-timeout=2s"]).0 == 0
+    });
+    let runtime = runtime();
+    let mut client = runtime.block_on(connect_needing_leader(machine));
+    let watching = runtime.spawn(async move {
+        let mut stream = client.watch("after", None).await?;
+        loop {
+            let message = stream.message().await?.expect("a stream that goes on");
+            if let Some(event) = message.events().first() {
+                return Ok::<_, etcd_client::Error>(event.kv().unwrap().value().to_vec());
+            }
+        }
+    });
+    assert_eq!(machine.json(&["member", "list"])["members"].as_array().unwrap().len(), 3);
+    assert!(!machine.printed().contains("term 2"), "elected too early for this test");
+    assert!(!watching.is_finished(), "refused, or answered without a leader");
+    cluster.machines[2].ready();
+    until("the watch is there, and sees a write", || {
+        cluster.machines[2].put("after", "yes");
+        watching.is_finished()
+    });
+    assert_eq!(runtime.block_on(watching).unwrap().unwrap(), b"yes");
+}
+
+/// Raft names the old leader for as long as there is no other. An API server would serve old data
+/// from its cache without knowing.
+#[test]
+fn follower_that_is_left_alone_has_no_leader_and_compacts_nothing() {
+    let mut cluster = Cluster::of(3, "");
+    let alone = cluster.followers()[0];
+    cluster.machines[alone].put("a", "1");
+    cluster.machines[alone].put("a", "2");
+    let runtime = runtime();
+    let mut client = runtime.block_on(connect_needing_leader(&cluster.machines[alone]));
+    let mut stream = runtime.block_on(client.watch("a", None)).unwrap();
+    for number in (0..3).filter(|number| *number != alone) {
+        cluster.machines[number].kill();
+    }
+    runtime.block_on(async { while let Ok(Some(_created)) = stream.message().await {} });
+    let machine = &cluster.machines[alone];
+    let status = machine.json(&["endpoint", "status"]);
+    assert_eq!(status[0]["Status"].get("leader"), None, "{status}");
+    let compacted = machine.etcdctl(&["compact", "3", "--command-timeout=6s"]);
+    assert_ne!(compacted.0, 0, "{}", compacted.1);
+    assert_eq!(
+        machine.ctl(&["get", "a", "--rev=2", "--consistency=s", "--print-value-only"]).trim(),
+        "1"
+    );
+}

@@ -1,0 +1,30 @@
+//! Clusters of real processes: found, joined, killed, paused, cut off, moved, copied and put back,
+//! with etcd's own client.
+//!
+//! Every server is a `k3s-server` process with a configuration file, a data directory and a
+//! loopback address of its own, so that all of them listen on the usual ports. What is measured is
+//! printed; what is asserted are outcomes, and times only as bounds that a loaded machine keeps.
+//!
+//! # Shape
+//!
+//! [`ledger`] is a load that remembers its acknowledged writes, [`storage`] a server of S3. The
+//! other files are the tests, one subject each.
+
+mod ledger;
+mod storage;
+
+mod failures;
+mod flags;
+mod healing;
+mod identity;
+mod joining;
+mod links;
+mod membership;
+mod outages;
+mod outside;
+mod owners;
+mod power;
+mod reset;
+mod restore;
+mod serving;
+mod upgrade;

@@ -1,0 +1,116 @@
+//! Backups in S3: brought there by commands and by the schedule, through trouble, and back.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::cluster::storage::{Storage, Trouble};
+use crate::support::cluster::Cluster;
+use crate::support::machine::{Machine, until};
+
+fn founding(storage: &Storage, more: &str) -> String {
+    format!("cluster-init: true\ntoken: the-token-of-then\n{}{more}", storage.lines())
+}
+
+/// More than one part of an upload.
+fn fill(machine: &Machine) {
+    for at in 10..80 {
+        machine.put(&format!("large/{at}"), &at.to_string().repeat(50_000));
+    }
+}
+
+#[test]
+fn backup_goes_to_s3_and_comes_back_on_a_new_card() {
+    let storage = Storage::new();
+    let mut cluster = Cluster::of(1, &founding(&storage, ""));
+    fill(&cluster.machines[0]);
+    let machine = &mut cluster.machines[0];
+    let token = machine.token();
+    storage.have(Trouble::Busy(2));
+    let said = machine.run(&["etcd-snapshot", "save"]);
+    let name = said.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
+    assert_eq!(said, format!("Snapshot {name} saved.\n").repeat(2), "on the card, and in S3");
+    let here = fs::read(machine.db_dir().join("backups").join(&name)).unwrap();
+    assert!(6 << 20 < here.len(), "{}", here.len());
+    assert!(here == fs::read(storage.folder().join(&name)).unwrap());
+    let list = machine.run(&["etcd-snapshot", "ls"]);
+    assert!(list.contains(&format!("s3://backups/home/pi/{name}")), "{list}");
+
+    machine.kill();
+    fs::remove_dir_all(machine.db_dir()).unwrap();
+    machine.configure(&storage.lines());
+    let said = machine.run(&["etcd-snapshot", "verify", &name]);
+    assert!(said.contains(&format!("{name} can be restored")), "{said}");
+    let restore = ["--cluster-reset", "--cluster-reset-restore-path", &name];
+    machine.start_with(&[&restore[..], &["--token=the-token-of-then"]].concat());
+    let (status, said) = machine.ended();
+    assert_eq!(status, 0, "{said}");
+    machine.up();
+    assert_eq!((machine.value("large/77").len(), machine.token()), (100_000, token));
+
+    let said = machine.run(&["etcd-snapshot", "delete", &name]);
+    assert_eq!((said, storage.names().len()), (format!("Snapshot {name} deleted.\n"), 0));
+}
+
+/// A command's flags are K3s' own, and the server uses them.
+#[test]
+fn trouble_with_s3_is_named_and_the_backup_on_the_card_stays() {
+    let storage = Storage::new();
+    let cluster = Cluster::of(1, "");
+    let machine = &cluster.machines[0];
+    let lines = storage.lines();
+    let value = |key: &str| {
+        let line = lines.lines().find_map(|line| line.strip_prefix(&format!("{key}: ")));
+        format!("--{}={}", key.trim_start_matches("etcd-"), line.unwrap())
+    };
+    let flags = ["etcd-s3-endpoint", "etcd-s3-bucket", "etcd-s3-access-key", "etcd-s3-secret-key"];
+    let flags = flags.map(value);
+    let command = |name, more: &[&str]| {
+        let flags = flags.iter().map(String::as_str);
+        let all: Vec<&str> = ["etcd-snapshot", name, "--s3"].into_iter().chain(flags).collect();
+        machine.command(&[&all, more].concat())
+    };
+    let save = |more: &[&str]| command("save", more);
+    let (status, said) = save(&[]);
+    assert_eq!((status, said.matches(" saved.").count()), (0, 2), "{said}");
+
+    let refused = [
+        (&["--s3-secret-key=wrong"][..], "correct etcd-s3-access-key and etcd-s3-secret-key"),
+        (&["--s3-endpoint=http://127.0.0.1:1"], "http://127.0.0.1:1 does not answer"),
+        (&["--s3-endpoint=a b"], "etcd-s3-endpoint is no address"),
+        (&["--s3-timeout=fast"], "etcd-s3-timeout is not a duration"),
+    ];
+    for (flags, expected) in refused {
+        let (status, said) = save(flags);
+        assert!(status == 1 && said.contains(expected), "{flags:?}: {said}");
+        assert_eq!(said.matches(" saved.").count(), 1, "{said}");
+    }
+    let (status, said) = command("ls", &["--s3-bucket=other"]);
+    assert!(status == 1 && said.contains("create the bucket, or correct etcd-s3-bucket"), "{said}");
+    storage.have(Trouble::Full);
+    let (status, said) = save(&[]);
+    assert!(status == 1 && said.contains("XMinioStorageFull: says the test"), "{said}");
+}
+
+#[test]
+fn scheduled_backups_reach_s3_after_trouble_and_old_ones_go() {
+    let storage = Storage::new();
+    storage.have(Trouble::Full);
+    let schedule = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-s3-retention: 2\n";
+    let mut cluster = Cluster::empty();
+    let machine = cluster.add();
+    machine.configure(&founding(&storage, schedule));
+    machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
+    machine.up();
+    machine.says("the newest backup is not in S3: XMinioStorageFull");
+    assert_eq!(storage.names().len(), 0);
+    storage.have(Trouble::None);
+    until("three backups have come, and one has gone", || {
+        let names = storage.names();
+        names.len() == 2 && 3 <= machine.printed().matches("to S3").count()
+    });
+    until("the status says it", || {
+        let status: Value = serde_json::from_str(&machine.run(&["status", "-o", "json"])).unwrap();
+        status["server"]["backup"]["servers"] == serde_json::json!(["pi-1", "S3"])
+    });
+}

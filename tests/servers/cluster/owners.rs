@@ -1,0 +1,347 @@
+//! What owners do with their cards: put the first one's image back, copy it for the other boards,
+//! reset one server beside the others, begin one alone by mistake. Nothing acknowledged is lost,
+//! and no two clusters live side by side in silence.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::cluster::ledger::{Ledger, Load};
+use crate::support::cluster::{Cluster, members};
+use crate::support::machine::{CONFIGURATION, Machine, until};
+
+/// A cluster of three whose first server's card was imaged while it was alone.
+fn with_an_image_of_the_founder() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::empty();
+    for _ in 0..3 {
+        cluster.add();
+    }
+    cluster.machines[0].configure("cluster-init: true\n");
+    cluster.machines[0].up();
+    cluster.machines[0].put("first", "yes");
+    cluster.machines[0].stop();
+    let image = cluster.dir().join("image");
+    cluster.machines[0].image(&image);
+    cluster.machines[0].up();
+    for at in [1, 2] {
+        let lines = cluster.machines[at].joining(&cluster.machines[0]);
+        cluster.machines[at].configure(&lines);
+        cluster.machines[at].up();
+    }
+    cluster.settled(3);
+    (cluster, image)
+}
+
+fn aside(machine: &Machine, begins: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(machine.db_dir()).unwrap().map(|entry| entry.unwrap().path());
+    let begins = |path: &Path| path.file_name().unwrap().to_str().unwrap().starts_with(begins);
+    entries.filter(|path| begins(path)).collect()
+}
+
+/// Waits until three vote, as one of them says: another may be on its way in again.
+fn three_vote(cluster: &Cluster, by: usize) {
+    until("three voters", || {
+        let (status, said) = cluster.machines[by].etcdctl(&["member", "list", "-w", "json"]);
+        let list: Value = serde_json::from_str(&said).unwrap_or_default();
+        let voters = list["members"].as_array().into_iter().flatten();
+        status == 0 && voters.filter(|member| member["isLearner"] != true).count() == 3
+    });
+}
+
+/// Loads the cluster, cuts the power of these servers, and puts the founder's image back.
+fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
+    let load = Load::start(&cluster.machines);
+    load.goes_on(60);
+    let ledger = load.stop();
+    for at in cut {
+        cluster.machines[*at].kill();
+    }
+    cluster.machines[0].insert(image);
+    cluster.machines[0].configure("cluster-init: true\n");
+    ledger
+}
+
+/// The founder finds out, is filled by the others, and nothing that the cluster had acknowledged is
+/// lost.
+fn comes_back(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
+    cluster.machines[0].says("this server's card is an old image");
+    three_vote(&cluster, 1);
+    for machine in &mut cluster.machines {
+        machine.ready();
+    }
+    cluster.machines.iter().for_each(|machine| ledger.check(machine));
+    cluster.serves("with the old image filled again");
+    assert_eq!(aside(&cluster.machines[0], "quarantine-").len(), 1);
+    cluster
+}
+
+#[test]
+fn founders_image_that_serves_alone_gives_way_to_the_others() {
+    let (mut cluster, image) = with_an_image_of_the_founder();
+    let ledger = put_back(&mut cluster, image, &[0, 1, 2]);
+    // Alone it counts its starts on, beyond those that the others know of.
+    for _ in 0..4 {
+        cluster.machines[0].up();
+        cluster.machines[0].kill();
+    }
+    cluster.machines[0].up();
+    cluster.machines[0].put("alone", "yes");
+    cluster.machines[1].start();
+    cluster.machines[2].start();
+    let mut cluster = comes_back(cluster, &ledger);
+    cluster.machines[0].says("writes were on this card only");
+    let report = aside(&cluster.machines[0], "quarantine-")[0].join("only-here.txt");
+    let report = fs::read_to_string(report).unwrap();
+    assert!(report.contains(" alone\n") && !report.contains(" first\n"), "{report}");
+    assert_eq!(cluster.machines[1].value("alone"), "", "from another history");
+}
+
+#[test]
+fn founders_image_put_into_a_running_cluster_or_last_gives_way() {
+    for all in [false, true] {
+        let (mut cluster, image) = with_an_image_of_the_founder();
+        let cut: &[usize] = if all { &[0, 1, 2] } else { &[0] };
+        let ledger = put_back(&mut cluster, image, cut);
+        if all {
+            cluster.machines[1].start();
+            cluster.machines[2].up();
+        }
+        cluster.machines[0].start();
+        comes_back(cluster, &ledger);
+    }
+}
+
+#[test]
+fn copies_of_the_first_card_join_it() {
+    let mut cluster = Cluster::empty();
+    for _ in 0..3 {
+        cluster.add();
+    }
+    cluster.machines[0].configure("cluster-init: true\n");
+    cluster.machines[0].up();
+    cluster.machines[0].put("first", "yes");
+    cluster.machines[0].stop();
+    let token = cluster.dir().join("token");
+    fs::copy(cluster.machines[0].token_file(), &token).unwrap();
+    for at in [1, 2] {
+        let card = cluster.dir().join(format!("copy-{at}"));
+        cluster.machines[0].image(&card);
+        cluster.machines[at].insert(card);
+        let server = cluster.machines[0].url();
+        let lines = format!("server: {server}\ntoken-file: {}\n", token.display());
+        cluster.machines[at].configure(&lines);
+    }
+    // The copies first: then nobody can tell them yet.
+    for at in [1, 2, 0] {
+        cluster.machines[at].start();
+    }
+    for at in [1, 2] {
+        cluster.machines[at].says("this card is a copy");
+    }
+    three_vote(&cluster, 0);
+    for machine in &mut cluster.machines {
+        machine.ready();
+    }
+    cluster.all_have("first", "yes");
+    cluster.serves("three boards from one card");
+    assert_eq!(aside(&cluster.machines[1], "former-").len(), 1);
+}
+
+#[test]
+fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
+    let mut cluster = Cluster::of(3, "");
+    let at = cluster.followers()[0];
+    cluster.machines[at].stop();
+    cluster.machines[at].configure("");
+    cluster.machines[at].start_with(&["--cluster-reset"]);
+    let (status, said) = cluster.machines[at].ended();
+    assert_eq!(status, CONFIGURATION, "{said}");
+    assert!(said.contains("are a majority without this server"), "{said}");
+    cluster.machines[at].up();
+    cluster.serves("nothing was reset");
+
+    // Cut off from the others, as far as it can tell.
+    cluster.machines[at].stop();
+    for other in cluster.followers_without(at) {
+        cluster.machines[other].pause();
+    }
+    cluster.machines[at].start_with(&["--cluster-reset"]);
+    let (status, said) = cluster.machines[at].ended();
+    assert_eq!(status, 0, "{said}");
+    for other in cluster.followers_without(at) {
+        cluster.machines[other].resume();
+    }
+    cluster.machines[at].up();
+    cluster.machines[at].put("side", "one");
+    let others = cluster.followers_without(at);
+    cluster.machines[others[0]].put("side", "two");
+    for machine in &mut cluster.machines {
+        machine.says("two clusters go on where there was one");
+        machine.says("decide whose data counts; then, on each server of the other side, write");
+    }
+    assert_eq!(cluster.machines[at].value("side"), "one");
+    assert_eq!(cluster.machines[others[1]].value("side"), "two");
+
+    // The remedy, as it is printed.
+    let lines = cluster.machines[at].joining(&cluster.machines[others[0]]);
+    cluster.machines[at].configure(&lines);
+    let (status, said) = cluster.machines[at].command(&["join", "--yes"]);
+    assert_eq!(status, 0, "{said}");
+    cluster.machines[at].stop();
+    cluster.machines[at].up();
+    cluster.settled(3);
+    cluster.all_have("side", "two");
+}
+
+#[test]
+fn server_that_began_alone_says_so_and_joins_when_told_to() {
+    let mut cluster = Cluster::of(1, "");
+    cluster.add().configure("");
+    cluster.machines[1].up();
+    cluster.machines[1].put("lone", "yes");
+    let lines = cluster.machines[1].joining(&cluster.machines[0]);
+    cluster.machines[1].configure(&lines);
+    for _ in 0..2 {
+        cluster.machines[1].stop();
+        cluster.machines[1].up();
+        cluster.machines[1].says("belongs to another cluster");
+        assert_eq!(cluster.machines[1].value("lone"), "yes");
+    }
+    let (status, said) = cluster.machines[1].command(&["join"]);
+    assert_eq!(status, 1, "without a terminal nobody has agreed: {said}");
+    let (status, said) = cluster.machines[1].command(&["join", "--yes"]);
+    assert_eq!(status, 0, "{said}");
+    cluster.machines[1].stop();
+    cluster.machines[1].up();
+    cluster.settled(2);
+    assert_eq!(members(&cluster.machines[1]).len(), 2);
+    assert_eq!(aside(&cluster.machines[1], "former-").len(), 1);
+    cluster.serves("joined");
+}
+
+#[test]
+fn one_of_two_with_a_new_card_is_told_what_helps() {
+    let mut cluster = Cluster::of(2, "");
+    cluster.machines[0].put("kept", "yes");
+    let lines = cluster.machines[1].joining(&cluster.machines[0]);
+    cluster.machines[1].kill();
+    fs::remove_dir_all(cluster.machines[1].db_dir()).unwrap();
+    cluster.machines[1].configure(&lines);
+    cluster.machines[1].start();
+    for machine in &mut cluster.machines {
+        machine.says("no majority: 2 servers vote and 2 are needed");
+    }
+    let first = &mut cluster.machines[0];
+    first.stop();
+    first.start_with(&["--cluster-reset"]);
+    let (status, said) = first.ended();
+    assert_eq!(status, 0, "{said}");
+    first.up();
+    cluster.machines[1].ready();
+    cluster.settled(2);
+    cluster.all_have("kept", "yes");
+}
+
+/// The founder's card dies, and the new one comes with the founder's old file.
+#[test]
+fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
+    const TOKEN: &str = "token: one-secret-for-all-boards\n";
+    let mut cluster = Cluster::empty();
+    for _ in 0..3 {
+        cluster.add();
+    }
+    cluster.machines[0].configure(&format!("cluster-init: true\n{TOKEN}"));
+    cluster.machines[0].up();
+    let server = cluster.machines[0].url();
+    for at in [1, 2] {
+        cluster.machines[at].configure(&format!("server: {server}\n{TOKEN}"));
+        cluster.machines[at].up();
+    }
+    cluster.settled(3);
+    cluster.machines[0].says("instead of `cluster-init` into its configuration file");
+    cluster.machines[0].put("kept", "yes");
+    cluster.machines[0].kill();
+    fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
+    cluster.machines[0].start();
+    cluster.machines[0].says("this card takes the place of a founder's");
+    cluster.machines[0].ready();
+    assert_eq!(members(&cluster.machines[0]).len(), 3, "the old card still votes");
+    three_vote(&cluster, 0);
+    cluster.all_have("kept", "yes");
+}
+
+/// Its file may have the token from before a rotation.
+#[test]
+fn founder_with_a_new_card_and_an_old_token_founds_no_second_cluster() {
+    let mut cluster = Cluster::of(3, "");
+    let file = cluster.dir().join("new-token");
+    fs::write(&file, "another-secret-for-all-boards\n").unwrap();
+    let old = cluster.machines[0].token();
+    let old = old.rsplit(':').next().unwrap().to_owned();
+    cluster.machines[0].run(&["token", "rotate", "--new-token-file", file.to_str().unwrap()]);
+    for at in 0..3 {
+        until("it has the new token", || !cluster.machines[at].token().ends_with(&old));
+    }
+    cluster.machines[0].kill();
+    fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
+    cluster.machines[0].configure(&format!("cluster-init: true\ntoken: {old}\n"));
+    cluster.machines[0].start();
+    cluster.machines[0].says("this card takes the place of a founder's");
+    cluster.machines[0].says("refuses the token");
+}
+
+/// Two of three cards are old images. What the third one has may be on no other card, so nobody
+/// goes on by itself.
+#[test]
+fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
+    let mut cluster = Cluster::of(3, "");
+    let images = [0, 1].map(|at| {
+        let image = cluster.dir().join(format!("image-{at}"));
+        cluster.machines[at].stop();
+        cluster.machines[at].image(&image);
+        cluster.machines[at].up();
+        image
+    });
+    cluster.machines[2].put("newest", "yes");
+    for machine in &mut cluster.machines {
+        machine.kill();
+    }
+    for (at, image) in images.into_iter().enumerate() {
+        cluster.machines[at].insert(image);
+        let lines = if at == 0 { "cluster-init: true\n" } else { "" };
+        cluster.machines[at].configure(lines);
+    }
+    for machine in &mut cluster.machines {
+        machine.start();
+    }
+    for machine in &mut cluster.machines {
+        machine.says("no majority: 3 servers vote and 2 are needed");
+        machine.says("on pi-3: stop k3s-server, remove `server` from its configuration file");
+    }
+    cluster.machines[2].stop();
+    cluster.machines[2].configure("");
+    cluster.machines[2].start_with(&["--cluster-reset"]);
+    let (status, said) = cluster.machines[2].ended();
+    assert_eq!(status, 0, "{said}");
+    cluster.machines[2].up();
+    cluster.machines[0].ready();
+    cluster.machines[1].ready();
+    cluster.settled(3);
+    cluster.all_have("newest", "yes");
+}
+
+/// The first board is emptied and founds again; the second one still has the old data, and waits
+/// for a majority that nobody will make.
+#[test]
+fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
+    let mut cluster = Cluster::of(2, "");
+    for machine in &mut cluster.machines {
+        machine.kill();
+    }
+    fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
+    cluster.machines[0].up();
+    cluster.machines[1].start();
+    cluster.machines[1].says("belongs to another cluster");
+    cluster.machines[1].says("run `k3s-server join`");
+}

@@ -1,0 +1,264 @@
+//! Power cuts that meet something else: an operator at work, a slow router, a damaged or a full
+//! card, a board that was off. Everything comes back by itself, in whatever order, or the journal
+//! says what to do, and that works.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cluster::healing::damage;
+use crate::support::cluster::Cluster;
+use crate::support::lan::Lan;
+use crate::support::machine::{Machine, until};
+
+/// A durable checkpoint on every card, as after half an hour.
+fn checkpoints(cluster: &mut Cluster, which: &[usize]) {
+    for at in which {
+        cluster.machines[*at].stop();
+        cluster.machines[*at].up();
+    }
+}
+
+fn power_cut(cluster: &mut Cluster) {
+    cluster.machines.iter_mut().filter(|machine| machine.runs()).for_each(Machine::kill);
+}
+
+#[test]
+fn boards_that_boot_before_the_router_come_back_when_it_gives_addresses() {
+    let mut lan = match Lan::new(3) {
+        Ok(lan) => lan,
+        Err(why) => {
+            println!("skipped: there are no networks to be had here: {why}");
+            return;
+        }
+    };
+    let mut cluster = Cluster::that_finds_addresses(&lan, 3);
+    cluster.serves("before");
+    // All of them late, with their old addresses and with others; then one whose neighbours are
+    // quicker.
+    for (late, host) in [(vec![0, 1, 2], 1), (vec![0, 1], 2), (vec![2], 3)] {
+        power_cut(&mut cluster);
+        late.iter().for_each(|at| lan.take_address(*at));
+        cluster.machines.iter_mut().for_each(Machine::start);
+        cluster.machines[late[0]].says("waiting for a majority");
+        for at in &late {
+            lan.readdress(*at, host);
+            cluster.machines[*at].address = lan.address(*at);
+        }
+        let ready: Vec<_> = cluster.machines.iter_mut().map(Machine::ready).collect();
+        println!("{late:?} late: ready after {ready:?}");
+        cluster.serves(&format!("late {late:?}"));
+    }
+}
+
+const BEFORE: &str = "";
+const AFTER: &str = "disable: [traefik, servicelb]\n";
+
+/// The new line is written nowhere, on some servers, or everywhere when the power goes; and a board
+/// may have been off all the time.
+#[test]
+fn flag_that_was_changed_before_a_power_cut_keeps_nobody_from_starting() {
+    for (round, (files, off)) in [
+        ([BEFORE, BEFORE, BEFORE], None),
+        ([AFTER, BEFORE, BEFORE], None),
+        ([AFTER, AFTER, AFTER], None),
+        ([AFTER, AFTER, BEFORE], Some(2)),
+        ([BEFORE, AFTER, AFTER], Some(1)),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut cluster = Cluster::of(3, "");
+        checkpoints(&mut cluster, &[0, 1, 2]);
+        if let Some(off) = off {
+            cluster.machines[off].stop();
+        }
+        cluster.machines[0].run(&["flags", "set", "disable", "traefik,servicelb"]);
+        for (machine, lines) in cluster.machines.iter().zip(files) {
+            machine.configure(lines);
+        }
+        power_cut(&mut cluster);
+        let order = [[0, 1, 2], [2, 1, 0], [1, 2, 0]][round % 3];
+        order.iter().for_each(|at| cluster.machines[*at].start());
+        for (machine, lines) in cluster.machines.iter_mut().zip(files) {
+            machine.ready();
+            if lines == BEFORE {
+                machine.says("this server still runs with another value");
+            }
+        }
+        cluster.serves("after the cut");
+    }
+}
+
+/// What the others have is asked of them where they are, and not where they were.
+#[test]
+fn board_that_was_off_starts_with_the_new_line_though_the_others_have_moved() {
+    let mut cluster = Cluster::of(3, "");
+    let street = cluster.street();
+    cluster.machines[2].stop();
+    cluster.machines[0].run(&["flags", "set", "disable", "traefik,servicelb"]);
+    for at in [0, 1] {
+        cluster.machines[at].stop();
+        cluster.machines[at].move_to(street.address(11 + u8::try_from(at).unwrap()));
+        let server = cluster.machines[0].url();
+        cluster.machines[at].configure(&format!("{AFTER}server: {server}\n"));
+    }
+    for at in [0, 1] {
+        cluster.machines[at].start();
+    }
+    for at in [0, 1] {
+        cluster.machines[at].ready();
+    }
+    cluster.machines[2].configure(AFTER);
+    cluster.machines[2].up();
+    cluster.serves("all three");
+}
+
+/// A router gives everybody an address that somebody else had. Each way round, and two only.
+#[test]
+fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
+    let mut cluster = Cluster::of(3, "");
+    let first: Vec<_> = cluster.machines.iter().map(|machine| machine.address).collect();
+    for places in [[1, 2, 0], [2, 0, 1], [1, 0, 2]] {
+        power_cut(&mut cluster);
+        for (machine, place) in cluster.machines.iter_mut().zip(places) {
+            machine.move_to(first[place]);
+            machine.configure("");
+            machine.start();
+        }
+        let ready: Vec<_> = cluster.machines.iter_mut().map(Machine::ready).collect();
+        println!("{places:?}: ready after {ready:?}");
+        cluster.serves(&format!("{places:?}"));
+    }
+}
+
+/// Where nobody can find the others by itself, the journal says what to write, and that is enough.
+#[test]
+fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the_journal_says() {
+    let mut cluster = Cluster::of(3, "");
+    let street = cluster.street();
+    power_cut(&mut cluster);
+    for at in 0..3 {
+        let machine = &mut cluster.machines[at];
+        machine.move_to(street.address(21 + u8::try_from(at).unwrap()));
+        machine.configure("server: https://127.0.0.1:6443\n");
+        machine.start();
+    }
+    let advice = "write `server: https://ADDRESS:6443` with the address that one of them has now";
+    let address = cluster.machines[0].address.to_string();
+    for at in 0..3 {
+        cluster.machines[at].says(advice);
+        assert!(
+            !cluster.machines[at].printed().contains("server (") || {
+                let printed = cluster.machines[at].printed();
+                printed.contains("only helps to find the other servers")
+            }
+        );
+    }
+    for at in [1, 2] {
+        cluster.machines[at].kill();
+        let line = "server: https://ADDRESS:6443\n".replace("ADDRESS", &address);
+        cluster.machines[at].configure(&line);
+        cluster.machines[at].start();
+    }
+    cluster.machines.iter_mut().for_each(|machine| {
+        machine.ready();
+    });
+    cluster.serves("found");
+}
+
+/// A read finds the damage, as K3s does at its start; the server is as young as can be, or founded
+/// the cluster.
+#[test]
+fn damaged_block_that_a_read_finds_is_made_good_by_the_others() {
+    let mut cluster = Cluster::of(3, "");
+    let value = "x".repeat(20_000);
+    for number in 0..40 {
+        cluster.machines[0].put(&format!("k/{number}"), &value);
+    }
+    for at in [2, 0] {
+        checkpoints(&mut cluster, &[at]);
+        cluster.machines[at].kill();
+        let old = cluster.machines[at].id();
+        damage(&cluster, at);
+        cluster.machines[at].start();
+        let machine = &mut cluster.machines[at];
+        until("a whole read", || {
+            let (status, said) = machine.etcdctl(&["get", "k/", "--prefix", "--keys-only"]);
+            if machine.has_ended() {
+                machine.start();
+            }
+            status == 0 && said.matches("k/").count() == 40
+        });
+        until("filled again", || cluster.machines[at].id() != old);
+        cluster.settled(3);
+        cluster.serves("whole again");
+    }
+}
+
+/// A small file system in memory, for one card.
+struct SmallCard(PathBuf);
+
+impl SmallCard {
+    fn mount(at: &Path) -> Result<Self, String> {
+        fs::create_dir_all(at).unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=260m", "card"]).arg(at);
+        let output = mount.output().map_err(|error| error.to_string())?;
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.success() { Ok(Self(at.to_owned())) } else { Err(error) }
+    }
+
+    fn fill(&self) {
+        let whole = vec![0; 1 << 20];
+        let mut file = fs::File::create(self.0.join("somebody-elses-file")).unwrap();
+        while std::io::Write::write_all(&mut file, &whole).is_ok() {}
+    }
+
+    fn free(&self) {
+        fs::remove_file(self.0.join("somebody-elses-file")).unwrap();
+    }
+}
+
+impl Drop for SmallCard {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
+    }
+}
+
+#[test]
+fn one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
+    let mut cluster = Cluster::of(3, "");
+    let card = match SmallCard::mount(&cluster.dir().join("small")) {
+        Ok(card) => card,
+        Err(why) => {
+            println!("skipped: no file system of its own to be had here: {why}");
+            return;
+        }
+    };
+    let at = cluster.followers()[0];
+    let other = cluster.leader();
+    cluster.machines[at].stop();
+    let db = card.0.join("db");
+    cluster.machines[at].image(&db);
+    cluster.machines[at].insert(db);
+    cluster.machines[at].configure("");
+    cluster.machines[at].up();
+    for restarted in [false, true] {
+        card.fill();
+        cluster.machines[at].says("the other servers have room, so writes go on");
+        cluster.machines[other].put("while full", &restarted.to_string());
+        cluster.machines[at].put("through the full one", &restarted.to_string());
+        if restarted {
+            cluster.machines[at].kill();
+            card.free();
+            cluster.machines[at].up();
+        } else {
+            card.free();
+        }
+        cluster.serves("room again");
+    }
+    // Two of three: now nobody may write, until one of them has room.
+    let alarms = cluster.machines[other].ctl(&["alarm", "list"]);
+    assert_eq!(alarms.trim(), "", "nothing is left of it");
+}

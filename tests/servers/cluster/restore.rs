@@ -1,0 +1,239 @@
+//! A backup takes the place of a server's data: on the same board, on a new card, with the token of
+//! its time, and what becomes of the others.
+
+use std::fs;
+
+use crate::support::cluster::Cluster;
+use crate::support::machine::{CONFIGURATION, Machine, until};
+
+const PATH: &str = "--cluster-reset-restore-path";
+
+/// Makes a backup, and returns its name.
+fn save(machine: &Machine) -> String {
+    let said = machine.run(&["etcd-snapshot", "save"]);
+    let name = said.strip_prefix("Snapshot ").and_then(|rest| rest.strip_suffix(" saved.\n"));
+    name.unwrap_or_else(|| panic!("{said}")).to_owned()
+}
+
+/// Runs the restore to its end: status, and what it printed.
+fn restore(machine: &mut Machine, backup: &str, more: &[&str]) -> (i32, String) {
+    machine.start_with(&[&["--cluster-reset", PATH, backup], more].concat());
+    machine.ended()
+}
+
+fn revision(machine: &Machine) -> u64 {
+    machine.json(&["get", "kept"])["header"]["revision"].as_u64().unwrap()
+}
+
+#[test]
+fn backup_takes_the_place_of_newer_data_and_the_others_join_again() {
+    let mut cluster = Cluster::of(3, "");
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster.machines[0]);
+    let said = cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
+    assert!(said.contains("can be restored") && said.contains("token opens it"), "{said}");
+    let path = cluster.machines[0].db_dir().join("backups").join(&backup);
+    let (mut bytes, damaged) = (fs::read(path).unwrap(), cluster.dir().join("damaged"));
+    bytes[20_000] ^= 1;
+    fs::write(&damaged, bytes).unwrap();
+    let damaged = damaged.to_str().unwrap();
+    let (status, said) = cluster.machines[0].command(&["etcd-snapshot", "verify", damaged]);
+    assert!(status == 1 && said.contains("SHA-256 does not match"), "{said}");
+    cluster.machines[0].put("kept", "since");
+    cluster.machines[0].put("late", "yes");
+    let (before, token) = (revision(&cluster.machines[0]), cluster.machines[0].token());
+
+    // Beside others that serve, it would make a second cluster.
+    cluster.machines[0].stop();
+    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert!(status == CONFIGURATION && said.contains("answer and are a majority"), "{said}");
+    for at in [1, 2] {
+        cluster.machines[at].stop();
+    }
+    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert_eq!(status, 0, "{said}");
+    assert!(said.contains("keys are back from ") && said.contains("pi-2"), "{said}");
+    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert!(status != 0 && said.contains("reset-flag"), "only once: {said}");
+
+    cluster.machines[0].up();
+    let first = &cluster.machines[0];
+    assert_eq!((first.value("kept").as_str(), first.value("late").as_str()), ("then", ""));
+    assert!(before + 1_000_000 < revision(first), "clients have seen {before}");
+    let (status, said) = first.etcdctl(&["get", "kept", "--rev", &before.to_string()]);
+    assert!(status != 0 && said.contains("has been compacted"), "{said}");
+    assert_eq!(first.token(), token);
+    first.put("kept", "now");
+
+    for at in [1, 2] {
+        cluster.machines[at].start();
+        cluster.machines[at].says("was reset to pi-1");
+        if cluster.machines[at].runs() {
+            cluster.machines[at].kill();
+        }
+        let lines = cluster.machines[at].joining(&cluster.machines[0]);
+        cluster.machines[at].configure(&lines);
+        cluster.machines[at].run(&["join", "--yes"]);
+        cluster.machines[at].up();
+    }
+    cluster.settled(3);
+    cluster.all_have("kept", "now");
+}
+
+#[test]
+fn new_card_goes_on_with_a_backup_and_its_token_only() {
+    let mut cluster = Cluster::of(1, "cluster-init: true\ntoken: the-token-of-then\n");
+    cluster.machines[0].put("kept", "then");
+    let name = save(&cluster.machines[0]);
+    let backup = cluster.dir().join("on-a-stick");
+    fs::copy(cluster.machines[0].db_dir().join("backups").join(name), &backup).unwrap();
+    let (token, backup) = (cluster.machines[0].token(), backup.to_str().unwrap().to_owned());
+    cluster.machines[0].kill();
+    fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
+
+    let machine = &mut cluster.machines[0];
+    machine.configure("");
+    let (status, said) = restore(machine, &backup, &["--token=another-token-than-then"]);
+    assert!(status == CONFIGURATION && said.contains("encrypted with another token"), "{said}");
+    let (status, said) = restore(machine, "no-such-backup", &[]);
+    assert!(status == CONFIGURATION && said.contains("there is no backup"), "{said}");
+    let (status, said) = restore(machine, &backup, &["--token=the-token-of-then"]);
+    assert_eq!(status, 0, "{said}");
+
+    machine.up();
+    assert_eq!(machine.value("kept"), "then");
+    assert_eq!(machine.token(), token, "the line with which others join");
+    machine.put("kept", "now");
+    let lines = cluster.machines[0].joining(&cluster.machines[0]);
+    cluster.add().configure(&lines);
+    cluster.machines[1].up();
+    cluster.all_have("kept", "now");
+}
+
+/// The card is what the backup is for.
+#[test]
+fn damaged_data_does_not_keep_a_backup_out() {
+    let mut cluster = Cluster::of(1, "");
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster.machines[0]);
+    cluster.machines[0].stop();
+    let state = cluster.machines[0].db_dir().join("state.redb");
+    let length = fs::metadata(&state).unwrap().len();
+    fs::write(&state, vec![0x5a; usize::try_from(length).unwrap()]).unwrap();
+    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert_eq!(status, 0, "{said}");
+    cluster.machines[0].up();
+    until("the value", || cluster.machines[0].value("kept") == "then");
+}
+
+/// Watches and caches go by the revision: it must never come again with something else.
+#[test]
+fn every_restore_goes_on_where_no_client_has_been() {
+    let mut cluster = Cluster::of(1, "");
+    let machine = &mut cluster.machines[0];
+    machine.put("kept", "then");
+    let backup = save(machine);
+    for round in 0..2 {
+        machine.put("kept", "since");
+        let before = revision(machine);
+        machine.stop();
+        let (status, said) = restore(machine, &backup, &[]);
+        assert_eq!(status, 0, "{said}");
+        machine.up();
+        assert_eq!(machine.value("kept"), "then");
+        assert!(
+            before + 1_000_000 < revision(machine),
+            "round {round}: clients have seen {before}"
+        );
+    }
+}
+
+/// Who writes the new token into all files does nothing wrong.
+#[test]
+fn server_that_was_off_while_the_token_was_rotated_starts_with_the_new_one() {
+    let mut cluster = Cluster::of(3, "");
+    let before = cluster.machines[0].token();
+    let backup = save(&cluster.machines[0]);
+    cluster.machines[2].stop();
+    cluster.machines[0].run(&["token", "rotate"]);
+    until("the first server has the new token", || cluster.machines[0].token() != before);
+    let first = &cluster.machines[0];
+    let lines = format!("server: {}\ntoken: {}\n", first.url(), first.token());
+    cluster.machines[2].configure(&lines);
+    assert_eq!(cluster.machines[2].command(&["check"]).0, 0);
+    cluster.machines[2].up();
+    until("the third server has it, too", || {
+        cluster.machines[2].token() == cluster.machines[0].token()
+    });
+    let verify = || cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
+    let said = verify();
+    assert!(said.contains("; it needs the token that the cluster had then"), "{said}");
+    // As where data was set aside before the rotation.
+    let aside = cluster.machines[0].db_dir().join("former-1");
+    fs::create_dir(&aside).unwrap();
+    fs::write(aside.join("token"), before).unwrap();
+    let said = verify();
+    assert!(said.contains("; a former token opens it"), "{said}");
+}
+
+/// The owner keeps the new token only, and a server looks for it only every few seconds.
+#[test]
+fn backup_right_after_a_rotation_opens_with_the_new_token() {
+    let cluster = Cluster::of(1, "");
+    let machine = &cluster.machines[0];
+    let before = machine.token();
+    machine.run(&["token", "rotate"]);
+    let backup = save(machine);
+    until("it has the new token", || machine.token() != before);
+    let said = machine.run(&["etcd-snapshot", "verify", &backup]);
+    assert!(said.contains("token opens it") && !said.contains("former"), "{said}");
+}
+
+/// A start without the restore would go on with the data that was to be replaced.
+#[test]
+fn backup_with_other_settings_comes_back_once_its_values_are_written() {
+    let mut cluster = Cluster::of(1, "");
+    let machine = &mut cluster.machines[0];
+    machine.put("kept", "then");
+    let backup = save(machine);
+    machine.run(&["flags", "set", "disable", "traefik"]);
+    machine.put("kept", "since");
+    machine.configure("cluster-init: true\ndisable: traefik\n");
+    machine.stop();
+    let (status, said) = restore(machine, &backup, &[]);
+    assert_eq!(status, CONFIGURATION, "{said}");
+    assert!(said.contains("write the backup's values, then run the restore again"), "{said}");
+    machine.configure("cluster-init: true\n");
+    let (status, said) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{said}");
+    machine.up();
+    assert_eq!(machine.value("kept"), "then");
+}
+
+#[test]
+fn new_token_that_is_too_short_is_refused_with_what_to_do() {
+    let cluster = Cluster::of(1, "");
+    let (machine, file) = (&cluster.machines[0], cluster.dir().join("new-token"));
+    let rotate = ["token", "rotate", "--new-token-file", file.to_str().unwrap()];
+    fs::write(&file, "short\n").unwrap();
+    let (status, said) = machine.command(&rotate);
+    assert!(status != 0 && said.contains("write another text into the file"), "{said}");
+    fs::write(&file, "a-much-longer-text\n").unwrap();
+    machine.run(&rotate);
+    until("it has the new token", || machine.token().ends_with("::server:a-much-longer-text"));
+}
+
+#[test]
+fn file_may_keep_the_token_from_before_a_rotation_also_after_a_restore() {
+    let mut cluster = Cluster::of(1, "cluster-init: true\ntoken: the-token-of-then\n");
+    let machine = &mut cluster.machines[0];
+    let before = machine.token();
+    machine.run(&["token", "rotate"]);
+    until("it has the new token", || machine.token() != before);
+    let (backup, token) = (save(machine), machine.token());
+    machine.stop();
+    let (status, said) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{said}");
+    machine.up();
+    assert_eq!(machine.token(), token);
+}

@@ -1,0 +1,144 @@
+//! `etcd-snapshot`, and backups on a schedule.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use sha2::{Digest, Sha256};
+
+use crate::commands::server::Server;
+
+/// Settings with which a backup is due all the time, and a server looks for that every second.
+const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
+const LOOK: (&str, &str) = ("K3S_SERVER_TEST_BACKUP", "1");
+
+fn backups(dir: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+fn own(server: &Server) -> BTreeSet<String> {
+    backups(&server.db_dir().join("backups"))
+}
+
+#[test]
+fn backups_are_made_listed_and_deleted_with_k3s_commands() {
+    let mut server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let saved = server.run(&["etcd-snapshot", "save"]).done();
+    let name = saved.strip_prefix("Snapshot ").unwrap().strip_suffix(" saved.\n").unwrap();
+    assert!(name.starts_with("on-demand-pi-1-"), "{saved}");
+    let packed = ["etcd-snapshot", "save", "--name", "before", "--snapshot-compress"];
+    let packed = server.run(&packed).done();
+    assert!(
+        packed.starts_with("Snapshot before-pi-1-") && packed.contains(".zip saved."),
+        "{packed}"
+    );
+
+    // etcd's own form: whole pages, and their SHA-256 behind them.
+    let bytes = fs::read(server.db_dir().join("backups").join(name)).unwrap();
+    let (data, sum) = bytes.split_at(bytes.len() - 32);
+    assert_eq!((data.len() % 512, Sha256::digest(data).as_slice()), (0, sum));
+
+    let list = server.run(&["etcd-snapshot", "ls"]).done();
+    let head: Vec<&str> = list.lines().next().unwrap().split_whitespace().collect();
+    assert_eq!(head, ["Name", "Location", "Size", "Created"]);
+    assert_eq!(list.lines().count(), 3, "{list}");
+    let json = server.run(&["etcd-snapshot", "list", "-o", "json"]).json();
+    let items = json["items"].as_array().unwrap();
+    let first = items.iter().find(|item| item["spec"]["snapshotName"] == name).unwrap();
+    assert_eq!(first["kind"], "ETCDSnapshotFile");
+    assert_eq!(first["status"]["size"], bytes.len().to_string());
+    let status = server.run(&["status"]).out;
+    assert!(status.contains("backup ") && status.contains("before-pi-1-"), "{status}");
+
+    let gone = server.run(&["etcd-snapshot", "delete", name]).done();
+    assert_eq!(gone, format!("Snapshot {name} deleted.\n"));
+    let unknown = server.run(&["etcd-snapshot", "delete", name]);
+    assert_eq!((unknown.status, unknown.err), (1, format!("Snapshot {name} not found.\n")));
+    for _ in 0..2 {
+        server.run(&["etcd-snapshot", "save"]).done();
+    }
+    let pruned = server.run(&["etcd-snapshot", "prune", "--snapshot-retention", "1"]).done();
+    assert_eq!(pruned.lines().count(), 1, "{pruned}");
+    assert_eq!(own(&server).len(), 2, "one of each name");
+
+    server.stop();
+    server.restart();
+    server.wait_until("status knows them again", |server| {
+        server.run(&["status"]).out.contains("on-demand-pi-1-")
+    });
+}
+
+#[test]
+fn a_place_that_cannot_be_written_to_is_named_everywhere() {
+    let server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let dir = server.db_dir().join("no/such/place");
+    let refused = server.run(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]);
+    assert_eq!(refused.status, 1);
+    let place = dir.display().to_string();
+    assert!(refused.err.contains(&place) && refused.err.contains("No such file"), "{refused:?}");
+    assert!(server.log().contains("no backup was made") && server.log().contains(&place));
+    let status = server.run(&["status"]).out.replace("\n", "");
+    assert!(status.contains("FAILED"), "{status}");
+    let metrics = metrics(&server);
+    assert!(metrics.contains("k3s_server_backups_failed_total 1\n"), "{metrics}");
+    let relative = server.run(&["etcd-snapshot", "save", "--dir", "here"]);
+    assert!(relative.err.contains("a path that begins with /"), "{relative:?}");
+    let name = server.run(&["etcd-snapshot", "save", "--name", "../x"]);
+    assert!(name.err.contains("is no name for a backup"), "{name:?}");
+}
+
+/// Each would keep its room on the card for ever, and no command lists it.
+#[test]
+fn next_backup_removes_what_a_power_cut_has_left_of_another() {
+    let server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let dir = server.db_dir().join("backups");
+    fs::create_dir_all(&dir).unwrap();
+    let [cut, foreign, growing] =
+        ["s-pi-1-17.zip.unfinished", "novel.unfinished", "s-pi-2-18.unfinished"]
+            .map(|name| dir.join(name));
+    for old in [&cut, &foreign] {
+        fs::File::create(old).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    fs::write(&growing, "").unwrap();
+    server.run(&["etcd-snapshot", "save"]).done();
+    assert_eq!([cut, foreign, growing].map(|file| file.exists()), [false, true, true]);
+}
+
+fn metrics(server: &Server) -> String {
+    let config = fs::read_to_string(server.config()).unwrap();
+    let line = config.lines().find(|line| line.starts_with("metrics-listen")).unwrap();
+    let mut stream = TcpStream::connect(line.split('"').nth(1).unwrap()).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: pi\r\nConnection: close\r\n\r\n").unwrap();
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).unwrap();
+    reply
+}
+
+#[test]
+fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() {
+    let mut servers = Server::three_with(OFTEN, &[LOOK]);
+    let makers = |servers: &[Server]| -> Vec<usize> {
+        let made = |server: &Server| server.log().contains("wrote a backup of");
+        (0..servers.len()).filter(|at| made(&servers[*at])).collect()
+    };
+    servers[0].wait_until("made three backups", |first| {
+        3 <= first.log().matches("wrote a backup of").count()
+    });
+    assert_eq!(makers(&servers), [0], "the founder leads");
+    assert!(own(&servers[0]).len() <= 3, "{:?}", own(&servers[0]));
+    let list = servers[1].run(&["etcd-snapshot", "ls"]).done();
+    assert!(list.contains("file://pi-1/"), "{list}");
+
+    let [first, second, third] = &mut servers;
+    second.wait_until("one of the others has a copy", |second| {
+        [second, &*third].iter().any(|server| !own(server).is_empty())
+    });
+    first.kill();
+    second.wait_until("another one makes backups", |second| {
+        [second, &*third].iter().any(|server| server.log().contains("wrote a backup of"))
+    });
+}

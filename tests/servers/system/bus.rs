@@ -1,0 +1,99 @@
+//! D-Bus on a whole host: logind's lock, our own object under its policy, and the check that decides about an update.
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::story::{CONFIG, cluster, leader, leader_of};
+
+const OBJECT: &[&str] = &["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];
+const HEALTH: &str = "k3s-server-health.service";
+
+/// `busctl` as this user.
+fn busctl(host: &Host, user: &str, verb: &str, arguments: &[&str]) -> (i32, String) {
+    let mut all = vec!["setpriv", "--reuid", user, "--clear-groups", "busctl", verb];
+    all.extend(OBJECT);
+    all.extend(arguments);
+    host.command(&all)
+}
+
+fn property(host: &Host, name: &str) -> String {
+    let (status, said) = busctl(host, "nobody", "get-property", &[name]);
+    assert_eq!(status, 0, "{name}: {said}");
+    said.trim().to_owned()
+}
+
+#[test]
+fn everybody_may_look_and_only_root_may_move_leadership() {
+    let Some(lab) = cluster() else { return };
+    let old = leader_of(&lab);
+    let host = &lab.hosts[old];
+    until("the bus says so, too", || property(host, "Role") == "s \"leader\"");
+    assert_eq!(property(host, "State"), "s \"ready\"");
+    assert_eq!(property(host, "LeaderName"), format!("s \"{}\"", host.name()));
+    assert!(property(host, "Members").contains("pi-3"));
+
+    let (status, said) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
+    assert_ne!(status, 0, "{said}");
+    let (status, said) = busctl(host, "root", "call", &["TransferLeadership", "s", ""]);
+    assert_eq!(status, 0, "{said}");
+    let others: Vec<_> = (0..3).filter(|at| *at != old).map(|at| &lab.hosts[at]).collect();
+    leader(&others);
+    until("the bus says so, too", || property(host, "Role") == "s \"follower\"");
+}
+
+#[test]
+fn examples_of_the_man_page_work_as_they_stand_there() {
+    let Some(lab) = cluster() else { return };
+    let page = include_str!("../../../man/io.k3s.Server1.5").replace("\\-", "-");
+    let examples: Vec<_> =
+        page.lines().map(str::trim).filter(|line| line.starts_with("busctl ")).collect();
+    assert!(examples.len() > 4, "{examples:#?}");
+    for example in examples {
+        let host = &lab.hosts[leader_of(&lab)];
+        // What follows changes has no end of its own.
+        let endless = example.starts_with("busctl monitor");
+        let line = if endless { format!("timeout 2 {example}") } else { example.to_owned() };
+        let (status, said) = host.command(&["sh", "-c", &line]);
+        assert_eq!(status, if endless { 124 } else { 0 }, "{example}: {said}");
+    }
+}
+
+/// The daemon is not root, and asks polkit about somebody who is not itself.
+#[test]
+fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
+    let Some(lab) = cluster() else { return };
+    let host = &lab.hosts[0];
+    let (status, said) = busctl(host, "nobody", "call", &["Checkpoint"]);
+    assert_ne!(status, 0, "{said}");
+
+    host.write(
+        "/etc/polkit-1/rules.d/50-checkpoint.rules",
+        "polkit.addRule(function (action, subject) {\n    \
+             if (action.id == \"io.k3s.Server1.checkpoint\" && subject.user == \"nobody\") return polkit.Result.YES;\n\
+         });\n",
+    );
+
+    until("polkit has read its new rule", || {
+        busctl(host, "nobody", "call", &["Checkpoint"]).0 == 0
+    });
+    let (status, said) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
+    assert_ne!(status, 0, "{said}");
+}
+
+#[test]
+fn update_is_judged_by_this_host_and_not_by_its_peers() {
+    let Some(lab) = cluster() else { return };
+    let [host, others @ ..] = &lab.hosts[..] else { unreachable!("three hosts") };
+    for other in others {
+        other.run(&["systemctl", "stop", UNIT]);
+    }
+    host.run(&["systemctl", "restart", "--no-block", UNIT]);
+    // No majority: the unit does not become ready. The release is not to blame.
+    host.run(&["systemctl", "start", HEALTH]);
+    assert!(!host.is_active());
+
+    host.run(&["systemctl", "stop", UNIT, HEALTH]);
+    host.write(CONFIG, "cluster-cidr: 10.42.0.0/33\n");
+    let (status, _) = host.command(&["systemctl", "start", HEALTH]);
+    assert_ne!(status, 0, "a release that refuses the configuration passed");
+    let said = host.shell(&format!("journalctl --no-pager -o cat -u {HEALTH}"));
+    assert!(said.contains("the start is refused") && said.contains("config.yaml:1:"), "{said}");
+}

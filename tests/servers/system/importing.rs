@@ -1,0 +1,99 @@
+//! Three servers of a K3s with embedded etcd become three of ours, as docs/import.md says it.
+//!
+//! In the place of K3s runs what is in it: a real etcd, as `k3s.service`, with its data where K3s
+//! keeps them.
+
+use std::fs;
+
+use crate::support::etcd::Release;
+use crate::support::skip;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::lab::Lab;
+use crate::system::story::CONFIG;
+
+/// Where K3s' installer puts its unit.
+const K3S: &str = "/etc/systemd/system/k3s.service";
+const DB: &str = "/var/lib/rancher/k3s/server/db";
+const TOKEN: &str = "token: a-long-random-text\n";
+/// Enough that the database file and the log are both needed.
+const WRITES: usize = 40;
+
+/// K3s would start again, on our datastore. This one knows only its own.
+fn stop_k3s(host: &Host) {
+    host.shell(&format!("systemctl stop k3s && rm {K3S} && systemctl daemon-reload"));
+}
+
+/// `etcdctl` with the etcd in K3s' place.
+fn old(host: &Host, arguments: &[&str]) -> (i32, String) {
+    let mut all = vec!["env", "ETCDCTL_API=3", "etcdctl", "--command-timeout=5s"];
+    all.extend(arguments);
+    host.command(&all)
+}
+
+fn start_k3s(lab: &Lab, release: &Release) {
+    let program = fs::read(release.program()).unwrap();
+    let of = |host: &Host| format!("{}=http://{}:2380", host.name(), host.parts.address);
+    let all: Vec<String> = lab.hosts.iter().map(of).collect();
+    for host in &lab.hosts {
+        host.write("/usr/local/bin/etcd", &program);
+        host.shell(&format!("chmod 755 /usr/local/bin/etcd && mkdir -p {DB}"));
+        let peer = format!("http://{}:2380", host.parts.address);
+        let start = format!(
+            "/usr/local/bin/etcd --name={} --data-dir={DB}/etcd --initial-cluster={} \
+             --initial-advertise-peer-urls={peer} --listen-peer-urls={peer} --log-level=warn \
+             --listen-client-urls=http://127.0.0.1:2379 --advertise-client-urls=http://127.0.0.1:2379",
+            host.name(),
+            all.join(",")
+        );
+        host.write(K3S, format!("[Service]\nType=notify\nExecStart={start}\n"));
+        host.shell("systemctl daemon-reload && systemctl start --no-block k3s");
+    }
+    for host in &lab.hosts {
+        until("K3s runs", || old(host, &["endpoint", "health"]).0 == 0);
+    }
+}
+
+#[test]
+fn three_servers_of_k3s_become_three_of_ours_with_everything() {
+    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let Some(lab) = Lab::boot(3) else { return };
+    start_k3s(&lab, &release);
+    let [second, third, first] = &lab.hosts[..] else { unreachable!("three hosts") };
+    for at in 0..WRITES {
+        let (key, value) = (format!("/registry/things/{}", at % 7), at.to_string());
+        assert_eq!(old(first, &["put", &key, &value]).0, 0);
+    }
+    // Founds nothing beside a K3s that runs, and imports as soon as it does not.
+    first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    first.run(&["systemctl", "start", "--no-block", UNIT]);
+    until("it waits for K3s", || first.journal().contains("K3s runs and has"));
+    stop_k3s(second);
+    assert_eq!(old(first, &["put", "last", "word"]).0, 0);
+    stop_k3s(third);
+    stop_k3s(first);
+    first.ready();
+    assert_eq!(first.value("last"), "word");
+
+    for host in [second, third] {
+        let server = format!("server: https://{}:6443\n", first.parts.address);
+        host.write(CONFIG, server + TOKEN);
+        host.run(&["systemctl", "start", "--no-block", UNIT]);
+    }
+    for host in &lab.hosts {
+        host.ready();
+        host.says("of 3 servers");
+        assert_eq!(host.value("last"), "word");
+        let things = host.ctl(&["get", "--prefix", "/registry/things/", "--print-value-only"]);
+        let expected: Vec<String> = (WRITES - 7..WRITES).map(|at| at.to_string()).collect();
+        let mut things: Vec<&str> = things.split_whitespace().collect();
+        things.sort_by_key(|text| text.parse::<usize>().unwrap());
+        assert_eq!(things, expected, "on {}", host.name());
+        // K3s would go on with its own.
+        host.shell(&format!("test ! -e {DB}/etcd && test -d {DB}/etcd.before-k3s-server/member"));
+    }
+
+    // The way back, on a board that joined.
+    second.run(&["systemctl", "stop", UNIT]);
+    second.run(&["k3s-server", "import", "--back"]);
+    second.shell(&format!("test -d {DB}/etcd/member/wal && test ! -e {DB}/etcd.before-k3s-server"));
+}

@@ -1,0 +1,350 @@
+//! K3s on the store: one file, one token, one `systemctl`. A small program stands in for K3s
+//! (`k3s-stand-in`).
+
+use std::fs;
+use std::path::Path;
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+use crate::system::story::CONFIG;
+
+pub const K3S: &str = "k3s.service";
+const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
+pub const TOKEN: &str = "token: a-long-random-text\n";
+
+/// Hosts with a K3s that nobody has configured.
+pub fn boot(count: usize) -> Option<Lab> {
+    boot_with(count, &root().join("tests/servers/system/k3s-stand-in"))
+}
+
+/// The same with this program as K3s.
+pub fn boot_with(count: usize, program: &Path) -> Option<Lab> {
+    let lab = Lab::boot(count)?;
+    let program = fs::read(program).unwrap();
+    for host in &lab.hosts {
+        host.write("/usr/local/bin/k3s", &program);
+        host.shell("chmod 755 /usr/local/bin/k3s");
+    }
+    Some(lab)
+}
+
+pub fn property(host: &Host, unit: &str, name: &str) -> String {
+    host.run(&["systemctl", "show", unit, "--value", "--property", name]).trim().to_owned()
+}
+
+pub fn journal(host: &Host, unit: &str) -> String {
+    host.shell(&format!("journalctl --sync; journalctl --no-pager -b -o cat -u {unit}"))
+}
+
+/// Waits until K3s has said that it is ready.
+pub fn ready(host: &Host, unit: &str) {
+    until(&format!("{unit} on {}", host.name()), || {
+        let state = property(host, unit, "ActiveState");
+        let tries: u32 = property(host, unit, "NRestarts").parse().unwrap();
+        assert!(tries < 20, "{}\n{}", journal(host, unit), journal(host, "k3s-server-handover"));
+        state == "active"
+    });
+}
+
+/// One server with its K3s.
+fn one() -> Option<Lab> {
+    let lab = boot(1)?;
+    lab.hosts[0].write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    lab.hosts[0].run(&["systemctl", "start", UNIT]);
+    ready(&lab.hosts[0], K3S);
+    Some(lab)
+}
+
+#[test]
+fn three_hosts_run_k3s_from_one_file_and_one_token() {
+    let Some(lab) = boot(3) else { return };
+    let first = format!("server: https://{}:6443\n{TOKEN}", lab.hosts[0].parts.address);
+    for (at, host) in lab.hosts.iter().enumerate() {
+        let start = if at == 0 { format!("cluster-init: true\n{TOKEN}") } else { first.clone() };
+        host.write(CONFIG, format!("{start}storage-medium: sd\nnode-label: [disk=sd]\n"));
+        host.run(&["systemctl", "start", "--no-block", UNIT]);
+    }
+    for host in &lab.hosts {
+        ready(host, K3S);
+    }
+    let shown = |host: &Host| host.run(&["k3s-server", "token", "--show"]);
+    let token = shown(&lab.hosts[0]);
+    assert!(token.starts_with("K10") && token.ends_with("::server:a-long-random-text\n"));
+    for host in &lab.hosts {
+        assert_eq!(shown(host), token);
+        assert_eq!(host.shell("cat /var/lib/rancher/k3s/server/token"), token);
+        let journal = journal(host, K3S);
+        assert!(!journal.contains("unknown"), "{journal}");
+        assert_eq!(host.run(&["systemctl", "--failed", "--no-legend", "list-units"]).trim(), "");
+    }
+    let keys = lab.hosts[0].ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
+    assert_eq!(keys.split_whitespace().count(), 1, "{keys}");
+}
+
+#[test]
+fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
+    let Some(lab) = one() else { return };
+    let host = &lab.hosts[0];
+    let k3s = || property(host, K3S, "MainPID");
+    let first = k3s();
+
+    host.run(&["systemctl", "restart", UNIT]);
+    host.shell(&format!("kill -9 {}", host.main_pid()));
+    until("back after a crash", || property(host, UNIT, "NRestarts") == "1" && host.is_active());
+    assert_eq!(k3s(), first);
+
+    host.run(&["systemctl", "stop", UNIT]);
+    assert_eq!(property(host, K3S, "ActiveState"), "inactive");
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, K3S);
+
+    host.run(&["systemctl", "stop", K3S, UNIT]);
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, K3S);
+
+    // Whoever stops K3s alone wants it stopped.
+    host.run(&["systemctl", "stop", K3S]);
+    host.run(&["systemctl", "restart", UNIT]);
+    handed_over(host);
+    assert_eq!(property(host, K3S, "ActiveState"), "inactive");
+    host.run(&["systemctl", "start", K3S]);
+}
+
+/// Waits until nothing is told to K3s any more.
+pub fn handed_over(host: &Host) {
+    until("the handover ends", || {
+        let state = property(host, "k3s-server-handover.service", "ActiveState");
+        matches!(state.as_str(), "inactive" | "failed")
+    });
+}
+
+/// The handover begins while the store is down, and ends when it serves.
+#[test]
+fn k3s_starts_with_a_store_whose_start_has_failed_before() {
+    let Some(lab) = one() else { return };
+    let host = &lab.hosts[0];
+    handed_over(host);
+    host.run(&["systemctl", "stop", UNIT]);
+    host.write(CONFIG, "cluster-init: yes please\n");
+    assert_ne!(host.command(&["systemctl", "start", UNIT]).0, 0);
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+
+    host.run(&["systemctl", "start", UNIT]);
+
+    ready(host, K3S);
+}
+
+/// It once went on, and started the store again.
+#[test]
+fn k3s_that_is_still_starting_ends_with_the_store() {
+    let Some(lab) = one() else { return };
+    let host = &lab.hosts[0];
+    let slow = "[Service]\nExecStartPre=/bin/sleep 600\n";
+    host.write("/etc/systemd/system/k3s.service.d/slow.conf", slow);
+    host.run(&["systemctl", "daemon-reload"]);
+    host.run(&["systemctl", "stop", UNIT]);
+    host.run(&["systemctl", "start", UNIT]);
+    let is = |unit, state| property(host, unit, "ActiveState") == state;
+    until("K3s starts", || is(K3S, "activating"));
+
+    host.run(&["systemctl", "stop", UNIT]);
+
+    // What was cut short while it started counts as failed.
+    assert!(is(K3S, "failed") || is(K3S, "inactive"), "{}", property(host, K3S, "ActiveState"));
+    assert!(is(UNIT, "inactive"), "{}", property(host, UNIT, "ActiveState"));
+}
+
+#[test]
+fn both_come_back_after_a_reboot() {
+    let Some(mut lab) = one() else { return };
+    lab.hosts[0].run(&["systemctl", "enable", "--quiet", UNIT]);
+    lab.hosts[0].reboot();
+    ready(&lab.hosts[0], K3S);
+    assert!(!journal(&lab.hosts[0], K3S).contains("connection refused"));
+}
+
+#[test]
+fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
+    let Some(lab) = one() else { return };
+    let host = &lab.hosts[0];
+    assert!(journal(host, K3S).contains("serving with disable:\n"));
+
+    let told = host.run(&["k3s-server", "flags", "set", "disable", "traefik"]);
+    assert!(told.contains("systemctl restart k3s,"), "{told}");
+    until("the daemon has seen it", || host.journal().contains("still runs with another value"));
+    host.run(&["systemctl", "restart", K3S]);
+
+    until("K3s disables it", || journal(host, K3S).contains("serving with disable: [traefik]"));
+}
+
+/// As the manual had it before `k3s-server` configured K3s.
+pub const OWN: &str = "token: another-long-random-text\ndatastore-endpoint: https://127.0.0.1:2379\n\
+                   datastore-cafile: /var/lib/k3s-server/tls/ca.crt\n\
+                   datastore-certfile: /var/lib/k3s-server/tls/client.crt\n\
+                   datastore-keyfile: /var/lib/k3s-server/tls/client.key\nkubelet-arg: max-pods=50\n";
+
+/// What K3s' installer writes.
+pub const INSTALLED: &str = "[Unit]\nAfter=network-online.target\n[Install]\nWantedBy=multi-user.target\n\
+                         [Service]\nType=notify\nKillMode=process\nRestart=always\nRestartSec=5s\n\
+                         ExecStart=/usr/local/bin/k3s \\\n    server \\\n";
+
+#[test]
+fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back_by_another() {
+    let Some(lab) = boot(1) else { return };
+    let host = &lab.hosts[0];
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.write("/etc/rancher/k3s/config.yaml", OWN);
+    host.write(CONFIG, "cluster-init: true\n");
+    host.run(&["systemctl", "daemon-reload"]);
+    host.run(&["systemctl", "start", UNIT, K3S]);
+    ready(host, K3S);
+    let token = || host.shell("cat /var/lib/rancher/k3s/server/token");
+    let before = token();
+    assert!(before.ends_with("another-long-random-text\n"), "{before}");
+    host.run(&["systemctl", "stop", UNIT]);
+    assert_eq!(property(host, K3S, "ActiveState"), "active", "it is its owner's");
+    host.run(&["systemctl", "start", UNIT]);
+    host.shell(&format!("test ! -e {HANDED_OVER}"));
+
+    host.run(&["k3s-server", "k3s", "adopt"]);
+    host.run(&["systemctl", "restart", K3S]);
+    ready(host, K3S);
+    assert_eq!(token(), before);
+    host.shell(&format!("grep -q max-pods=50 {HANDED_OVER}"));
+
+    host.run(&["k3s-server", "k3s", "release"]);
+    host.run(&["systemctl", "restart", K3S]);
+    ready(host, K3S);
+    assert_eq!(host.shell("cat /etc/rancher/k3s/config.yaml"), OWN);
+    host.shell(&format!("test ! -e {HANDED_OVER}"));
+    assert_eq!(token(), before);
+}
+
+#[test]
+fn k3s_from_its_installer_begins_no_datastore_of_its_own() {
+    let Some(lab) = boot(1) else { return };
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.run(&["systemctl", "daemon-reload"]);
+    host.run(&["systemctl", "start", "--no-block", K3S]);
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, K3S);
+    let journal = journal(host, K3S);
+    assert!(!journal.contains("datastore of its own"), "{journal}");
+    host.ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
+}
+
+/// Its owner stops it for the import. It has been active since the boot, so a start of the store
+/// once left it stopped.
+#[test]
+fn k3s_that_was_stopped_to_be_imported_starts_with_the_store() {
+    let Some(lab) = boot(1) else { return };
+    let host = &lab.hosts[0];
+    let before = INSTALLED.replace("/usr/local/bin/k3s \\\n    server \\", "/bin/sleep infinity");
+    host.write("/etc/systemd/system/k3s.service", before.replace("Type=notify", "Type=exec"));
+    host.run(&["systemctl", "enable", "--now", "--quiet", K3S]);
+    host.run(&["systemctl", "stop", K3S]);
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.run(&["systemctl", "daemon-reload"]);
+    assert_ne!(property(host, K3S, "ActiveEnterTimestampMonotonic"), "0");
+
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.run(&["systemctl", "start", UNIT]);
+
+    ready(host, K3S);
+}
+
+#[test]
+fn fourth_host_becomes_a_worker_by_one_more_line() {
+    let Some(lab) = boot(1) else { return };
+    let host = &lab.hosts[0];
+    let worker =
+        "agent: true\nserver: https://pi-9:6443\nstorage-medium: sd\nkubelet-arg: max-pods=5\n";
+    host.write(CONFIG, format!("{worker}{TOKEN}"));
+
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, "k3s-agent.service");
+
+    let said = journal(host, "k3s-agent");
+    assert!(said.contains("joining https://pi-9:6443 with a-long-random-text"), "{said}");
+    host.says("worker of https://pi-9:6443");
+    let status = host.run(&["k3s-server", "status"]);
+    assert!(status.starts_with("this board is a worker of https://pi-9:6443"), "{status}");
+    host.shell("test ! -e /var/lib/k3s-server/node.json");
+    host.run(&["systemctl", "stop", UNIT]);
+    assert_eq!(property(host, "k3s-agent.service", "ActiveState"), "inactive");
+}
+
+#[test]
+fn host_that_joins_another_cluster_takes_its_k3s_along() {
+    let Some(lab) = boot(2) else { return };
+    let [old, other] = &lab.hosts[..] else { unreachable!("two hosts") };
+    for host in &lab.hosts {
+        host.write(CONFIG, format!("cluster-init: true\ntoken: the-cluster-of-{}\n", host.name()));
+        host.run(&["systemctl", "start", UNIT]);
+        ready(host, K3S);
+    }
+    old.run(&["systemctl", "stop", UNIT]);
+    old.shell("rm -rf /var/lib/k3s-server/*");
+    let server = format!("server: https://{}:6443\n", other.parts.address);
+    old.write(CONFIG, format!("{server}token: the-cluster-of-{}\n", other.name()));
+
+    old.run(&["systemctl", "start", UNIT]);
+    ready(old, K3S);
+
+    let token = |host: &Host| host.shell("cat /var/lib/rancher/k3s/server/token");
+    assert_eq!(token(old), token(other));
+}
+
+/// K3s outlives the restart by which its store joins.
+#[test]
+fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
+    let Some(lab) = boot(2) else { return };
+    let [lone, right] = &lab.hosts[..] else { unreachable!("two hosts") };
+    for host in &lab.hosts {
+        host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+        host.run(&["systemctl", "start", UNIT]);
+        ready(host, K3S);
+    }
+    lone.write(CONFIG, format!("server: https://{}:6443\n{TOKEN}", right.parts.address));
+
+    lone.run(&["k3s-server", "join", "--yes"]);
+    lone.run(&["systemctl", "restart", UNIT]);
+
+    let line = "cat /var/lib/rancher/k3s/server/tls/server-ca.crt || true";
+    let authority = |host: &Host| host.shell(line);
+    until("K3s follows", || authority(lone) == authority(right));
+    ready(lone, K3S);
+    handed_over(lone);
+    assert_eq!(property(lone, K3S, "ActiveState"), "active", "{}", journal(lone, K3S));
+}
+
+/// `k3s token rotate` changes K3s' token only. It must not lead anybody into a dead end.
+#[test]
+fn token_that_k3s_has_changed_becomes_that_of_every_server() {
+    let Some(lab) = boot(2) else { return };
+    let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
+    first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    first.run(&["systemctl", "start", UNIT]);
+    second.write(CONFIG, format!("server: https://{}:6443\n{TOKEN}", first.parts.address));
+    second.run(&["systemctl", "start", UNIT]);
+    for host in &lab.hosts {
+        ready(host, K3S);
+    }
+
+    first.run(&["k3s", "token", "rotate", "another-long-random-text"]);
+
+    for host in &lab.hosts {
+        until("the store has it", || {
+            host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-random-text\n")
+        });
+        host.run(&["systemctl", "restart", K3S]);
+        ready(host, K3S);
+        // Its configuration still has the old one.
+        host.run(&["k3s-server", "check"]);
+        host.run(&["systemctl", "restart", UNIT]);
+    }
+    assert_eq!(first.journal().matches("is one that the cluster had before").count(), 1);
+}
