@@ -67,7 +67,8 @@ impl Promises {
             | Method::ChangeMembers
             | Method::Hello
             | Method::Admit
-            | Method::Lease => {}
+            | Method::Lease
+            | Method::Ping => {}
         }
     }
 
@@ -94,7 +95,8 @@ impl Promises {
             | Method::ChangeMembers
             | Method::Hello
             | Method::Admit
-            | Method::Lease => {}
+            | Method::Lease
+            | Method::Ping => {}
         }
     }
 

@@ -231,6 +231,7 @@ impl Admin for AdminService {
             notice: node_status.notice.unwrap_or_default(),
             writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),
             writes_wait_remedy: outage.map_or_else(String::new, |one| one.remedy().to_owned()),
+            broken_links: Vec::new(),
             pid: std::process::id(),
             resident_bytes: process.resident_bytes.unwrap_or(0),
             backups: Some(backup_status(node_status.backups)),

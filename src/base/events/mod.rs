@@ -95,6 +95,9 @@ events! {
     /// A leader let another node lead, because its own card hangs.
     LeaderHandedOver = 0x48e1df866078482aaf692228b4ece67f, WARN,
         "look for `mmc` errors in `journalctl -k` on this node; if its card pauses like this again, replace it";
+    /// A link between two running servers works in one direction only, or loses large packets.
+    LinkBroken = 0x9c4e7a1f52b84d06a3e1d87f60c5b92e, WARN,
+        "let TCP port 2380 through the firewall of each server, and compare the MTU in `ip link` on all of them; `k3s-server status` names the link";
     /// The node serves.
     Ready = 0xd997da6130b745d6af392af6d8f1ca03, INFO;
     /// The node has begun to stop.

@@ -81,7 +81,8 @@ fn admit(standing: Standing, method: Method) -> Result<(), Refused> {
         | Method::Following
         | Method::ReadIndex
         | Method::ChangeMembers
-        | Method::Lease => false,
+        | Method::Lease
+        | Method::Ping => false,
     };
     if is_open_to_all { Ok(()) } else { admit_to_all(standing) }
 }

@@ -80,6 +80,8 @@ numbered! {
         Admit = 9,
         /// `LeaseRequest`: a follower's client asks about a lease.
         Lease = 10,
+        /// Nothing in, nothing out: a follower checks that it reaches its leader.
+        Ping = 11,
     }
 }
 

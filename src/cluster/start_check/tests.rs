@@ -302,7 +302,8 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
 
     let leader = raft::wire_member(&member(2, moved_b));
     let request =
-        wire::FollowingRequest { vote: None, leader: Some(leader), room: true }.encode_to_vec();
+        wire::FollowingRequest { vote: None, leader: Some(leader), room: true, resigns: false }
+            .encode_to_vec();
     let answerer = wires.0.lock().unwrap()[&url(1)].clone();
     answerer.hears(NodeId::new(3), Method::Following, &request.clone().into()).unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;

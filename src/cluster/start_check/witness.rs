@@ -58,7 +58,8 @@ fn note(book: &HelloBook, node: NodeId, method: Method, reply: &Bytes) {
         | Method::ChangeMembers
         | Method::Hello
         | Method::Admit
-        | Method::Lease => {}
+        | Method::Lease
+        | Method::Ping => {}
     }
 }
 
@@ -75,7 +76,8 @@ const fn tells_of_us(method: Method) -> bool {
         | Method::Following
         | Method::TransferLeader
         | Method::Hello
-        | Method::Admit => false,
+        | Method::Admit
+        | Method::Ping => false,
     }
 }
 

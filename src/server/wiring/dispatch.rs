@@ -78,6 +78,7 @@ impl Answer for Dispatch {
             }
             Method::Lease => Box::pin(async move { leases::answer(&api, request).await }),
             Method::Hello
+            | Method::Ping
             | Method::Append
             | Method::Vote
             | Method::PreVote

@@ -57,6 +57,7 @@ impl Answer for Node {
                     node.answer_read_index().await
                 }
                 Method::ChangeMembers => node.answer_change_members(request).await,
+                Method::Ping => Ok(Bytes::new()),
                 Method::Hello | Method::Admit | Method::Lease => {
                     Err(Refused::NotReady(format!("raft does not answer {method:?}")))
                 }

@@ -282,7 +282,7 @@ pub(in crate::raft) fn decode_following(message: Bytes) -> Result<(RaftVote, boo
 /// `leader` says where the one who asks is, `room` that a quorum has room on its cards.
 pub(in crate::raft) fn encode_following(vote: Vote, leader: Option<&Member>, room: bool) -> Bytes {
     let leader = leader.map(types::wire_member);
-    bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room })
+    bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns: false })
 }
 
 /// Whether the callee follows, and how its card does.
@@ -293,6 +293,7 @@ pub(in crate::raft) fn encode_following_reply(follows: bool, health: Health) -> 
         stalled_millis,
         full: health.full,
         stopping: health.stopping,
+        misses_leader: false,
     })
 }
 

@@ -539,9 +539,10 @@ async fn following_is_answered_from_memory_and_only_for_the_leader_that_is_follo
     write(&leader, "a", "1").await.unwrap();
     let asks = |term, from| {
         let vote = proto::Vote { term, node: from, committed: true };
-        let request = proto::FollowingRequest { vote: Some(vote), leader: None, room: true }
-            .encode_to_vec()
-            .into();
+        let request =
+            proto::FollowingRequest { vote: Some(vote), leader: None, room: true, resigns: false }
+                .encode_to_vec()
+                .into();
         cluster.node(follower).answer(id(from), Method::Following, request)
     };
     let start = tokio::time::Instant::now();
@@ -555,9 +556,10 @@ async fn following_is_answered_from_memory_and_only_for_the_leader_that_is_follo
     }
     assert_eq!(start.elapsed(), Duration::ZERO);
     let another = proto::Vote { term, node: own, committed: true };
-    let request = proto::FollowingRequest { vote: Some(another), leader: None, room: true }
-        .encode_to_vec()
-        .into();
+    let request =
+        proto::FollowingRequest { vote: Some(another), leader: None, room: true, resigns: false }
+            .encode_to_vec()
+            .into();
     let spoofed = cluster.node(follower).answer(id(99), Method::Following, request).await;
     assert!(matches!(spoofed, Err(Refused::Malformed(_))), "{spoofed:?}");
 }
