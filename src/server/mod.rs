@@ -2,13 +2,13 @@
 //!
 //! # Shape
 //!
-//! `process` has what outlasts everything: journal, runtime, signals. `lives` runs one instance of
-//! a node after the other; `life` is one: open the data directory, start Raft, serve, become ready,
-//! wait, stop. What a phase makes is handed to the next by value, so nothing can be used before it
-//! exists.
+//! `process` has what outlasts everything: journal, runtime, signals. `restart_loop` runs one
+//! instance of a node after the other; `instance` is one: open the data directory, start Raft,
+//! serve, become ready, wait, stop. What a phase makes is handed to the next by value, so nothing
+//! can be used before it exists.
 //!
-//! `start` makes a node that takes part. `upkeep` keeps it fit, `backups` makes its backups, `host`
-//! speaks with the rest of the board. `wiring` answers what one module asks of the others.
+//! `start` makes a node that takes part. `upkeep` keeps it fit, `host` speaks with the rest of the
+//! board. `wiring` answers what one module asks of the others.
 //!
 //! # Invariants
 //!

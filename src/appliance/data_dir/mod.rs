@@ -7,8 +7,7 @@
 //!   the medium.
 //! - `start_over`: when a lone node may start a damaged log over. `repair`: the command for what a
 //!   start refuses.
-//! - `scrub`: finds damage before its data is needed. `stamp`, `intervals`: when it was looked at,
-//!   and when it is again.
+//! - `scrub`: finds damage before its data is needed. `stamp`: when it was last checked.
 //! - `inspect`: `wal verify`, `wal dump` and what `check` reads.
 //!
 //! # Not here

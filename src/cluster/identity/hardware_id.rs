@@ -1,14 +1,14 @@
 //! Which card and board bear this node, and whether the data was elsewhere before.
 //!
 //! Evidence for people, and nothing else. Whether this node may go on is decided by what the others
-//! remember of it ([`hello`](crate::start_check)), which also holds where hardware has no numbers;
-//! a card in another board is the same node, and a copy that takes a dead card's place is as good
-//! as it. What only the hardware tells is which of two is the copy. So the journal says it before
-//! the two can meet, at every start until this node takes part.
+//! remember of it ([`start_check`](crate::start_check)), which also holds where hardware has no
+//! numbers; a card in another board is the same node, and a copy that takes a dead card's place is
+//! as good as it. What only the hardware tells is which of two is the copy. So the journal says it
+//! before the two can meet, at every start until this node takes part.
 //!
 //! # Not here
 //!
-//! Reading `/sys` and `/proc`: [`board`].
+//! Reading `/sys` and `/proc`: [`hardware`].
 
 use std::io;
 use std::path::Path;

@@ -264,7 +264,7 @@ pub struct Enrolment {
     pub token: Token,
     /// Whether an address is this server's own: see [`is_own`].
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
-    /// What the caller says of itself if it does not want to join: see `former`.
+    /// What the caller says of itself if it does not want to join: see `recovery::former_cluster`.
     pub seeker: Option<Seeker>,
 }
 

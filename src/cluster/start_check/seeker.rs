@@ -1,4 +1,4 @@
-//! What a member says of itself when it looks for another one: see `former`.
+//! What a member says of itself when it looks for another one: see `recovery::former_cluster`.
 
 use std::net::{IpAddr, SocketAddr};
 

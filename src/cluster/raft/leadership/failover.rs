@@ -161,7 +161,7 @@ impl LeaderMonitor {
                     if filled {
                         tracing::info!(leader = %lost.node, "the leader's {how} is gone");
                     } else {
-                        // A lone survivor finds that again and again; `silence` says it once.
+                        // A lone survivor finds that again and again; `quorum_loss` says it once.
                         tracing::debug!(leader = %lost.node, "the leader's {how} is gone; nobody follows");
                     }
                 }
