@@ -323,7 +323,7 @@ fn refuse_newer(path: &Path, store: &Store, wal: &Wal) -> Result<(), DataDirErro
     Err(DataDirError::Newer { path: path.display().to_string(), found, release })
 }
 
-/// Opens the log; a damaged one begins anew, if nothing is lost by that.
+/// Opens the log; a damaged one starts over, if nothing is lost by that.
 async fn open_log(
     env: &Env,
     path: &Path,

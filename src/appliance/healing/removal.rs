@@ -1,4 +1,4 @@
-//! Notices that the cluster has removed this node, and ends its life.
+//! Notices that the cluster has removed this node, and ends its instance.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub struct Removable {
     pub rejoin: Rejoin,
 }
 
-/// Ends the server when this node was removed; one that may come back begins anew.
+/// Ends the server when this node was removed; one that may come back starts over.
 pub async fn leave_when_removed(
     member: Removable,
     stopping: watch::Receiver<bool>,

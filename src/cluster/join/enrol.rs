@@ -9,8 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - If the token names an authority, its hash is compared before anything else is sent.
-//! - The certificate that the other end has proved to own must be signed by that authority.
+//! - If the token names a CA, its hash is compared before anything else is sent.
+//! - The certificate that the other end has proved to own must be signed by that CA.
 //! - What a server says after the exchange is read only if it has proved that it knows the password
 //!   too.
 
@@ -49,7 +49,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_LAST: Duration = Duration::from_secs(10);
 /// Attempts between two lines of the journal that say the same.
 const MENTION_EVERY: u32 = 6;
-/// Largest message taken from a server: a membership with everybody's addresses is far smaller.
+/// Largest message taken from a server: a membership with all its addresses is far smaller.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// The calls of the Join service, over one connection.
@@ -93,7 +93,7 @@ pub struct Stranger {
     /// The certificates shown, the other end's own first. It has proved that it has that one's key,
     /// and nothing else.
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the other end knows too if nobody sits in between.
+    /// What the other end knows too if no attacker sits in between.
     pub binding: ChannelBinding,
 }
 
@@ -105,7 +105,7 @@ pub trait Dial: Send + Sync {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>>;
 }
 
-/// What a server needs to become a member. Holds the authority's key: not to be printed.
+/// What a server needs to become a member. Holds the CA's key: not to be printed.
 #[derive(Clone)]
 pub struct Enrolled {
     /// The cluster.
@@ -118,7 +118,7 @@ pub struct Enrolled {
     pub membership: StoredMembership,
     /// The critical flags as recorded (`critical_flags::ClusterFlags::decode`); empty if none are.
     pub flags: Bytes,
-    /// The token, with the authority's hash even if it was given without.
+    /// The token, with the CA's hash even if it was given without.
     pub(super) token: Token,
 }
 
@@ -131,7 +131,7 @@ impl fmt::Debug for Enrolled {
 /// Why a server is not let in.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// Nobody answers there, or not to the end.
+    /// No server answers there, or not to the end.
     #[error("{server} cannot be reached: {found}")]
     Unreachable {
         /// The address in the configuration.
@@ -155,13 +155,13 @@ pub enum JoinError {
         /// What it said.
         found: String,
     },
-    /// That is this server, and nobody else.
+    /// That is this server, and no other.
     #[error("`server` is this server itself: {address} is its own address")]
     OwnAddress {
         /// What it resolved to.
         address: SocketAddr,
     },
-    /// The token names another authority; in K3s' words.
+    /// The token names another CA; in K3s' words.
     #[error("token CA hash does not match the Cluster CA certificate hash: {token} != {found}")]
     HashMismatch {
         /// In the token.
@@ -169,7 +169,7 @@ pub enum JoinError {
         /// Of what the server presented.
         found: AuthorityHash,
     },
-    /// Certificate and authority do not belong together.
+    /// Certificate and CA do not belong together.
     #[error("{server} is not what it says: its certificate is not one of its authority's: {found}")]
     Impostor {
         /// The address in the configuration.
@@ -208,7 +208,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// Whether asking again may help without anybody changing anything.
+    /// Whether asking again may help without a change by the operator.
     pub const fn may_pass(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Unknown { .. } | Self::Later { .. })
     }
@@ -260,7 +260,7 @@ pub struct Enrolment {
     pub dial: Arc<dyn Dial>,
     /// The addresses to ask.
     pub server: ServerUrl,
-    /// The secret, and perhaps the authority's hash.
+    /// The secret, and perhaps the CA's hash.
     pub token: Token,
     /// Whether an address is this server's own: see [`is_own`].
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,

@@ -4,9 +4,9 @@
 //! # Shape
 //!
 //! [`establish`] compares once Raft runs, and records the flags where there is no record yet, which
-//! is how a cluster is founded. [`follow`] notices when an operator changes the record, and keeps
-//! what it saw last in a file ([`seen`]), so that a start that will be refused is noticed before
-//! anything is opened.
+//! is how a cluster is bootstrapped. [`follow`] notices when an operator changes the record, and
+//! keeps what it saw last in a file ([`seen`]), so that a start that will be refused is noticed
+//! before anything is opened.
 //!
 //! # Invariants
 //!
@@ -41,7 +41,7 @@ const CRC_BYTES: usize = 4;
 
 /// How often the record is looked at, at most. It changes once in a cluster's life, if ever.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// As long as there is none: a cluster is founded, or joined, within moments.
+/// As long as there is none: a cluster is bootstrapped, or joined, within moments.
 const LOOK_INTERVAL_FIRST: Duration = Duration::from_millis(100);
 
 /// Why a server could not be matched with its cluster.
@@ -63,7 +63,7 @@ pub enum EstablishError {
 pub enum Fit {
     /// They are the cluster's.
     Equal,
-    /// They were, before somebody changed them on purpose. [`follow`] says which.
+    /// They were, before the operator changed them on purpose. [`follow`] says which.
     Outdated,
 }
 
@@ -75,7 +75,7 @@ fn compare(own: &CriticalFlags, view: &ReadTxn) -> Result<Option<Fit>, Establish
 }
 
 /// Compares with the record, and writes it first where there is none: then these flags are the
-/// cluster's. To be called when the store has all that a majority has, see [`Node::read_barrier`].
+/// cluster's. To be called when the store has all that a quorum has, see [`Node::read_barrier`].
 pub async fn establish(
     node: &Node,
     own: &CriticalFlags,
@@ -88,7 +88,7 @@ pub async fn establish(
     let (record, _) = own.found(node.env().clock.wall(), node_name);
     let outcome = node.propose(record_command(&record), deadline).await?;
     if let Ok(Reply::Cluster(answer)) = &outcome.reply {
-        // With a conflict somebody else was first; then theirs counts.
+        // With a conflict another server was first; then its record counts.
         tracing::debug!(result = ?answer.result(), "the critical flags were offered as the cluster's");
     }
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())

@@ -1,11 +1,11 @@
-//! Keeps a founder whose card was replaced from founding a second cluster: the members of the first
-//! one call it.
+//! Keeps a first server whose card was replaced from bootstrapping a second cluster: the members of
+//! the first one call it.
 //!
-//! An empty card with `cluster-init: true` founds a cluster. If it takes the place of a founder's
-//! old card, its cluster lives on without it, and its other members go on looking for it at its
-//! address. So a founder listens for [`LISTEN`] first. Anybody may call there; a call counts once
-//! it has proved that it knows the founder's token. That takes a token that was chosen by the
-//! operator: one that the founder has just made nobody can know.
+//! An empty card with `cluster-init: true` bootstraps a cluster. If it takes the place of the first
+//! server's old card, its cluster lives on without it, and its other members go on looking for it
+//! at its address. So the first server listens for [`LISTEN`] first. Any host may call there; a
+//! call counts once it has proved that it knows the first server's token. That takes a token that
+//! was chosen by the operator: no other server knows one that was just made.
 //!
 //! The call is the exchange by which a server joins, with the cluster's id in its last message. It
 //! is never answered with credentials.
@@ -22,13 +22,13 @@ use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::ServerUrl;
 
-/// How long a founder listens: members call every [`CALL_EVERY`].
+/// How long a first server listens: members call every [`CALL_EVERY`].
 pub const LISTEN: Duration = Duration::from_secs(8);
 
 /// Between two calls to members that do not answer.
 pub const CALL_EVERY: Duration = Duration::from_secs(3);
 
-/// Waits for a call. `None` when none came: then there is a cluster to found.
+/// Waits for a call. `None` when none came: then there is a cluster to bootstrap.
 pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
     let mut former = book.former();
     let called = async {

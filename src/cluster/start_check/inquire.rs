@@ -1,7 +1,7 @@
 //! Asks nodes that call a running one whether its card is an old image: it may be alone, and then
-//! it has asked nobody when it started.
+//! it has asked no peer when it started.
 //!
-//! Whoever is refused by a member, or is called by a node that it has never heard of, asks back
+//! A node that is refused by a member, or is called by a node that it has never heard of, asks back
 //! once. The answer has a membership and what is remembered of this node. Either the other has come
 //! while this node was away, and is heard from then on, or this node has forgotten something.
 //!
@@ -37,7 +37,7 @@ use k3s_server_store::apply;
 /// How long one other may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two rounds: whoever is still not heard calls again soon.
+/// Between two rounds: a node that is still not heard calls again soon.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Until a member that did not answer is asked again.
@@ -87,8 +87,8 @@ impl Inquirer {
                 next = clock.now();
                 all_again = next + Timings::of_process().pause(ALL_AGAIN);
             }
-            // A new server goes through memberships from before its time. It hears everybody
-            // until it reads its own name, because its leader may have come later than those.
+            // A new server goes through memberships from before its time. It hears every node until
+            // it reads its own name, because its leader may have come later than those.
             if members.contains(&self.own.node) {
                 self.book.meet(members);
             }

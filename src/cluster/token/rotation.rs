@@ -110,7 +110,7 @@ pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreErro
 pub struct Follower {
     /// Where its token is kept.
     pub dir: PathBuf,
-    /// The cluster's authority.
+    /// The cluster's CA.
     pub pki: Pki,
     /// What the join door compares with.
     pub current: Current,

@@ -41,7 +41,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_LAST: Duration = Duration::from_secs(5);
 /// Attempts between two lines of the journal that say the same.
 const MENTION_EVERY: u32 = 8;
-/// Attempts to be admitted before it is said that nobody can lead: others may still be starting.
+/// Attempts to be admitted before it is said that no leader can be elected: others may still be
+/// starting.
 const STRANDED_AFTER: Duration = Duration::from_secs(5);
 /// How long one proposal may take.
 const PROPOSAL: Duration = Duration::from_secs(10);
@@ -188,8 +189,8 @@ impl Settling {
         Ok(())
     }
 
-    /// Says so, once, if nobody can lead any more because too many have forgotten what they
-    /// promised.
+    /// Says so, once, if no leader can be elected any more because too many have forgotten what
+    /// they promised.
     fn tell_if_stranded(&self, there: &BTreeSet<NodeId>, told: &mut Option<String>) {
         let namesake = self.contacts.iter().find(|member| member.name == self.member.name);
         let forgot: BTreeSet<NodeId> =
@@ -230,8 +231,8 @@ impl Settling {
         }
     }
 
-    /// Waits until this node's own store says that it is a member, and somebody leads. The log may
-    /// say so by an entry that the leader's card has lost again.
+    /// Waits until this node's own store says that it is a member, and there is a leader. The log
+    /// may say so by an entry that the leader's card has lost again.
     async fn is_member(&self) {
         let mut status = self.node.watch_status();
         let settled = status
@@ -240,13 +241,13 @@ impl Settling {
         drop(settled.await);
     }
 
-    /// Compares with the record as the leader has it, and makes the record if this node founds the
-    /// cluster.
+    /// Compares with the record as the leader has it, and makes the record if this node bootstraps
+    /// the cluster.
     async fn flags_match(&self) -> Result<(), Stop> {
         for attempt in 0_u32.. {
             let deadline = self.node.env().clock.now() + PROPOSAL;
             let why = match self.node.read_barrier(deadline).await {
-                // A learner may not ask for barriers everywhere; what it has been sent is compared.
+                // A learner may not ask for fsyncs everywhere; what it has been sent is compared.
                 Err(error) => error.to_string(),
                 Ok(_barrier) => {
                     let name = &self.member.name;
