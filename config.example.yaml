@@ -7,7 +7,7 @@
 # environment. `k3s-server check` checks everything without starting.
 #
 # Keys marked [same on all servers] are recorded with the cluster and compared at every start. Keys marked
-# [upstream k3s] are checked here, and handed to K3s before it starts. K3s needs no file of its own.
+# [for K3s] are checked here, and handed to K3s before it starts. K3s needs no file of its own.
 #
 # The smallest useful files, each key in the first column:
 #
@@ -26,7 +26,7 @@
 # Type of storage: `sd` gathers writes to spare the card, `ssd` favours latency.
 #storage-medium: auto
 
-# How long a write that only renews a lease may wait for company before the card is flushed; at most 1s.
+# How long a write that only renews a lease may wait to be batched with other writes; at most 1s.
 # Default: 1s on an SD card, 50ms on a drive, 250ms where it is not known which.
 #wal-linger:
 
@@ -58,15 +58,15 @@
 # Environment: K3S_TOKEN_FILE.
 #token-file:
 
-# Secret for agents, with which a server cannot join. [upstream k3s]
+# Secret for agents, with which a server cannot join. [for K3s]
 # Environment: K3S_AGENT_TOKEN.
 #agent-token:
 
-# File that holds the agent token; wins over agent-token. [upstream k3s]
+# File that holds the agent token; wins over agent-token. [for K3s]
 # Environment: K3S_AGENT_TOKEN_FILE.
 #agent-token-file:
 
-# A server of the cluster to join; port 6443, as in K3s, or none: 2380 there.
+# URL of a server to join; with port 6443 or none, port 2380 is used.
 # Environment: K3S_URL.
 #server:
 
@@ -87,83 +87,83 @@
 # With cluster-reset: replace the data by this backup: a file, or the name of one in etcd-snapshot-dir.
 #cluster-reset-restore-path:
 
-# Let the API server encrypt Secrets before it stores them. [same on all servers] [upstream k3s]
+# Let the API server encrypt Secrets before it stores them. [same on all servers] [for K3s]
 #secrets-encryption: false
 
-# Cipher for secrets-encryption. [same on all servers] [upstream k3s]
+# Cipher for secrets-encryption. [same on all servers] [for K3s]
 #secrets-encryption-provider: aescbc
 
 # ===== Networking =====
 
-# Networks that pods get their addresses from, at most one of each IP family. [same on all servers] [upstream k3s]
+# Networks that pods get their addresses from, at most one of each IP family. [same on all servers] [for K3s]
 # Default: 10.42.0.0/16, or fd00:42::/56 where the first node-ip is IPv6.
 #cluster-cidr: [10.42.0.0/16]
 
-# Networks that services get their addresses from, at most one of each IP family. [same on all servers] [upstream k3s]
+# Networks that services get their addresses from, at most one of each IP family. [same on all servers] [for K3s]
 # Default: 10.43.0.0/16, or fd00:43::/112 where the first node-ip is IPv6.
 #service-cidr: [10.43.0.0/16]
 
-# Ports that services of type NodePort may take. [same on all servers] [upstream k3s]
+# Ports that services of type NodePort may take. [same on all servers] [for K3s]
 #service-node-port-range: 30000-32767
 
-# Service addresses of the cluster's DNS, inside service-cidr. [same on all servers] [upstream k3s]
+# Service addresses of the cluster's DNS, inside service-cidr. [same on all servers] [for K3s]
 # Default: the tenth address of each service-cidr, 10.43.0.10.
 #cluster-dns: []
 
-# DNS domain of the cluster. [same on all servers] [upstream k3s]
+# DNS domain of the cluster. [same on all servers] [for K3s]
 #cluster-domain: cluster.local
 
-# How flannel carries pod traffic between nodes; none: bring your own network plug-in. [same on all servers] [upstream k3s]
+# How flannel carries pod traffic between nodes; none: bring your own network plug-in. [same on all servers] [for K3s]
 #flannel-backend: vxlan
 
-# Masquerade IPv6 traffic of pods. [same on all servers] [upstream k3s]
+# Masquerade IPv6 traffic of pods. [same on all servers] [for K3s]
 #flannel-ipv6-masq: false
 
-# Send flannel traffic to the nodes' external addresses. [same on all servers] [upstream k3s]
+# Send flannel traffic to the nodes' external addresses. [same on all servers] [for K3s]
 #flannel-external-ip: false
 
-# Which connections of the API server go through the agents' tunnels. [same on all servers] [upstream k3s]
+# Which connections of the API server go through the agents' tunnels. [same on all servers] [for K3s]
 #egress-selector-mode: agent
 
-# Namespace of the service load balancer's pods. [same on all servers] [upstream k3s]
+# Namespace of the service load balancer's pods. [same on all servers] [for K3s]
 #servicelb-namespace: kube-system
 
 # ===== Components =====
 
-# Packaged components to leave out, and to remove where they run: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, ccm, or own add-ons. [same on all servers] [upstream k3s]
+# Packaged components to leave out, and to remove where they run: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, ccm, or own add-ons. [same on all servers] [for K3s]
 #disable: []
 
-# Run no scheduler on this server. [upstream k3s]
+# Run no scheduler on this server. [for K3s]
 #disable-scheduler: false
 
-# Run no cloud controller manager. [same on all servers] [upstream k3s]
+# Run no cloud controller manager. [same on all servers] [for K3s]
 #disable-cloud-controller: false
 
-# Run no kube-proxy. [same on all servers] [upstream k3s]
+# Run no kube-proxy. [same on all servers] [for K3s]
 #disable-kube-proxy: false
 
-# Run no network policy controller. [same on all servers] [upstream k3s]
+# Run no network policy controller. [same on all servers] [for K3s]
 #disable-network-policy: false
 
-# Run no Helm controller. [same on all servers] [upstream k3s]
+# Run no Helm controller. [same on all servers] [for K3s]
 #disable-helm-controller: false
 
-# Run no API server on this server. [upstream k3s]
+# Run no API server on this server. [for K3s]
 #disable-apiserver: false
 
-# Run no controller manager on this server. [upstream k3s]
+# Run no controller manager on this server. [for K3s]
 #disable-controller-manager: false
 
 # Hold no copy of the datastore on this server; refused, as nothing would be left to do.
 #disable-etcd: false
 
-# Run no kubelet on this server. [upstream k3s]
+# Run no kubelet on this server. [for K3s]
 #disable-agent: false
 
-# Let nodes serve each other's container images. [same on all servers] [upstream k3s]
+# Let nodes serve each other's container images. [same on all servers] [for K3s]
 #embedded-registry: false
 
-# Serve upstream k3s' own metrics on its supervisor port. [same on all servers] [upstream k3s]
+# Serve K3s' own metrics on its supervisor port. [same on all servers] [for K3s]
 #supervisor-metrics: false
 
 # ===== Database =====
@@ -244,90 +244,90 @@
 # Longest time for one request to S3; a large backup takes several.
 #etcd-s3-timeout: 5m
 
-# Addresses of this store, for upstream k3s; another datastore is refused, as this daemon is the datastore.
+# Addresses of this store, for K3s; another datastore is refused, as this daemon is the datastore.
 # Environment: K3S_DATASTORE_ENDPOINT.
 #datastore-endpoint:
 
-# Certificate authority of the datastore, for upstream k3s.
+# Certificate authority of the datastore, for K3s.
 # Environment: K3S_DATASTORE_CAFILE.
 #datastore-cafile:
 
-# Client certificate for the datastore, for upstream k3s.
+# Client certificate for the datastore, for K3s.
 # Environment: K3S_DATASTORE_CERTFILE.
 #datastore-certfile:
 
-# Client key for the datastore, for upstream k3s.
+# Client key for the datastore, for K3s.
 # Environment: K3S_DATASTORE_KEYFILE.
 #datastore-keyfile:
 
-# TLS between upstream k3s and kine; not used.
+# TLS between K3s and kine; not used.
 #kine-tls: false
 
 # ===== Data =====
 
-# Directory of upstream k3s.
+# Directory of K3s.
 # Environment: K3S_DATA_DIR.
 #data-dir: /var/lib/rancher/k3s
 
 # ===== Listener =====
 
-# Address upstream k3s listens on. [upstream k3s]
+# Address K3s listens on. [for K3s]
 # Default: all addresses.
 #bind-address:
 
-# Port of the API server. [upstream k3s]
+# Port of the API server. [for K3s]
 #https-listen-port: 6443
 
-# Port of the upstream supervisor. [upstream k3s]
+# Port of K3s' supervisor. [for K3s]
 # Environment: K3S_SUPERVISOR_PORT.
 #supervisor-port:
 
-# Inner port of the API server. [upstream k3s]
+# Inner port of the API server. [for K3s]
 # Environment: K3S_APISERVER_PORT.
 #apiserver-port:
 
-# Inner address of the API server. [upstream k3s]
+# Inner address of the API server. [for K3s]
 # Environment: K3S_APISERVER_BIND_ADDRESS.
 #apiserver-bind-address:
 
-# Address that the API server tells the cluster. [upstream k3s]
+# Address that the API server tells the cluster. [for K3s]
 # Default: node-external-ip or node-ip.
 #advertise-address:
 
-# Port that the API server tells the cluster. [upstream k3s]
+# Port that the API server tells the cluster. [for K3s]
 # Default: https-listen-port.
 #advertise-port:
 
 # More host names and addresses for the server certificates.
 #tls-san: []
 
-# Refuse names in the API server's certificate that nobody configured. [upstream k3s]
+# Refuse names in the API server's certificate that are not configured. [for K3s]
 #tls-san-security: true
 
 # ===== Client =====
 
-# Where to write the administrator's kubeconfig. [upstream k3s]
+# Where to write the administrator's kubeconfig. [for K3s]
 # Environment: K3S_KUBECONFIG_OUTPUT.
 #write-kubeconfig:
 
-# Mode of that file, in quotes: "0640". [upstream k3s]
+# Mode of that file, in quotes: "0640". [for K3s]
 # Environment: K3S_KUBECONFIG_MODE.
 #write-kubeconfig-mode:
 
-# Group of that file. [upstream k3s]
+# Group of that file. [for K3s]
 # Environment: K3S_KUBECONFIG_GROUP.
 #write-kubeconfig-group:
 
-# Name of cluster, user and context in that file. [upstream k3s]
+# Name of cluster, user and context in that file. [for K3s]
 # Environment: K3S_KUBECONFIG_NAME.
 #write-kubeconfig-name: default
 
-# Image for Helm jobs; newer name: helm-controller-arg default-job-image. [upstream k3s]
+# Image for Helm jobs; newer name: helm-controller-arg default-job-image. [for K3s]
 #helm-job-image:
 
 # ===== Storage =====
 
-# Directory of the local-path storage class. [upstream k3s]
+# Directory of the local-path storage class. [for K3s]
 #default-local-storage-path:
 
 # ===== Flags for components =====
@@ -335,19 +335,19 @@
 # Setting by its etcd name, such as quota-backend-bytes=4294967296.
 #etcd-arg: []
 
-# Flag for kube-apiserver. [upstream k3s]
+# Flag for kube-apiserver. [for K3s]
 #kube-apiserver-arg: []
 
-# Flag for kube-controller-manager. [upstream k3s]
+# Flag for kube-controller-manager. [for K3s]
 #kube-controller-manager-arg: []
 
-# Flag for kube-scheduler. [upstream k3s]
+# Flag for kube-scheduler. [for K3s]
 #kube-scheduler-arg: []
 
-# Flag for the cloud controller manager. [upstream k3s]
+# Flag for the cloud controller manager. [for K3s]
 #kube-cloud-controller-manager-arg: []
 
-# Flag for the Helm controller. [upstream k3s]
+# Flag for the Helm controller. [for K3s]
 #helm-controller-arg: []
 
 # ===== Agent: node =====
@@ -357,63 +357,63 @@
 # Environment: K3S_NODE_NAME.
 #node-name:
 
-# Add an id to the node's name. [upstream k3s]
+# Add an id to the node's name. [for K3s]
 #with-node-id: false
 
-# Label for the node when it registers. [upstream k3s]
+# Label for the node when it registers. [for K3s]
 #node-label: []
 
-# Taint for the node when it registers. [upstream k3s]
+# Taint for the node when it registers. [for K3s]
 #node-taint: []
 
-# Directory of the kubelet's credential plug-ins. [upstream k3s]
+# Directory of the kubelet's credential plug-ins. [for K3s]
 #image-credential-provider-bin-dir: /var/lib/rancher/credentialprovider/bin
 
-# Configuration of the kubelet's credential plug-ins. [upstream k3s]
+# Configuration of the kubelet's credential plug-ins. [for K3s]
 #image-credential-provider-config: /var/lib/rancher/credentialprovider/config.yaml
 
-# Turn SELinux on in containerd. [upstream k3s]
+# Turn SELinux on in containerd. [for K3s]
 # Environment: K3S_SELINUX.
 #selinux: false
 
-# Local port of the agent's load balancer. [upstream k3s]
+# Local port of the agent's load balancer. [for K3s]
 # Environment: K3S_LB_SERVER_PORT.
 #lb-server-port: 6444
 
-# Refuse to run where kernel settings differ from the kubelet's. [upstream k3s]
+# Refuse to run where kernel settings differ from the kubelet's. [for K3s]
 #protect-kernel-defaults: false
 
 # ===== Agent: runtime =====
 
-# Socket of another container runtime. [upstream k3s]
+# Socket of another container runtime. [for K3s]
 #container-runtime-endpoint:
 
-# Runtime that containerd takes when a pod names none. [upstream k3s]
+# Runtime that containerd takes when a pod names none. [for K3s]
 #default-runtime:
 
-# Socket of another image service. [upstream k3s]
+# Socket of another image service. [for K3s]
 #image-service-endpoint:
 
-# Pull from the configured mirrors only. [upstream k3s]
+# Pull from the configured mirrors only. [for K3s]
 #disable-default-registry-endpoint: false
 
-# Let pods without root use the devices given to them. [upstream k3s]
+# Let pods without root use the devices given to them. [for K3s]
 #nonroot-devices: false
 
-# Image of the pods' pause container. [upstream k3s]
+# Image of the pods' pause container. [for K3s]
 #pause-image: rancher/mirrored-pause:3.6
 
-# containerd's snapshotter. [upstream k3s]
+# containerd's snapshotter. [for K3s]
 #snapshotter: overlayfs
 
-# Configuration of image registries. [upstream k3s]
+# Configuration of image registries. [for K3s]
 #private-registry: /etc/rancher/k3s/registries.yaml
 
-# Registry that all system images are pulled from. [same on all servers] [upstream k3s]
+# Registry that all system images are pulled from. [same on all servers] [for K3s]
 # Environment: K3S_SYSTEM_DEFAULT_REGISTRY.
 #system-default-registry:
 
-# Another registry name for preloaded images. [upstream k3s]
+# Another registry name for preloaded images. [for K3s]
 #airgap-extra-registry: []
 
 # ===== Agent: networking =====
@@ -425,39 +425,39 @@
 # Addresses at which others reach this node.
 #node-external-ip: []
 
-# Inner DNS names of this node. [upstream k3s]
+# Inner DNS names of this node. [for K3s]
 #node-internal-dns: []
 
-# Outer DNS names of this node. [upstream k3s]
+# Outer DNS names of this node. [for K3s]
 #node-external-dns: []
 
-# resolv.conf for the kubelet. [upstream k3s]
+# resolv.conf for the kubelet. [for K3s]
 # Environment: K3S_RESOLV_CONF.
 #resolv-conf:
 
-# Network interface for flannel. [upstream k3s]
+# Network interface for flannel. [for K3s]
 #flannel-iface:
 
-# flannel's configuration file. [upstream k3s]
+# flannel's configuration file. [for K3s]
 #flannel-conf:
 
-# flannel's CNI configuration file. [upstream k3s]
+# flannel's CNI configuration file. [for K3s]
 #flannel-cni-conf:
 
-# Credentials of a VPN provider. [upstream k3s]
+# Credentials of a VPN provider. [for K3s]
 # Environment: K3S_VPN_AUTH.
 #vpn-auth:
 
-# File that holds them. [upstream k3s]
+# File that holds them. [for K3s]
 # Environment: K3S_VPN_AUTH_FILE.
 #vpn-auth-file:
 
 # ===== Agent: flags =====
 
-# Flag for the kubelet. [upstream k3s]
+# Flag for the kubelet. [for K3s]
 #kubelet-arg: []
 
-# Flag for kube-proxy. [upstream k3s]
+# Flag for kube-proxy. [for K3s]
 #kube-proxy-arg: []
 
 # ===== Configuration and logging =====
@@ -466,31 +466,31 @@
 # Environment: K3S_DEBUG.
 #debug: false
 
-# Verbosity of Kubernetes components. [upstream k3s]
+# Verbosity of Kubernetes components. [for K3s]
 #v: 0
 
-# Verbosity by source file of Kubernetes components: pattern=N,.... [upstream k3s]
+# Verbosity by source file of Kubernetes components: pattern=N,.... [for K3s]
 #vmodule:
 
-# File for upstream's log. [upstream k3s]
+# File for K3s' log. [for K3s]
 #log:
 
-# With log: write to standard error too. [upstream k3s]
+# With log: write to standard error too. [for K3s]
 #alsologtostderr: false
 
 # ===== Experimental =====
 
-# Serve Go profiles on the supervisor port. [upstream k3s]
+# Serve Go profiles on the supervisor port. [for K3s]
 #enable-pprof: false
 
-# Run upstream without root. [upstream k3s]
+# Run K3s without root. [for K3s]
 #rootless: false
 
-# Prefer the programs that come with k3s to those of the host. [upstream k3s]
+# Prefer the programs that come with k3s to those of the host. [for K3s]
 #prefer-bundled-bin: false
 
-# Use Docker instead of containerd. [upstream k3s]
+# Use Docker instead of containerd. [for K3s]
 #docker: false
 
-# Text that must be equal on all servers. [same on all servers] [upstream k3s]
+# Text that must be equal on all servers. [same on all servers] [for K3s]
 #critical-extra-config:

@@ -262,7 +262,7 @@ pub(super) fn print(roll: &Roll, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out, "there is no leader")?;
     }
     if roll.may_be_old {
-        writeln!(out, "no majority could confirm this list: it may be old")?;
+        writeln!(out, "no quorum could confirm this list: it may be old")?;
     }
     Ok(())
 }
@@ -287,7 +287,7 @@ fn advice(quorum: Quorum) -> Vec<String> {
     let Quorum { voters, answering } = quorum;
     if answering < quorum.needed() {
         let advice =
-            "without a majority nothing can be written: start the servers that do not answer";
+            "without a quorum nothing can be written: start the servers that do not answer";
         return vec![advice.to_owned()];
     }
     let thin = answering == quorum.needed() && voters > 1;
@@ -499,7 +499,7 @@ mod tests {
         };
         assert!(of(1, 1).is_empty());
         assert!(of(3, 3).is_empty());
-        assert!(of(3, 1)[0].starts_with("without a majority"));
+        assert!(of(3, 1)[0].starts_with("without a quorum"));
         assert_eq!(of(3, 2), [thin]);
         assert_eq!(of(2, 2), [thin, even(2).as_str()]);
         assert_eq!(of(4, 4), [even(4)]);

@@ -137,7 +137,7 @@ impl Page {
                 if let AdminError::Connection(ConnectionError::Files(files)) = &error
                     && files.is_missing()
                 {
-                    return format!("nobody: no server has made {} yet", files.path.display());
+                    return format!("none: no server has made {} yet", files.path.display());
                 }
                 error.to_string()
             }),
@@ -377,7 +377,7 @@ fn running(status: &ServerStatus) -> String {
         "datastore",
         &format!("{}{quota}, revision {}", size(status.store_bytes), status.revision),
     );
-    line(&mut text, "barriers", &barriers(status));
+    line(&mut text, "fsyncs", &barriers(status));
     let since = status.written_since.rem_euclid(86_400);
     let (hour, minute) = (since / 3_600, since % 3_600 / 60);
     line(
@@ -513,7 +513,7 @@ const fn clock(synchronized: Option<bool>) -> &'static str {
     match synchronized {
         Some(true) => "follows a time server",
         Some(false) => "does not follow a time server (yet); see `timedatectl`",
-        None => "nobody here can tell whether it is right",
+        None => "this server cannot tell whether it is right",
     }
 }
 
@@ -664,7 +664,7 @@ mod tests {
               log         entry 120 committed, 100 applied (20 behind), state on the card up
                           to 90
               datastore   12.4 MiB of 2.0 GiB, revision 5678
-              barriers    20123; half took up to 4 ms, 90 % up to 8 ms, 99 % up to 512 ms,
+              fsyncs    20123; half took up to 4 ms, 90 % up to 8 ms, 99 % up to 512 ms,
                           the slowest up to more than 30 s
               written     312.0 MiB today, since 09:12 UTC
               memory      18.1 MiB

@@ -207,7 +207,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
                 .about("Run the datastore server")
                 .long_about(
                     "Run the datastore server. Takes the configuration file and the flags of `k3s server`; those \
-                     that concern upstream k3s only are checked, and handed to K3s before it starts.",
+                     that concern only K3s are checked, and handed to K3s before it starts.",
                 )
                 .after_help(AFTER_HELP),
             check_parser(),
@@ -305,9 +305,9 @@ fn join_parser() -> clap::Command {
 
 fn status_parser() -> clap::Command {
     on_server(clap::Command::new("status"))
-        .about("Print how this server is: cluster, log, card, what the board lacks; also when it does not run")
+        .about("Show the status of this server: cluster, log, card, what the board lacks; also when it does not run")
         .long_about(
-            "Print how this server is: its cluster and members, its log and how fast the card takes it, what was written today, \
+            "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
              the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. When \
              the server does not answer, what it said last and what its disk says.",
         )
@@ -486,9 +486,9 @@ const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 fn repair() -> clap::Command {
     clap::Command::new("repair")
-        .about("Begin the damaged log of a stopped node anew")
+        .about("Start the damaged log of a stopped node over")
         .long_about(
-            "Begin the damaged log of a stopped node anew. For the only server of a cluster: a node with others is \
+            "Start the damaged log of a stopped node over. For the only server of a cluster: a node with others is \
              removed from the cluster and joins it again. A normal start repairs damage that loses nothing. Use this command \
              only when acknowledged writes cannot be read. It prints what is kept and what is lost, moves the damaged log \
              to wal.damaged-N beside it, and goes on with the state and what can be read of the log after it.",

@@ -271,7 +271,7 @@ const SECTIONS: &str = r#".SH "EXIT STATUS"
 Done.
 .TP
 1
-Failed; trying again may help. systemd starts the daemon again after 5 s, with systemd 254 and later after growing times up
+Failed; trying again may help. systemd starts the daemon again after 5 s; on the Raspberry Pi image the pause grows up
 to 60 s.
 .TP
 64
@@ -366,8 +366,8 @@ The manual: \fIREADME.md\fR, and one page for each topic in \fIdocs\fR.
 
 const KEYS_DESCRIPTION: &str = r"
 .SH DESCRIPTION
-A file of its own with K3s' keys. They keep K3s' meaning. Those that concern upstream k3s only are checked here, and handed to K3s before it starts:
-upstream k3s reads /etc/rancher/k3s/config.yaml. An empty file is a valid start. Files of the directory follow in the order of their
+A file of its own with K3s' keys. They keep K3s' meaning. Those that concern only K3s are checked here, and handed to K3s before it starts:
+K3s reads /etc/rancher/k3s/config.yaml. An empty file is a valid start. Files of the directory follow in the order of their
 names; \fIkey+\fR adds to a list. What the command line says wins over the file, and the file over the environment.
 .PP
 \fBk3s\-server check\fR reports everything that is wrong at once, with file, line and what to write;
@@ -375,7 +375,7 @@ names; \fIkey+\fR adds to a list. What the command line says wins over the file,
 ";
 
 const BUS_DESCRIPTION: &str = r".SH DESCRIPTION
-Everybody may read the properties. Methods are for root; for others polkit decides (actions
+Every local user may read the properties. Methods are for root; for others polkit decides (actions
 \fIio.k3s.Server1.transfer\-leadership\fR, \fI.checkpoint\fR, \fI.backup\fR, \fI.reload\fR), and where there is no polkit the
 answer is no.
 \fIPropertiesChanged\fR tells of every change, but for properties marked as not announced: they change with every write.
@@ -424,8 +424,8 @@ pub const PROPERTIES: &[(&str, &str)] = &[
     ("CommittedIndex", "The last log entry that is known to be on a majority."),
     ("AppliedIndex", "The last log entry that is in the store."),
     ("Revision", "The store's revision."),
-    ("BarrierP50", "Seconds: half of the write barriers since the start took no longer."),
-    ("BarrierP99", "Seconds: 99 % of the write barriers since the start took no longer."),
+    ("BarrierP50", "Seconds: half of the log's fsyncs since the start took no longer."),
+    ("BarrierP99", "Seconds: 99 % of the log's fsyncs since the start took no longer."),
     ("WrittenToday", "Bytes handed to the card since midnight (UTC), or since the start."),
 ];
 

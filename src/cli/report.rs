@@ -101,7 +101,7 @@ fn verdict_text(verdict: &Verdict, configured: bool, out: &mut dyn Write) -> io:
 
 fn start(plan: &Plan) -> Json {
     let (word, text) = match plan {
-        Plan::Found => ("found", "found a new cluster".to_owned()),
+        Plan::Found => ("found", "bootstrap a new cluster".to_owned()),
         Plan::Join(url) => ("join", format!("join the cluster of {url}")),
         Plan::Continue { .. } => ("continue", "go on with the datastore on disk".to_owned()),
         Plan::Reset { .. } => ("reset", "make this server the only member".to_owned()),

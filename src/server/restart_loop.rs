@@ -92,7 +92,7 @@ impl<'a> RestartLoop<'a> {
             Ok(Next::BeginAnew) => {
                 let pause = self.rejoins.pause(clock.now());
                 if !pause.is_zero() {
-                    tracing::info!("beginning anew in {} s", pause.as_secs());
+                    tracing::info!("starting over in {} s", pause.as_secs());
                     clock.sleep(pause).await;
                 }
                 self.rejoins.count(clock.now());

@@ -52,7 +52,7 @@ impl Programs for Recorder {
             token: None,
             refusals: Problems::default(),
             doubts: Problems::default(),
-            flags: Compared::Nothing("nobody was asked"),
+            flags: Compared::Nothing("no server was asked"),
         })(config)
     }
 

@@ -146,7 +146,7 @@ fn empty_config_argument_reads_no_file() {
 fn named_file_must_exist_and_default_file_need_not() {
     assert!(Place::new().said().ends_with("no configuration file config.yaml: defaults apply"));
     expect![[r#"
-        warning: upstream.yaml is not read: it belongs to upstream k3s: found no config.yaml
+        warning: upstream.yaml is not read: it belongs to K3s: found no config.yaml
           fix: copy the settings that shall apply here: cp upstream.yaml config.yaml"#]]
     .assert_eq(&Place::new().write("upstream.yaml", "").said());
     expect![[r#"
@@ -394,7 +394,7 @@ const EXAMPLE_HEAD: &str = "\
 # environment. `k3s-server check` checks everything without starting.
 #
 # Keys marked [same on all servers] are recorded with the cluster and compared at every start. Keys marked
-# [upstream k3s] are checked here, and handed to K3s before it starts. K3s needs no file of its own.
+# [for K3s] are checked here, and handed to K3s before it starts. K3s needs no file of its own.
 #
 # The smallest useful files, each key in the first column:
 #
@@ -421,7 +421,7 @@ fn example() -> String {
             marks.push_str(" [same on all servers]");
         }
         if key.role == Role::Upstream {
-            marks.push_str(" [upstream k3s]");
+            marks.push_str(" [for K3s]");
         }
         text.push_str(&format!("\n# {}.{marks}\n", key.help));
         if !key.default_note.is_empty() {

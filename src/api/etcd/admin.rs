@@ -111,7 +111,7 @@ impl AdminService {
                 return Ok(changed);
             }
         }
-        Err(Status::aborted("the flags are being changed by somebody else; look and try again"))
+        Err(Status::aborted("the flags are being changed by another client; look and try again"))
     }
 }
 

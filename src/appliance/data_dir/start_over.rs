@@ -153,7 +153,7 @@ pub(crate) fn announce_started_over(path: &Path, plan: &Plan) {
             { fields::PATH } = %log_dir(path).display(),
             { fields::INDEX } = covered.get(),
             { fields::REASON } = %damage,
-            "the log was damaged ({damage}), but the state has everything up to entry {covered}: the log begins anew after it, with the {kept} entries that follow; nothing was lost"
+            "the log was damaged ({damage}), but the state has everything up to entry {covered}: the log starts over after it, with the {kept} entries that follow; nothing was lost"
         );
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn permit(
     let denied = |why: &str| {
         Error::AccessDenied(format!("{why}; run this as root, or grant {action} with polkit"))
     };
-    let sender = header.sender().ok_or_else(|| denied("nobody said who calls"))?;
+    let sender = header.sender().ok_or_else(|| denied("the call names no sender"))?;
     let daemon = DBusProxy::new(bus).await?;
     let uid = daemon.get_connection_unix_user(sender.clone().into()).await;
     if uid.map_err(|_error| denied("the bus does not know the caller"))? == ROOT {

@@ -34,7 +34,7 @@ pub async fn advise_founder(node: Node) {
     if let Some(other) = other {
         let name = &other.name;
         tracing::info!(
-            "this server founded a cluster of {} by now: write `server: https://{name}:6443` (or that server's address) instead of `cluster-init` into its configuration file, so that it joins again if its card is replaced",
+            "this server bootstrapped a cluster that has {} voters by now: write `server: https://{name}:6443` (or that server's address) instead of `cluster-init` into its configuration file, so that it joins again if its card is replaced",
             others.voters()
         );
     }

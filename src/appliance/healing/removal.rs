@@ -85,7 +85,7 @@ pub fn announce_retired(reason: &str) {
     if reason == Leaving::SetAside.words() {
         announce!(
             EventId::Quarantined,
-            "this server's card is damaged; the other servers have everything, so this one sets its data aside and is filled by them"
+            "this server's card is damaged; the other servers have everything, so this one sets its data aside and is resynchronised"
         );
     } else if Leaving::may_join_again(reason) {
         announce!(

@@ -97,7 +97,7 @@ fn decide(situation: &Situation) -> Decision {
     }
     if free < needed {
         return Decision::Wait(format!(
-            "to be filled again by the others, this server needs {} MiB of free space, and the card has {}: delete old `quarantine-…` directories in the data directory, or replace the card",
+            "for a resync, this server needs {} MiB of free space, and the card has {}: delete old `quarantine-…` directories in the data directory, or replace the card",
             needed >> 20,
             free >> 20
         ));
@@ -134,7 +134,7 @@ async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, HealEr
         EventId::StateDamaged,
         { fields::PATH } = %node.store().path().display(),
         { fields::REASON } = %failure,
-        "{failure}; asking the other servers to fill this one again"
+        "{failure}; asking the other servers for a resync"
     );
     match node.set_aside_by_others(node.env().clock.now() + REMOVAL_TIMEOUT).await {
         Ok(()) => {

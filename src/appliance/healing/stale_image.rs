@@ -46,7 +46,7 @@ pub async fn leave_when_outdated(
             announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
-                "this server's card is an old image: {what}, as node {who} shows. It stops serving, sets its data aside, and is filled by the others"
+                "this server's card is an old image: {what}, as node {who} shows. It stops serving, sets its data aside, and is resynchronised"
             );
             rejoin.begin_among(outdated.membership).await
         }
@@ -74,7 +74,7 @@ pub async fn tell_what_only_it_had(env: Env, path: PathBuf, store: Store) {
     if let Err(error) = told.await {
         tracing::warn!(
             %error,
-            "the data that was set aside cannot be read, so nobody can tell whether it had more than the cluster. A write that was acknowledged is on a majority of the servers"
+            "the data that was set aside cannot be read, so it is not known whether it had more than the cluster. A write that was acknowledged is on a majority of the servers"
         );
     }
 }

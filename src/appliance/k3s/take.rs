@@ -64,7 +64,7 @@ pub enum TakeError {
         error: TokenError,
     },
     /// The token is another cluster's.
-    #[error("{path} holds the token of another authority than {authority}")]
+    #[error("{path} holds the token of another CA than {authority}")]
     Authority {
         /// The token's file.
         path: PathBuf,

@@ -126,7 +126,7 @@ events! {
         "nothing has to be done now; a card that lost a bit will lose more: make a backup, and replace it";
     /// The log is damaged before its end: acknowledged writes may be missing on this card.
     LogCorrupt = 0x3bfd1ef16889441a92006a1a01599b4a, ERROR,
-        "do not delete anything; other servers that run fill this one again by themselves; alone, restore the last backup, or see `k3s-server wal repair --help`";
+        "do not delete anything; if other servers run, this one is resynchronised automatically; alone, restore the last backup, or see `k3s-server wal repair --help`";
     /// The whole state and the closed log were read from the card and checked.
     ScrubCompleted = 0x5237731a2c5dde3042f5c2bb202447f2, INFO;
     /// A read was wrong, and right at the second attempt, past the page cache.
@@ -134,7 +134,7 @@ events! {
         "nothing was lost; if it repeats, check the power supply (`vcgencmd get_throttled`), the memory and `journalctl -k -g mmc`";
     /// The state file is damaged.
     StateDamaged = 0x6607024824534aacb39c6a8b8b2ecc2d, ERROR,
-        "other servers that run fill this one again by themselves; alone, restore the last backup; replace the card if it happens again";
+        "if other servers run, this one is resynchronised automatically; alone, restore the last backup; replace the card if it happens again";
     /// The file system is full.
     DiskFull = 0x7435732f0d224cce8cb0292270047388, ERROR,
         "free space on the file system that holds the datastore; until then only reads, deletes and compaction work";
@@ -213,7 +213,7 @@ events! {
     /// This node's promises cannot be trusted; it takes no part in decisions and comes back as a
     /// new one.
     Quarantined = 0xc6b3f8e0194d4907b8833fe7b777ef60, ERROR,
-        "nothing has to be done while a majority of the other servers runs: this node fills itself again; an older image, a copied card or a lying card is behind this, so replace the card if it happens again";
+        "nothing has to be done while a majority of the other servers runs: this node is resynchronised automatically; an older image, a copied card or a lying card is behind this, so replace the card if it happens again";
     /// So many servers came back without what they had promised that no leader can be elected.
     MajorityForgot = 0x5c1b8d3e7f0a4c62a94fd17be08c6235, ERROR,
         "put the newest cards back in if they still exist; else, on the server with the newest data, stop k3s-server, remove `server` from the configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again";

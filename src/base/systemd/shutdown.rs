@@ -129,10 +129,10 @@ mod tests {
             let shutdown = shutdown.clone();
             async move { shutdown.begun().await }
         });
-        assert!(shutdown.begin(StopReason::Failed("write barrier failed".into())));
+        assert!(shutdown.begin(StopReason::Failed("fsync failed".into())));
         assert!(!shutdown.begin(StopReason::Signal("SIGTERM")));
         let reason = early.await.unwrap();
-        assert_eq!(reason, StopReason::Failed("write barrier failed".into()));
+        assert_eq!(reason, StopReason::Failed("fsync failed".into()));
         assert_eq!(shutdown.begun().await, reason);
     }
 

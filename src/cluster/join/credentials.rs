@@ -32,8 +32,7 @@ impl Grant for OwnCredentials {
         // A first server that has not come so far, or a joiner that has not got the data yet.
         let flags = flags.ok_or("this server is not ready itself")?;
         let key = self.pki.authority_key_pem().map_err(|error| error.to_string())?;
-        let key =
-            key.ok_or("this server does not have the cluster's authority; ask another one")?;
+        let key = key.ok_or("this server does not have the cluster's CA; ask another one")?;
         Ok(Credentials {
             cluster: self.cluster.get(),
             authority_pem: self.pki.authority_pem().to_owned().into(),

@@ -148,7 +148,7 @@ pub enum JoinError {
         found: String,
     },
     /// The server asks to come back later.
-    #[error("{server} cannot let anybody in yet: {found}")]
+    #[error("{server} cannot admit a server yet: {found}")]
     Later {
         /// The address in the configuration.
         server: String,
@@ -170,7 +170,7 @@ pub enum JoinError {
         found: AuthorityHash,
     },
     /// Certificate and CA do not belong together.
-    #[error("{server} is not what it says: its certificate is not one of its authority's: {found}")]
+    #[error("{server} is not what it says: its certificate is not signed by its CA: {found}")]
     Impostor {
         /// The address in the configuration.
         server: String,
@@ -226,10 +226,10 @@ impl JoinError {
                 "wait; if it lasts, see `journalctl -u k3s-server` on that server"
             }
             Self::OwnAddress { .. } => {
-                "set `server` to another server of the cluster, or use `cluster-init: true` on the server that founds it"
+                "set `server` to another server of the cluster, or use `cluster-init: true` on the first server"
             }
             Self::HashMismatch { .. } | Self::Impostor { .. } => {
-                "check that `server` names a server of the cluster that the token is from; if it does, somebody may be in between: compare the token with the file `token` on that server"
+                "check that `server` names a server of the cluster that the token is from; if it does, an attacker may be in between: compare the token with the file `token` on that server"
             }
             Self::WrongPassword { .. } | Self::NotConfirmed { .. } => {
                 "copy the whole line from the file `token` in the data directory of a server of the cluster"

@@ -141,14 +141,14 @@ fn unusable_token(config: &Config, start: &Start) -> Option<Problem> {
     let problem = |what: &str| Problem::error(config.origin("token"), what);
     if is_unfilled(text) {
         let fix = "write the token itself, name its file in `token-file`, or leave `token` out and set K3S_TOKEN in the service's environment";
-        return Some(problem("token holds a variable, and nobody has filled it in").fix(fix));
+        return Some(problem("token holds a variable that was not expanded").fix(fix));
     }
     if let Some(name) = disguised(text) {
         return Some(
             problem("token holds a character that looks like another")
                 .found(name)
                 .expected("letters, digits and signs as on a keyboard")
-                .fix("type the token anew, in straight quotes (\") or none"),
+                .fix("type the token again, in straight quotes (\") or none"),
         );
     }
     let token = match Token::parse(text) {
@@ -193,9 +193,9 @@ fn refuse_join(url: &ServerUrl, config: &Config, problems: &mut Problems) {
         problems.push(
             Problem::error(
                 config.origin("cluster-init"),
-                "server and cluster-init contradict each other: one joins a cluster, the other founds one",
+                "server and cluster-init contradict each other: one joins a cluster, the other bootstraps one",
             )
-            .fix("remove `cluster-init` to join, or `server` on the server that founds the cluster"),
+            .fix("remove `cluster-init` to join, or `server` on the first server"),
         );
     }
     if let Some(own) = own_address(url, config) {
@@ -365,8 +365,8 @@ pub(crate) mod tests {
         refused(
             "cluster-init: true\nserver: https://pi-1:6443\ntoken: abcdefgh12345678\n",
             expect![[r#"
-                config.yaml:1:15: server and cluster-init contradict each other: one joins a cluster, the other founds one
-                  fix: remove `cluster-init` to join, or `server` on the server that founds the cluster"#]],
+                config.yaml:1:15: server and cluster-init contradict each other: one joins a cluster, the other bootstraps one
+                  fix: remove `cluster-init` to join, or `server` on the first server"#]],
         );
     }
 

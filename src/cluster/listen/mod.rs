@@ -179,7 +179,7 @@ impl ListenError {
                 "remove the option that turns TLS off, or listen on 127.0.0.1".to_owned()
             }
             Self::InUse { address, .. } => format!(
-                "stop the process that holds the port (`ss -ltnp sport = :{}` shows it); an upstream k3s with embedded etcd uses the same ports",
+                "stop the process that holds the port (`ss -ltnp sport = :{}` shows it); a K3s with embedded etcd uses the same ports",
                 address.port()
             ),
             Self::NoSuchAddress { .. } => {

@@ -62,8 +62,8 @@ pub fn call_with_authority(
 ) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(authority) {
-        let certificate = certificate
-            .map_err(|error| rustls::Error::General(format!("the authority: {error}")))?;
+        let certificate =
+            certificate.map_err(|error| rustls::Error::General(format!("the CA: {error}")))?;
         roots.add(certificate)?;
     }
     let config = ClientConfig::builder_with_details(Arc::new(provider()), Arc::new(clock))

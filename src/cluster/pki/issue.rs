@@ -159,7 +159,7 @@ mod tests {
         let leaf = der(&leaf);
         let read = facts(&leaf).unwrap();
         assert_eq!(read.names, names);
-        assert_eq!(read.not_after, RELEASED + 100, "must not outlive its authority");
+        assert_eq!(read.not_after, RELEASED + 100, "must not outlive its CA");
         assert_eq!(Identity::of(&leaf).unwrap(), owner);
     }
 

@@ -328,7 +328,7 @@ impl Dir {
             issue::leaf(signer, owner, &Names::loopback(), &probe, self.serial(), self.now())?;
         let issued = parse_certificate(&path, pem.as_bytes())?;
         super::tls::check_signature(&certificate, &issued, Role::Peer).map_err(|error| {
-            PkiError::CertificateDamaged { path, found: format!("it is no authority: {error}") }
+            PkiError::CertificateDamaged { path, found: format!("it is not a CA: {error}") }
         })
     }
 

@@ -59,7 +59,7 @@ pub fn introduced(
     let found = Identity::of(leaf).map_err(refused)?;
     let expected = authority_uri(found.cluster);
     if uris(&authority).map_err(refused)? != [expected.as_str()] {
-        return Err(refused(WrongIdentity::Unnamed(format!("its authority is not {expected}"))));
+        return Err(refused(WrongIdentity::Unnamed(format!("its CA is not {expected}"))));
     }
     found.expect(found.cluster, Role::Peer, None).map_err(refused)
 }

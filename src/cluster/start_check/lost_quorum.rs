@@ -32,7 +32,7 @@ pub fn stranded(
     let (intact, gone) = (names(voters.iter().filter(intact)), names(voters.iter().filter(gone)));
     let missing = names(voters.iter().filter(missing));
     let mut text = format!(
-        "no majority: {} servers vote and {needed} are needed; without what it had promised: {}",
+        "no quorum: {} servers vote and {needed} are needed; without what it had promised: {}",
         voters.len(),
         gone.join(", ")
     );
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn operator_hears_who_is_missing_and_what_to_do() {
-        expect!["no majority: 3 servers vote and 2 are needed; without what it had promised: pi-2, pi-3; there as it was: pi-1. Put the newest card of pi-2 or pi-3 back in, if there is one; else, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
+        expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-2, pi-3; there as it was: pi-1. Put the newest card of pi-2 or pi-3 back in, if there is one; else, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
             .assert_eq(&told(3, &[2, 3], &[1]).unwrap());
-        expect!["no majority: 3 servers vote and 2 are needed; without what it had promised: pi-3; switched off, cut off, or the same: pi-1, pi-2. Start pi-1, pi-2. If that cannot be: Put the newest card of pi-3 back in, if there is one; else, on the one with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
+        expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-3; switched off, cut off, or the same: pi-1, pi-2. Start pi-1, pi-2. If that cannot be: Put the newest card of pi-3 back in, if there is one; else, on the one with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
             .assert_eq(&told(3, &[3], &[]).unwrap());
     }
 }

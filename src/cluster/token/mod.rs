@@ -223,10 +223,10 @@ impl TokenError {
                 "use the server token: the line in the file `token` in the data directory of a server of the cluster"
             }
             Self::Characters => {
-                "write the token without spaces and in ASCII, or leave `token` out when founding: one is made"
+                "write the token without spaces and in ASCII, or leave `token` out on the first server: one is made"
             }
             Self::Short { .. } => {
-                "leave `token` out when founding and a strong one is made, or choose one with `openssl rand -hex 32`"
+                "leave `token` out on the first server and a strong one is made, or choose one with `openssl rand -hex 32`"
             }
         }
     }
@@ -297,7 +297,7 @@ impl Token {
 /// A cluster cannot be bootstrapped with the token of another one.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
-    "the token belongs to a cluster that exists: its authority has the hash {found}, and a new cluster makes its own"
+    "the token belongs to a cluster that exists: its CA has the hash {found}, and a new cluster makes its own"
 )]
 pub struct FoundingToken {
     /// The hash in the token.
@@ -307,7 +307,7 @@ pub struct FoundingToken {
 impl FoundingToken {
     /// What the operator can do.
     pub const fn remedy(&self) -> &'static str {
-        "to join that cluster, set `server` and remove `cluster-init`; to found a new one with the same password, give only what follows `server:`"
+        "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one with the same password, give only what follows `server:`"
     }
 }
 

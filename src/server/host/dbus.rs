@@ -101,7 +101,7 @@ impl DbusState {
         let led = node.status().role == Role::Leader;
         node.leave_leadership().await;
         let status = node.status();
-        let leads = status.leader_name().unwrap_or_else(|| "nobody".to_owned());
+        let leads = status.leader_name().unwrap_or_else(|| "no server".to_owned());
         let flushed = node.checkpoint().await;
         let state = match &flushed {
             Ok(()) => "the state is on the card".to_owned(),
@@ -199,7 +199,7 @@ impl Server for DbusState {
             let status = node.status();
             if to.is_empty() {
                 if status.role != Role::Leader {
-                    let leads = status.leader_name().unwrap_or_else(|| "nobody".to_owned());
+                    let leads = status.leader_name().unwrap_or_else(|| "no server".to_owned());
                     return Err(format!("this server does not lead, {leads} does"));
                 }
                 node.leave_leadership().await;

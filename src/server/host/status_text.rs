@@ -107,7 +107,7 @@ fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
         (_, Some(now)) => announce!(
             EventId::LeaderLost,
             fix: now.remedy(),
-            "no majority answers: {}",
+            "no quorum: {}",
             now.sentence(&*node.env().clock)
         ),
     }

@@ -282,7 +282,7 @@ async fn join_former(env: &Env, path: &Path, book: &HelloBook) -> Result<Option<
     let Some(server) = former.server() else { return Ok(None) };
     announce!(
         EventId::Joining,
-        "a server of the cluster {} looks for this one and knows its token: this card takes the place of a founder's, so this server joins through {server} and founds nothing. Write `server: {server}` instead of `cluster-init` into its configuration file",
+        "a server of the cluster {} looks for this one and knows its token: this card takes the place of the first server's, so this server joins through {server} and does not bootstrap. Write `server: {server}` instead of `cluster-init` into its configuration file",
         former.seeker.cluster
     );
     depart::ask(env, path).await?;

@@ -66,7 +66,7 @@ impl Missed {
                 said.clone_from(&sentence);
             }
             if missed.as_ref() != Some(&silent) {
-                announce!(EventId::LeaderLost, fix: remedy, "no majority answers: {sentence}");
+                announce!(EventId::LeaderLost, fix: remedy, "no quorum: {sentence}");
                 missed = Some(silent);
             }
         }

@@ -105,7 +105,7 @@ async fn verify_in(
         }
         Some(Some(_)) => "; this server's token opens it",
         Some(None) => "; it needs the token that the cluster had then, which is not this one",
-        None => "; it has no authority of a cluster, so that of the server stays",
+        None => "; it has no CA of a cluster, so that of the server stays",
     };
     Ok(format!(
         "{} can be restored: {changes} changes up to revision {revision}{token}",

@@ -52,7 +52,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                 let stalled = node.wal().stats().stalled_for.unwrap_or_default();
                 if limits::CARD_HUNG_EXIT <= stalled {
                     let seconds = stalled.as_secs();
-                    let reason = format!("the card has not answered a write barrier for {seconds} s");
+                    let reason = format!("the card has not answered an fsync for {seconds} s");
                     announce_barrier(&node, &reason);
                     shutdown.begin(StopReason::Failed(reason));
                     return;
@@ -60,7 +60,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                 if SLOW_BARRIER <= stalled && !slow {
                     let seconds = stalled.as_secs();
                     let millis = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
-                    announce!(EventId::SlowBarrier, { fields::MILLIS } = millis, "a write barrier has been waiting for {seconds} s");
+                    announce!(EventId::SlowBarrier, { fields::MILLIS } = millis, "an fsync has been waiting for {seconds} s");
                 }
                 slow = SLOW_BARRIER <= stalled;
             }

@@ -81,7 +81,7 @@ fn log(page: &mut Page<'_>, stats: &wal::Stats) -> fmt::Result {
             "Bytes of log records before compression and padding",
             stats.record_bytes,
         ),
-        ("k3s_server_wal_barriers", "Log barriers that returned, one per frame", stats.barriers),
+        ("k3s_server_wal_barriers", "Fsyncs of the log that returned, one per frame", stats.barriers),
         (
             "k3s_server_wal_written_bytes",
             "Bytes of frames and segment headers written by the log, padding included",
@@ -99,7 +99,7 @@ fn log(page: &mut Page<'_>, stats: &wal::Stats) -> fmt::Result {
         ),
         (
             "k3s_server_wal_lingered_records",
-            "Records that waited for company instead of starting a barrier",
+            "Records that waited to be batched instead of starting an fsync",
             stats.lingered,
         ),
         ("k3s_server_wal_segments_started", "Log segments started", stats.segments_started),
@@ -115,13 +115,17 @@ fn log(page: &mut Page<'_>, stats: &wal::Stats) -> fmt::Result {
     let stalled = stats.stalled_for.unwrap_or_default();
     page.gauges(&[(
         "k3s_server_wal_stalled_seconds",
-        "How long the running log barrier has kept everybody waiting, 0 if none runs",
+        "How long the running fsync of the log has kept writes waiting, 0 if none runs",
         stalled.as_secs_f64(),
     )])?;
-    page.counts(("k3s_server_wal_batch_records", "Records per log barrier", &stats.batch_records))?;
+    page.counts((
+        "k3s_server_wal_batch_records",
+        "Records per fsync of the log",
+        &stats.batch_records,
+    ))?;
     page.seconds((
         "k3s_server_wal_barrier_seconds",
-        "Time of a log barrier, write and flush",
+        "Time of one write and fsync of the log",
         &stats.barrier_micros,
     ))?;
     page.seconds((

@@ -136,15 +136,12 @@ fn missing(path: &Path, named_by: Option<Origin>, paths: &Paths) -> Problems {
     } else if paths.upstream_file.exists() {
         let upstream = paths.upstream_file.display();
         problems.push(
-            Problem::warning(
-                Origin::Default,
-                format!("{upstream} is not read: it belongs to upstream k3s"),
-            )
-            .found(format!("no {}", path.display()))
-            .fix(format!(
-                "copy the settings that shall apply here: cp {upstream} {}",
-                path.display()
-            )),
+            Problem::warning(Origin::Default, format!("{upstream} is not read: it belongs to K3s"))
+                .found(format!("no {}", path.display()))
+                .fix(format!(
+                    "copy the settings that shall apply here: cp {upstream} {}",
+                    path.display()
+                )),
         );
     } else {
         let text = format!("no configuration file {}: defaults apply", path.display());

@@ -41,7 +41,7 @@ pub static KEYS: &[Key] = &[
     Key::new("storage-medium", K::OneOf(&["auto", "sd", "ssd"]), G::Store, "Type of storage: `sd` gathers writes to spare the card, `ssd` favours latency")
         .default("auto")
         .ours(),
-    Key::new("wal-linger", K::Duration, G::Store, "How long a write that only renews a lease may wait for company before the card is flushed; at most 1s")
+    Key::new("wal-linger", K::Duration, G::Store, "How long a write that only renews a lease may wait to be batched with other writes; at most 1s")
         .default_note("1s on an SD card, 50ms on a drive, 250ms where it is not known which")
         .ours(),
     Key::new("client-listen", K::SocketAddress, G::Store, "Addresses of the etcd client API")
@@ -74,7 +74,7 @@ pub static KEYS: &[Key] = &[
         .env(&["K3S_AGENT_TOKEN"]),
     Key::new("agent-token-file", K::Path, G::Cluster, "File that holds the agent token; wins over agent-token")
         .env(&["K3S_AGENT_TOKEN_FILE"]),
-    Key::new("server", K::ServerUrl, G::Cluster, "A server of the cluster to join; port 6443, as in K3s, or none: 2380 there")
+    Key::new("server", K::ServerUrl, G::Cluster, "URL of a server to join; with port 6443 or none, port 2380 is used")
         .short('s')
         .env(&["K3S_URL"])
         .ours(),
@@ -163,7 +163,7 @@ pub static KEYS: &[Key] = &[
     Key::new("embedded-registry", K::Bool, G::Components, "Let nodes serve each other's container images")
         .default("false")
         .critical(),
-    Key::new("supervisor-metrics", K::Bool, G::Components, "Serve upstream k3s' own metrics on its supervisor port")
+    Key::new("supervisor-metrics", K::Bool, G::Components, "Serve K3s' own metrics on its supervisor port")
         .default("false")
         .critical(),
     // Database.
@@ -205,28 +205,28 @@ pub static KEYS: &[Key] = &[
     Key::new("etcd-s3-config-secret", K::Text, G::Database, "Secret in kube-system that holds the S3 settings, used when no other is given").ours(),
     Key::new("etcd-s3-insecure", K::Bool, G::Database, "Talk plain HTTP to the S3 service").default("false").ours(),
     Key::new("etcd-s3-timeout", K::Duration, G::Database, "Longest time for one request to S3; a large backup takes several").default("5m").ours(),
-    Key::new("datastore-endpoint", K::Secret, G::Database, "Addresses of this store, for upstream k3s; another datastore is refused, as this daemon is the datastore")
+    Key::new("datastore-endpoint", K::Secret, G::Database, "Addresses of this store, for K3s; another datastore is refused, as this daemon is the datastore")
         .env(&["K3S_DATASTORE_ENDPOINT"])
         .ours(),
-    Key::new("datastore-cafile", K::Path, G::Database, "Certificate authority of the datastore, for upstream k3s")
+    Key::new("datastore-cafile", K::Path, G::Database, "Certificate authority of the datastore, for K3s")
         .env(&["K3S_DATASTORE_CAFILE"])
         .ours(),
-    Key::new("datastore-certfile", K::Path, G::Database, "Client certificate for the datastore, for upstream k3s")
+    Key::new("datastore-certfile", K::Path, G::Database, "Client certificate for the datastore, for K3s")
         .env(&["K3S_DATASTORE_CERTFILE"])
         .ours(),
-    Key::new("datastore-keyfile", K::Path, G::Database, "Client key for the datastore, for upstream k3s")
+    Key::new("datastore-keyfile", K::Path, G::Database, "Client key for the datastore, for K3s")
         .env(&["K3S_DATASTORE_KEYFILE"])
         .ours(),
-    Key::new("kine-tls", K::Bool, G::Database, "TLS between upstream k3s and kine; not used").default("false").ours().hidden(),
+    Key::new("kine-tls", K::Bool, G::Database, "TLS between K3s and kine; not used").default("false").ours().hidden(),
     // Data, listener, client, storage.
-    Key::new("data-dir", K::Path, G::Data, "Directory of upstream k3s").agent()
+    Key::new("data-dir", K::Path, G::Data, "Directory of K3s").agent()
         .short('d')
         .env(&["K3S_DATA_DIR"])
         .default(DEFAULT_DATA_DIR)
         .both(),
-    Key::new("bind-address", K::Address, G::Listener, "Address upstream k3s listens on").agent().default_note("all addresses"),
+    Key::new("bind-address", K::Address, G::Listener, "Address K3s listens on").agent().default_note("all addresses"),
     Key::new("https-listen-port", K::PORT, G::Listener, "Port of the API server").default("6443"),
-    Key::new("supervisor-port", K::Int(0, 65_535), G::Listener, "Port of the upstream supervisor").env(&["K3S_SUPERVISOR_PORT"]).hidden(),
+    Key::new("supervisor-port", K::Int(0, 65_535), G::Listener, "Port of K3s' supervisor").env(&["K3S_SUPERVISOR_PORT"]).hidden(),
     Key::new("apiserver-port", K::Int(0, 65_535), G::Listener, "Inner port of the API server").env(&["K3S_APISERVER_PORT"]).hidden(),
     Key::new("apiserver-bind-address", K::Address, G::Listener, "Inner address of the API server")
         .env(&["K3S_APISERVER_BIND_ADDRESS"])
@@ -235,7 +235,7 @@ pub static KEYS: &[Key] = &[
         .default_note("node-external-ip or node-ip"),
     Key::new("advertise-port", K::Int(0, 65_535), G::Listener, "Port that the API server tells the cluster").default_note("https-listen-port"),
     Key::new("tls-san", K::Host, G::Listener, "More host names and addresses for the server certificates").split().both(),
-    Key::new("tls-san-security", K::Bool, G::Listener, "Refuse names in the API server's certificate that nobody configured").default("true"),
+    Key::new("tls-san-security", K::Bool, G::Listener, "Refuse names in the API server's certificate that are not configured").default("true"),
     Key::new("write-kubeconfig", K::Path, G::Client, "Where to write the administrator's kubeconfig").short('o').env(&["K3S_KUBECONFIG_OUTPUT"]),
     Key::new("write-kubeconfig-mode", K::Text, G::Client, "Mode of that file, in quotes: \"0640\"").env(&["K3S_KUBECONFIG_MODE"]),
     Key::new("write-kubeconfig-group", K::Text, G::Client, "Group of that file").env(&["K3S_KUBECONFIG_GROUP"]),
@@ -305,11 +305,11 @@ pub static KEYS: &[Key] = &[
     Key::new("debug", K::Bool, G::Logging, "Log more").agent().env(&["K3S_DEBUG"]).default("false").both(),
     Key::new("v", K::Int(0, 1_000), G::Logging, "Verbosity of Kubernetes components").agent().short('v').default("0"),
     Key::new("vmodule", K::Text, G::Logging, "Verbosity by source file of Kubernetes components: pattern=N,...").agent(),
-    Key::new("log", K::Path, G::Logging, "File for upstream's log").agent().short('l'),
+    Key::new("log", K::Path, G::Logging, "File for K3s' log").agent().short('l'),
     Key::new("alsologtostderr", K::Bool, G::Logging, "With log: write to standard error too").agent().default("false"),
     // Experimental.
     Key::new("enable-pprof", K::Bool, G::Experimental, "Serve Go profiles on the supervisor port").agent().default("false"),
-    Key::new("rootless", K::Bool, G::Experimental, "Run upstream without root").agent().default("false"),
+    Key::new("rootless", K::Bool, G::Experimental, "Run K3s without root").agent().default("false"),
     Key::new("prefer-bundled-bin", K::Bool, G::Experimental, "Prefer the programs that come with k3s to those of the host").agent().default("false"),
     Key::new("docker", K::Bool, G::Experimental, "Use Docker instead of containerd").agent().default("false"),
     Key::new("critical-extra-config", K::Text, G::Experimental, "Text that must be equal on all servers").critical().hidden(),

@@ -127,7 +127,7 @@ fn fence(line: &str) -> Option<Found> {
 fn template(line: &str) -> Option<Found> {
     let is_template = ["{%", "{{"].iter().any(|mark| line.trim_start().starts_with(mark));
     is_template.then(|| {
-        let what = "a line of a template, which nobody has filled in";
+        let what = "a line of a template that was not filled in";
         (indent(line), what.to_owned(), "write what the template stands for".to_owned())
     })
 }
@@ -148,7 +148,7 @@ pub(super) fn look_alike(c: char) -> Option<(&'static str, &'static str)> {
             ("an unusual space", SPACE)
         }
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}' | '\u{feff}' => {
-            ("an invisible character", "remove it, or type the line anew")
+            ("an invisible character", "remove it, or type the line again")
         }
         '\u{ff1a}' => ("a full-width colon", "write an ordinary colon and a space"),
         '\u{ff1d}' => ("a full-width equals sign", "write a colon and a space"),
@@ -337,7 +337,7 @@ fn by_reason(lines: &[&str], complaint: &Complaint) -> Slip {
         return slip(
             place.unwrap_or(*at),
             "a control character".to_owned(),
-            "remove it, or type the line anew",
+            "remove it, or type the line again",
         );
     }
     if let Some((_, at_beginning, what, fix)) = REASONS.iter().find(|row| reason.contains(row.0)) {

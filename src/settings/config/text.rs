@@ -69,7 +69,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NoText> {
 fn zero_byte(text: &str, at: usize) -> NoText {
     let (line, column) = line_and_column(text, at);
     let (found, fix) = if text.bytes().all(|byte| byte == 0) {
-        ("nothing but zero bytes, as a power cut may leave a file", "write the file anew")
+        ("nothing but zero bytes, as a power cut may leave a file", "write the file again")
     } else if at < 2 && text.len() / 3 < text.matches('\0').count() {
         ("UTF-16 without a byte order mark", SAVE)
     } else {

@@ -97,7 +97,7 @@ fn of_name(origin: Origin, name: &str) -> Problem {
     if let Some(key) = founding::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
         return Problem::warning(origin, what)
-            .expected(format!("`{key}`, on which it depends who founds a cluster"))
+            .expected(format!("`{key}`, which decides whether this server bootstraps a cluster"))
             .fix(format!("write `{key}`, or remove the line"));
     }
     if let Some((_, advice)) = RETIRED.iter().find(|(retired, _)| *retired == name) {

@@ -313,8 +313,11 @@ impl Check<'_> {
     fn contradictions(&mut self) {
         if self.boolean("disable-etcd") {
             self.problems.push(
-                Problem::error(self.settings.origin("disable-etcd"), "disable-etcd leaves k3s-server nothing to do")
-                    .fix("run upstream k3s alone on this server, with `datastore-endpoint` naming the others"),
+                Problem::error(
+                    self.settings.origin("disable-etcd"),
+                    "disable-etcd leaves k3s-server nothing to do",
+                )
+                .fix("run K3s alone on this server, with `datastore-endpoint` naming the others"),
             );
         }
         if self.boolean("insecure-http") {
@@ -387,13 +390,13 @@ fn unseen(key: &Key, item: &Item) -> Option<Problem> {
     }
     let problem = |what| Problem::warning(item.origin.clone(), format!("{} {what}", key.name));
     if odd::is_unfilled(&item.text) {
-        return Some(problem("holds a variable that nobody has filled in").fix(UNFILLED));
+        return Some(problem("holds a variable that was not expanded").fix(UNFILLED));
     }
     let name = odd::disguised(&item.text)?;
     let problem = problem("holds a character that looks like another").found(name);
     Some(match odd::cleaned(&item.text).filter(|_| !key.is_secret()) {
         Some(clean) => problem.fix(written(key, item, &clean)),
-        None => problem.fix(format!("type the value of `{}` anew", key.name)),
+        None => problem.fix(format!("type the value of `{}` again", key.name)),
     })
 }
 

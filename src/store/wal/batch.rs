@@ -100,7 +100,7 @@ pub enum Step {
 ///
 /// The field is private and only [`Batcher::finished`] makes a new one, so code that acknowledges a
 /// write takes a `Durable` and cannot be called too early.
-#[must_use = "whoever waits for this write must be told"]
+#[must_use = "the caller that waits for this write must be told"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Durable(WriteSeq);
 
@@ -234,8 +234,8 @@ impl Batcher {
     /// The writer starts on records up to `last`. If `rest_bytes` remain, because they do not fit
     /// the frame, they follow without lingering: they have waited long enough.
     pub fn started(&mut self, now: Instant, last: WriteSeq, rest_bytes: u64) {
-        assert!(self.in_flight.is_none(), "a second barrier while one is in flight");
-        assert!(self.durable.0 < last, "barrier for {last}, which is durable");
+        assert!(self.in_flight.is_none(), "a second fsync while one is in flight");
+        assert!(self.durable.0 < last, "fsync for {last}, which is durable");
         let urgent = self.pending.map_or(0, |pending| pending.urgent);
         self.pending = (0 < rest_bytes).then_some(Pending {
             waiting_since: Some(now),
@@ -250,7 +250,7 @@ impl Batcher {
     /// The running fsync returned success.
     pub fn finished(&mut self, now: Instant) -> Durable {
         let Some(in_flight) = self.in_flight.take() else {
-            unreachable!("a barrier returned that this batcher never started");
+            unreachable!("an fsync returned that this batcher never started");
         };
         let took = now.saturating_duration_since(in_flight.since);
         let waiting = self.pending.map_or(0, |pending| pending.urgent);

@@ -347,7 +347,7 @@ pub(super) struct Batch {
 /// What the writer does next.
 #[expect(
     clippy::large_enum_variant,
-    reason = "moved once per barrier, and a box would be allocated per barrier"
+    reason = "moved once per fsync, and a box would be allocated per fsync"
 )]
 pub(super) enum Next {
     Write(Batch),

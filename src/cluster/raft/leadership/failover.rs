@@ -162,7 +162,7 @@ impl LeaderMonitor {
                         tracing::info!(leader = %lost.node, "the leader's {how} is gone");
                     } else {
                         // A lone survivor finds that again and again; `quorum_loss` says it once.
-                        tracing::debug!(leader = %lost.node, "the leader's {how} is gone; nobody follows");
+                        tracing::debug!(leader = %lost.node, "the leader's {how} is gone; no successor was elected");
                     }
                 }
             }

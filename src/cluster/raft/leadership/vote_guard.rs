@@ -76,7 +76,7 @@ pub(in crate::raft) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>) {
         }
         if !caught_up {
             tracing::warn!(
-                "nobody with the entries that this node led to was heard for {} s: it stands for election without them",
+                "no candidate with the entries that this node led to was heard for {} s: it stands for election without them",
                 waited.as_secs()
             );
         }

@@ -58,7 +58,7 @@ impl fmt::Display for Operation {
         f.write_str(match self {
             Self::Read => "reading the state file",
             Self::Write => "writing the state file",
-            Self::Sync => "the barrier on the state file",
+            Self::Sync => "the fsync of the state file",
             Self::Map => "writing the state file's map",
             Self::Replace => "replacing the state file",
         })
