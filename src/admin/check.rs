@@ -1,4 +1,5 @@
-//! `check`: whether a server with this configuration would be let in, before anything is restarted.
+//! `check`: whether a server with this configuration would start and be admitted, without a
+//! restart.
 //!
 //! Compared with the first of these that there is: a cluster named on the command line, the running
 //! server of this host, the datastore on its disk (and, if that differs, another member: the disk

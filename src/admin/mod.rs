@@ -1,5 +1,5 @@
-//! Commands for a person at a server: the membership, which flags the cluster agreed on, and
-//! whether this one fits.
+//! The operator's commands: status, members, critical flags, backups, and the check of a
+//! configuration.
 //!
 //! # Shape
 //!
@@ -89,7 +89,7 @@ pub enum AdminError {
     /// It would wait for a quorum that is not there.
     #[error("nothing was changed: {why}")]
     Waits {
-        /// For whom, and since when.
+        /// For which servers, and since when.
         why: String,
         /// What helps.
         remedy: String,

@@ -104,7 +104,7 @@ pub fn run(
     })?
 }
 
-/// A server without a vote does not tell who the members are, as in etcd.
+/// A server without a vote does not list the members, as in etcd.
 async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), AdminError> {
     let channel = connection.open().await?;
     let mut client = AdminClient::new(channel.clone());

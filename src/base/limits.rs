@@ -1,5 +1,5 @@
-//! Bounds that several modules share, with the relations between them checked at compile time. A
-//! bound of one module stands there.
+//! Limits that several modules share, with the relations between them checked at compile time. A
+//! limit of only one module is defined there.
 
 use std::time::Duration;
 

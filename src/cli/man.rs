@@ -1,5 +1,4 @@
-//! Writes the man pages from what the program itself goes by: the parser, the table of keys, the
-//! object on D-Bus.
+//! Generates the man pages from the parser, the table of keys and the D-Bus object.
 //!
 //! They are in `man/`, ready to be packaged; `UPDATE_EXPECT=1 cargo test man` writes them again,
 //! and without that the test fails when one has gone stale. No date is in them, so a build can be

@@ -1,4 +1,4 @@
-//! What surrounds the process: arguments, variables, host.
+//! The process's environment: arguments, variables, host.
 
 use std::ffi::OsString;
 use std::net::IpAddr;

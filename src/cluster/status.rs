@@ -4,9 +4,9 @@
 //! # Shape
 //!
 //! [`NodeStatus`] costs little and reads no store, so it can be looked at whenever something
-//! changes. [`Stored`] is what the store adds. Both are facts; each of those who show them has its
-//! own units and sentences. That writes wait is said in one sentence everywhere: [`Outage`], also
-//! of a server that does not take part yet.
+//! changes. [`Stored`] is what the store adds. Both are facts; each of the places that show them
+//! has its own units and sentences. That writes wait is said in one sentence everywhere:
+//! [`Outage`], also of a server that does not take part yet.
 //!
 //! # Invariants
 //!
@@ -119,7 +119,7 @@ impl Outage {
         Self { since, voters: voters().count(), silent }
     }
 
-    /// In one line: that writes wait, for whom, and since when.
+    /// In one line: that writes wait, for which servers, and since when.
     pub fn sentence(&self, clock: &dyn Clock) -> String {
         // By the clock of now: it may have been set since.
         let ago = clock.now().saturating_duration_since(self.since);

@@ -1,4 +1,4 @@
-//! The Admin service: what our own commands need and etcd's API has no word for.
+//! The Admin service: the RPCs that our own commands need and etcd's API lacks.
 //!
 //! On port 2379, so every caller has a client certificate of the cluster and may read and write
 //! everything anyway.
@@ -7,7 +7,7 @@
 //!
 //! - A changed flag is one compare-and-set in the log: two operators at once do not undo each
 //!   other.
-//! - Every change, and every refused one, is said in the journal with who asked for it.
+//! - Every change, and every refused one, is said in the journal with the client that asked for it.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 

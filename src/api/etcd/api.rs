@@ -1,4 +1,4 @@
-//! What every service needs: deadlines, read barriers, headers and the way to propose.
+//! What every service needs: deadlines, read barriers, response headers and proposals.
 
 use std::fmt;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub struct Api {
     compacting: Arc<Mutex<()>>,
 }
 
-/// Who asks, and until when the answer is of use.
+/// The caller, and until when the answer is of use.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
@@ -134,7 +134,7 @@ impl Api {
         &self.compacting
     }
 
-    /// Who asks. A request that came over no connection of ours has an account of its own.
+    /// The caller. A request that came over no connection of ours has an account of its own.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Call {
         let account = request.extensions().get::<Account>().cloned();
         Call {

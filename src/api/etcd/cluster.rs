@@ -1,7 +1,7 @@
-//! The Cluster service: who is a member.
+//! The Cluster service: lists and changes the members.
 //!
 //! What can be seen in the member list is refused here, in etcd's words; the change itself is the
-//! assembly's ([`super::Membership`]), which also knows who is healthy.
+//! assembly's ([`super::Membership`]), which also knows which member is healthy.
 
 use std::time::Instant;
 

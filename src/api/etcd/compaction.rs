@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Nothing above the asked revision is compacted, and nothing at all if the request is refused.
-//! - Who stops waiting ends nothing.
+//! - It goes on when the caller stops waiting.
 
 use std::time::Duration;
 

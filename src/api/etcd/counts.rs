@@ -82,7 +82,7 @@ impl Counts {
             return;
         }
         let mut ranges = self.lock();
-        // An older count is of use only to who asks for the past.
+        // An older count is of use only to a call that asks for the past.
         ranges.retain(|known| {
             known.start != start || known.end != end || counted.revision < known.counted.revision
         });

@@ -124,7 +124,7 @@ impl ElectionService {
     }
 }
 
-/// Follows who leads: each leader's key from the value it had when found until it is deleted.
+/// Follows the leadership: each leader's key from the value it had when found until it is deleted.
 struct Observer {
     api: Api,
     caller: Account,

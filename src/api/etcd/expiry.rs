@@ -10,7 +10,7 @@
 //!   the term where the entry is appended. A plain proposal would be carried to the node that leads
 //!   by then, which may have renewed the lease. An entry of A in T that is committed at all stands
 //!   in the log of every later leader before that one's first own entry.
-//! - *A renewal is answered only by the leader of a term who was confirmed after it was asked*
+//! - *A renewal is answered only by the leader of a term that was confirmed after it was asked*
 //!   ([`Node::leads_in`], which also waits until everything committed before is applied). So a
 //!   later leader's renewal comes after any revocation that A got into the log: the lease is gone
 //!   then, and the answer is 0. And A's renewal comes before the election of the next leader, B.
@@ -100,7 +100,7 @@ pub struct Leases {
     clock: Arc<dyn Clock>,
     /// Wakes the expiry task.
     due: Notify,
-    /// Tells those who wait for the end of a revocation.
+    /// Tells the calls that wait for the end of a revocation.
     changes: watch::Sender<()>,
     counters: Counters,
 }

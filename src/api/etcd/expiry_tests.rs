@@ -85,7 +85,7 @@ impl Cluster {
         self.settle().await;
     }
 
-    /// A member leads from now on. Who led before is told later, or never.
+    /// A member leads from now on. The former leader is told later, or never.
     async fn elect(&self, number: usize, term: u64) {
         self.log().leader = Some((number, Term::new(term)));
         let status = Status { role: Role::Leader, term: Term::new(term), ..Status::default() };

@@ -1,9 +1,10 @@
-//! Stands before every service: refuses removed servers' certificates and calls that this node may
-//! not answer now, passes what is not gRPC to the pages, and words transport errors as etcd does.
+//! The filter in front of every service: refuses removed servers' certificates and calls that this
+//! node may not answer now, routes plain HTTP to the metrics and health pages, and words transport
+//! errors as etcd does.
 //!
 //! A client certificate belongs to the server that made it. With that server removed it opens
-//! nothing any more, on any member: who takes a card out of the cluster because it is lost means
-//! what is on it, too.
+//! nothing any more, on any member: an operator who takes a card out of the cluster because it is
+//! lost means what is on it, too.
 
 use std::convert::Infallible;
 use std::sync::Arc;

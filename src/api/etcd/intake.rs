@@ -112,7 +112,7 @@ impl Lane {
     }
 }
 
-/// A place among those who wait, left when dropped.
+/// A place among the calls that wait, left when dropped.
 struct Place(Arc<AtomicUsize>);
 
 impl Place {

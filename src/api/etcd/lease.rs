@@ -29,14 +29,14 @@ use k3s_server_store::mvcc::ReadTxn;
 /// What etcd answers for the remaining time of a lease that is not there.
 const NO_SUCH_LEASE: i64 = -1;
 
-/// Rest before it is asked again who answers for leases, unless that changes sooner.
+/// Rest before it is asked again which node answers for leases, unless that changes sooner.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// See the module documentation.
 #[derive(Debug)]
 pub(super) struct LeaseService(pub(super) Api);
 
-/// Who answers for leases now.
+/// Which node answers for leases now.
 enum LeaseHost {
     Here,
     There(NodeId),

@@ -1,4 +1,4 @@
-//! Sends lists whose keys the store has encoded already: only what stands around them is added.
+//! Sends lists whose keys the store has encoded already: only the surrounding fields are added.
 //!
 //! # Invariants
 //!

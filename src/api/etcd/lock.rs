@@ -16,7 +16,8 @@ use k3s_server_base::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest,
 #[derive(Debug)]
 pub(super) struct LockService(pub(super) Api);
 
-/// Joins the queue, or finds the caller's entry in it, and asks in the same breath who is first.
+/// Joins the queue, or finds the caller's entry in it, and asks in the same transaction which key
+/// is first.
 fn join(queue: &Queue, key: &Bytes, lease: i64) -> pb::TxnRequest {
     let first = op(Op::RequestRange(queue.first()));
     pb::TxnRequest {

@@ -104,7 +104,7 @@ impl Api {
     }
 
     async fn hash_kv(&self, at: i64, call: &Call) -> Result<pb::HashKvResponse, Status> {
-        // Who asks compares members, so each first catches up with what was answered to clients.
+        // The caller compares members, so each first catches up with what was answered to clients.
         // One that cannot is asked for what it has, as in etcd: then there is something to find
         // out.
         let patience = call.deadline.min(self.now() + HASH_PATIENCE);

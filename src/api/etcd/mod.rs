@@ -127,7 +127,7 @@ fn usize_from(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Changes who is a member. The caller has checked what can be seen in the member list.
+/// Changes the membership. The caller has checked what can be seen in the member list.
 pub trait Membership: Send + Sync + 'static {
     /// Makes a new member with these peer URLs and returns it.
     fn add(

@@ -1,4 +1,4 @@
-//! Reads the time that a gRPC client says it will wait.
+//! Parses the deadline of a gRPC call (`grpc-timeout`).
 
 use std::time::Duration;
 

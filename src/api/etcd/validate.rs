@@ -1,5 +1,4 @@
-//! Refuses requests that are wrong in themselves, with etcd's answer and in etcd's order, before
-//! anything is done.
+//! Refuses malformed requests, with etcd's errors and in etcd's order, before anything is done.
 //!
 //! Pure: a request goes in, an answer or nothing comes out. What depends on the store (does the
 //! lease exist, is the revision compacted) is decided where the request is applied.

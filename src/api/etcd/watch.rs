@@ -1,4 +1,5 @@
-//! The Watch service: one task a stream carries requests to the hub and messages to the client.
+//! The Watch service: one task for each stream carries requests to the hub and messages to the
+//! client.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,5 @@
-//! Checks that log, state and identity in a data directory are one node's, of one time.
+//! Checks that log, state and identity in a data directory belong to the same node and the same
+//! point in time.
 //!
 //! A part that was lost, copied or restored alone looks healthy by itself. To go on with it would
 //! forget acknowledged writes, or a vote, unnoticed.

@@ -1,4 +1,4 @@
-//! What a node keeps on disk: opened, checked, read and put right here, and nowhere else.
+//! A node's data directory: it is opened, checked, inspected and repaired here, and nowhere else.
 //!
 //! # Shape
 //!

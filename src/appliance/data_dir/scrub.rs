@@ -1,5 +1,5 @@
-//! Reads the whole state and the closed log on the card once a week, so that rot is found while
-//! there are copies.
+//! Reads the whole state and the closed log once a week, so that bit rot is found while other
+//! servers have copies.
 //!
 //! Damage in data that is never read goes unnoticed until that is the last copy. A checksum is only
 //! worth something if it is looked at.

@@ -1,5 +1,5 @@
-//! Lets a node that is alone go on with a damaged log, where the state has all that the damage can
-//! have hidden.
+//! Lets the only voter go on with a damaged log, if the state has everything that the damage may
+//! hide.
 //!
 //! A damaged log may have forgotten a vote, or entries that it acknowledged. A node with peers must
 //! not go on with it: they have what it lost, and it joins again under a new id. A single voter has
@@ -82,7 +82,7 @@ pub fn plan(
         Ok(view) => view,
         Err(error) => return Ok(Err(NoStartOver::State(error))),
     };
-    // An empty state does not know who votes.
+    // An empty state does not know the voters.
     let Some(covered) = view.applied() else { return Ok(Err(NoStartOver::EmptyState)) };
     if !is_alone(&view, identity) {
         return Ok(Err(NoStartOver::OtherVoters));

@@ -1,4 +1,4 @@
-//! What the datastore lives on, and what follows from it.
+//! Detects the storage medium, and derives the write timings from it.
 //!
 //! # Shape
 //! [`medium_of`] looks the block device up in sysfs; [`tuning`] is a table. A value the operator

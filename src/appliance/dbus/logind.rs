@@ -1,4 +1,5 @@
-//! Gets this node out of the way before the machine goes down.
+//! Hands leadership over and makes a checkpoint before the host shuts down, under logind's delay
+//! lock.
 //!
 //! logind waits for the holders of a delay lock, up to `InhibitDelayMaxSec=` (5 s by default),
 //! before it stops anything. In that time another server takes over and what is in memory goes to

@@ -1,4 +1,4 @@
-//! What systemd does with a unit: K3s' `k3s.service`, or our own.
+//! Asks systemd for the state of a unit: `k3s.service`, or our own.
 //!
 //! K3s that keeps its own embedded etcd listens on the same ports as we do. Beside it there is
 //! nothing to start, and trying again every few seconds only fills the journal: the operator has to

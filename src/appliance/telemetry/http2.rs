@@ -1,4 +1,4 @@
-//! Says in our words what HTTP/2's library says of clients.
+//! Translates the `h2` library's log lines about clients into messages for an operator.
 //!
 //! `h2` refuses some requests before our code sees them, and has no setting for that. All that is
 //! left of it is a line of the library's own, which tells an operator nothing, or is not written at

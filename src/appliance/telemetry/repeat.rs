@@ -1,4 +1,4 @@
-//! Writes a line that repeats itself a few times, and then once a minute how often it was.
+//! Limits repeated log lines: the first few are written, then one count a minute.
 //!
 //! A peer that is gone, a client with a wrong certificate, a card that pauses: each can say the
 //! same thing several times a second for days. On a board whose journal is on the card that is

@@ -1,4 +1,4 @@
-//! Accounts of this host: what another one may read, and what lets this one read a file.
+//! User accounts of this host: whether one may read a file, and the commands that grant it access.
 //!
 //! `check` is often run as root, who reads everything, for a service that has an account of its
 //! own.
@@ -42,7 +42,7 @@ impl Account {
         User::from_name(name).ok().flatten().map(Self::of)
     }
 
-    /// Who owns this file or directory.
+    /// The account that owns this file or directory.
     pub fn owner(path: &Path) -> Option<Self> {
         let owner = std::fs::metadata(path).ok()?.uid();
         User::from_uid(Uid::from_raw(owner)).ok().flatten().map(Self::of)
@@ -54,7 +54,7 @@ impl Account {
         Self { name: user.name, group, user: user.uid, group_id: user.gid }
     }
 
-    /// Whether it is the one who runs this process, or reads as much.
+    /// Whether it is the one that runs this process, or reads as much.
     pub fn is_own(&self) -> bool {
         self.user.is_root() || self.user == Uid::effective()
     }
@@ -94,8 +94,8 @@ impl Account {
     }
 }
 
-/// Goes on as whom a directory belongs to, if that is not root and this process is. What a command
-/// of root's leaves there the server could not read, and its user could lead root astray there.
+/// Goes on as the owner of a directory, if that is not root and this process is. What a command of
+/// root's leaves there the server could not read, and its user could lead root astray there.
 pub fn become_owner(of: &Path) -> io::Result<()> {
     let owner = match std::fs::metadata(of) {
         Ok(found) => found,

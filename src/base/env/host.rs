@@ -43,7 +43,8 @@ pub fn written_bytes() -> u64 {
 #[derive(Debug)]
 pub struct HostDisk;
 
-/// Who closes a removed file gives its blocks back, and may wait for the file system's journal.
+/// The process that closes a removed file gives its blocks back, and may wait for the file system's
+/// journal.
 #[derive(Debug)]
 struct HostFile {
     file: BlockingDrop<File>,

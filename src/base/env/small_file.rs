@@ -1,5 +1,4 @@
-//! Reads and replaces the small files of a data directory: each is always the old one or the new
-//! one, whole.
+//! Reads and atomically replaces the small files of a data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Which thread does what: one runs all tasks, and a task that waits or works for long leaves it.
+//! The threading model: one thread runs all tasks, and a task that blocks or computes for long
+//! leaves it.
 //!
 //! A write passes a dozen tasks, each for some microseconds. With several workers each of these
 //! steps wakes another thread, which costs more than the step. And a few workers are no protection

@@ -1,5 +1,5 @@
-//! Remembers for the status what the journal said, because the status is often read without it: the
-//! last error, and a notice that holds for as long as the server runs.
+//! Keeps two log messages for `status`, which is often read without the journal: the last error,
+//! and a notice that holds for as long as the server runs.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;

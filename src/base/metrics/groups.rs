@@ -1,4 +1,4 @@
-//! The handles that their owners count into, with the name and help text of each metric.
+//! The metrics that other modules update, with the name and help text of each.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -1,5 +1,4 @@
-//! How gRPC messages become bytes and back: tonic's own way, with buffers of the size that messages
-//! have.
+//! The gRPC codec: tonic's encoding, with buffers sized to each message.
 //!
 //! tonic begins every call and stream with 8 KiB for what it reads and as much for what it writes.
 //! Most messages have a few hundred bytes, and allocators have a fast path for what is that small.

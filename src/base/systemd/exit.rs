@@ -1,4 +1,4 @@
-//! Exit statuses: what systemd and scripts are told by the end of a process.
+//! The exit statuses, for systemd and scripts.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Says how far the daemon has come, in a small file that outlives it.
+//! Records the daemon's start-up phase in a small file that outlives the process.
 //!
 //! `k3s-server health` decides with it whether a new release may stay, and `status` tells it when
 //! port 2379 does not answer. It is in the runtime directory (`$RUNTIME_DIRECTORY`, below `/run`):

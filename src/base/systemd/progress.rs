@@ -1,4 +1,4 @@
-//! Asks systemd for more time while a start or a stop gets somewhere.
+//! Extends systemd's timeout while a start or a stop makes progress.
 //!
 //! The unit has no limit for the start, but the operator may set one, and stopping has one. Work
 //! that takes long here (replaying a log, importing a datastore, a resync, a last checkpoint on a

@@ -1,4 +1,4 @@
-//! Which card and board bear this node, and whether the data was elsewhere before.
+//! Records the hardware ids of card and board, and notices when the data has moved to others.
 //!
 //! Evidence for people, and nothing else. Whether this node may go on is decided by what the others
 //! remember of it ([`start_check`](crate::start_check)), which also holds where hardware has no

@@ -1,4 +1,4 @@
-//! What the join door gives to a node that has proved that it knows the token.
+//! The credentials that a node gets once it has proved that it knows the token.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Finds and connects to servers that this one wants to join: what `peers` does, in the words of
+//! Resolves and connects to the servers that this one wants to join: an adapter from `peers` to
 //! `join`.
 
 use std::io;

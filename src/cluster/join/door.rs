@@ -1,5 +1,4 @@
-//! Answers at the door: the Join service, which any member offers to nodes that have nothing but
-//! the token.
+//! The Join service (the *door*), which every member offers to nodes that have only the token.
 //!
 //! # Shape
 //!

@@ -1,5 +1,4 @@
-//! Takes a server that has nothing but a token through the door of a cluster, and back with its
-//! credentials.
+//! The joining side: proves the token to a member, and gets the cluster's credentials.
 //!
 //! # Shape
 //!
@@ -101,7 +100,7 @@ pub struct Stranger {
 pub trait Dial: Send + Sync {
     /// The addresses of a host.
     fn resolve(&self, host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>>;
-    /// Connects, without a check of who answers.
+    /// Connects, without checking which server answers.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>>;
 }
 

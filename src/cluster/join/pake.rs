@@ -1,5 +1,5 @@
-//! Proves to each other that both sides know the password, and agrees on a key, without either
-//! showing it.
+//! Password-authenticated key exchange: both sides prove that they know the password, and agree on
+//! a key, without sending it.
 //!
 //! SPAKE2 gives both sides a key that is equal only if their passwords are. Two confirmations then
 //! prove it, the joiner's first. An attacker in between can try one password per attempt, on-line,

@@ -1,4 +1,4 @@
-//! Sockets on which the process before this one listened, handed on by systemd.
+//! Listening sockets of the previous process, passed on by systemd.
 //!
 //! A Go client that is refused once tries again after a second, so a restart of 50 ms would cost
 //! Kubernetes that second. While systemd holds the socket, a connection waits for the next process

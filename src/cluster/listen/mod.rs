@@ -66,7 +66,7 @@ pub use places::{Caps, Place, Places};
 /// A client has this long to finish its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When a port is closed, those who are in the middle of their handshake have this long. The
+/// When a port is closed, connections that are in the middle of their handshake have this long. The
 /// server's shutdown waits for them.
 const COMING_THROUGH: Duration = Duration::from_millis(200);
 
@@ -364,7 +364,7 @@ impl Stream for Incoming {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match ready!(self.receiver.poll_recv(cx)) {
             Some(connection) => Poll::Ready(Some(Ok(connection))),
-            // Behind a closed door. Who serves the connections decides when that ends.
+            // Behind a closed door. The code that serves the connections decides when that ends.
             None => Poll::Pending,
         }
     }
@@ -378,7 +378,7 @@ pub struct Door {
 }
 
 impl Door {
-    /// Accepts no more connections, and returns when those who were in the middle of it have come
+    /// Accepts no more connections, and returns when those that were in the middle of it have come
     /// through: a client whose connection is cut there waits a second before it tries again.
     pub async fn close(self) {
         self.closing.send_replace(true);

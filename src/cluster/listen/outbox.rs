@@ -75,8 +75,8 @@ impl Outbox {
         if BYTES_MAX <= self.bytes.len() {
             match self.poll_empty(to, cx) {
                 Poll::Ready(done) => done?,
-                // The client takes it slowly. Who watches the connection sees that only by what is
-                // taken here.
+                // The client takes it slowly. The task that watches the connection sees that only
+                // by what is taken here.
                 Poll::Pending if FRAME_BYTES <= self.written => {
                     self.bytes.drain(..self.written);
                     self.written = 0;

@@ -1,4 +1,4 @@
-//! What each side says of itself in the headers of every call, and whether the two fit together.
+//! The headers that each side sends with every call, and whether the two are compatible.
 //!
 //! The certificate proves which node it is. The rest a node can only claim: which release it runs,
 //! which messages it reads, which start of the process this is. HTTP/2 sends headers that do not

@@ -1,5 +1,5 @@
-//! Notices that the process of another node has ended or that its host is off, before its silence
-//! tells.
+//! Detects that a peer's process has ended or that its host is off, sooner than the election
+//! timeout would.
 //!
 //! A process that ends takes all its connections with it, and its host refuses new ones. A process
 //! that hangs or waits for a busy processor does neither: its host still takes connections in for

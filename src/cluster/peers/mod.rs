@@ -1,4 +1,5 @@
-//! Carries messages between nodes: over mutual TLS on port 2380, wherever the nodes are today.
+//! Carries messages between nodes, over mutual TLS on port 2380, and follows their changes of
+//! address.
 //!
 //! # Shape
 //!

@@ -1,4 +1,5 @@
-//! The answering side: the caller's identity, whether it is heard, and what it wants.
+//! The answering side: identifies the caller, decides whether it is accepted, and dispatches its
+//! request.
 
 use std::net::SocketAddr;
 use std::pin::Pin;

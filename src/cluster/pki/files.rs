@@ -1,4 +1,4 @@
-//! Reads and writes the files, so that each is always either the old one or the new one.
+//! Reads the files of keys and certificates, and replaces them atomically.
 //!
 //! Written under a temporary name, synced, renamed, directory synced: a power cut leaves at most a
 //! temporary file, which the next start removes.

@@ -37,7 +37,7 @@ use super::{Identity, Role, WrongIdentity};
 /// gRPC's protocol name; what is spoken behind TLS.
 const ALPN_H2: &[u8] = b"h2";
 
-/// For those who only look at `/health`, or at metrics.
+/// For clients that only look at `/health`, or at metrics.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// Asks port 2380 for the service that nodes without a certificate may use, and for nothing else.

@@ -17,7 +17,7 @@ use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today
 /// How often numbers in the sentence are renewed.
 const RENEW: Duration = Duration::from_secs(10);
 
-/// `systemctl status`: who this node is at the moment, and how its card does.
+/// `systemctl status`: this node's role at the moment, and how its card does.
 fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     let status = &node_status.status;
     let voters = status.voters();
@@ -95,7 +95,7 @@ fn announce_leader(status: &Status, had_one: bool) {
     }
 }
 
-/// For whom writes wait, as often as that changes, and that they go on.
+/// For which servers writes wait, as often as that changes, and that they go on.
 fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
     match (before, now) {
         (None, None) => {}

@@ -1,4 +1,4 @@
-//! Tells a port that K3s holds with its embedded etcd from one that another program holds.
+//! Finds out whether K3s' embedded etcd holds a port, or another program.
 
 use crate::server::error::RunError;
 use k3s_server_appliance::dbus;

@@ -1,5 +1,5 @@
-//! Refuses a start whose critical flags differ before anything is opened, so that nothing is
-//! touched, where that is certain.
+//! Refuses a start whose critical flags certainly differ from the cluster's, before anything is
+//! opened.
 //!
 //! | the record that was seen last | then |
 //! |---|---|

@@ -1,5 +1,4 @@
-//! Says for whom a server waits that has everything of its own in order, and does not take part
-//! yet.
+//! Reports which peers a starting server waits for.
 //!
 //! After a power cut that may last for hours, and what helps is a matter of seconds if the operator
 //! is told.
@@ -23,7 +22,7 @@ use k3s_server_cluster::status::Outage;
 /// Servers that boot together find each other within this.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often is looked who is there.
+/// How often it is checked which peers answer.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Those with a vote, and the way to them.

@@ -1,6 +1,6 @@
-//! Writes down who the members are and where they were last heard, beside the data: a server whose
-//! state is damaged has to find the peers that resynchronise it, and one that was switched off has
-//! to find those who moved before the cluster could agree on it.
+//! Writes the members and their last known addresses to a file beside the data: a server with a
+//! damaged state has to find the peers that resynchronise it, and one that was switched off has to
+//! find those that moved before the cluster could record it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -41,8 +41,9 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
     }
 }
 
-/// Calls members that do not answer as who they were: one that has a new card bootstraps a second
-/// cluster otherwise. Its file may have a token from before a rotation, so each has its turn.
+/// Calls members that do not answer under their old identity: one that has a new card bootstraps a
+/// second cluster otherwise. Its file may have a token from before a rotation, so each has its
+/// turn.
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
     let dial: Arc<dyn Dial> = Arc::new(Network);
     for round in 0_usize.. {

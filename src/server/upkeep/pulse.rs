@@ -1,5 +1,4 @@
-//! Feeds systemd's watchdog for as long as the process gets somewhere, from its first second to its
-//! last.
+//! Feeds systemd's watchdog for as long as the process makes progress, from its start to its end.
 //!
 //! | there is | then |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Answers other nodes: every question goes where its answer is.
+//! Dispatches the requests of other nodes to the modules that answer them.
 //!
 //! Hello is answered as soon as log and state are open, because a whole cluster may be starting;
 //! everything else when this node takes part.

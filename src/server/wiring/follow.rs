@@ -1,4 +1,4 @@
-//! Passes applied entries on to the watch hub, the lease clocks, and who reads ahead.
+//! Passes applied entries on to the watch hub, the lease clocks, and the read-ahead.
 
 use std::sync::Arc;
 

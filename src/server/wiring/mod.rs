@@ -1,5 +1,5 @@
-//! What one module asks of the others, answered with the parts of a running node: one trait or
-//! question a file.
+//! Implements the traits by which one module asks for the work of others, with the parts of a
+//! running node: one trait to a file.
 
 pub(super) mod defragment;
 pub(super) mod dispatch;

@@ -47,7 +47,7 @@ impl fmt::Debug for Source {
     }
 }
 
-/// The file to read and who chose it.
+/// The file to read and what chose it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Choice {
     Nothing,

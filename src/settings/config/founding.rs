@@ -1,5 +1,5 @@
-//! Recognises names that are no keys, but were probably meant for one that decides who bootstraps a
-//! cluster.
+//! Recognises unknown names that are probably misspellings of a key that decides between bootstrap
+//! and join.
 //!
 //! K3s skips what it does not know. Where that is `sever: https://pi-1:6443`, the server begins a
 //! cluster of its own, which shows only when pods are missing. So a first start waits until such a

@@ -88,7 +88,7 @@ pub enum Repeat {
     Split,
 }
 
-/// Who acts on a key.
+/// Which program acts on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// This daemon only.
@@ -183,7 +183,7 @@ pub struct Key {
     pub group: Group,
     /// Must be equal on all servers.
     pub critical: bool,
-    /// Who acts on it.
+    /// Which program acts on it.
     pub role: Role,
     /// Whether `k3s agent` takes it, too.
     pub agent: bool,

@@ -1,5 +1,5 @@
-//! THE table of keys. Parser, help, environment, merge, completion and the example file all read
-//! it.
+//! The one table of keys. Parser, help, environment, merge, completion and the example file all
+//! read it.
 //!
 //! A key of the configuration file, a long flag and a row here are the same thing; to add one, add
 //! a row and run the tests, which say what else must follow (`config.example.yaml`).

@@ -24,7 +24,7 @@ use super::yaml::{self, Entry, Scalar, Value};
 pub struct Item {
     /// Text as K3s would pass it on.
     pub text: String,
-    /// Who wrote it.
+    /// Where it was written.
     pub origin: Origin,
 }
 
@@ -53,7 +53,7 @@ pub struct Assignment {
 pub struct Layer {
     /// In the order of the file.
     pub assignments: Vec<Assignment>,
-    /// Lines without effect that may have been meant to decide who bootstraps a cluster.
+    /// Lines without effect that may have been meant to decide which server bootstraps a cluster.
     pub doubts: Problems,
 }
 

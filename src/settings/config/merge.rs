@@ -77,7 +77,7 @@ impl Settings {
         self.items(name).last().filter(|item| !item.text.is_empty())
     }
 
-    /// Who set the key; the last one of several.
+    /// Where the key was set; the last one of several.
     pub fn origin(&self, name: &str) -> Origin {
         self.items(name).last().map_or(Origin::Default, |item| item.origin.clone())
     }

@@ -152,7 +152,7 @@ impl Config {
         kinds::boolean(self.text(name)).unwrap_or(false)
     }
 
-    /// Who set a key.
+    /// Where a key was set.
     pub fn origin(&self, name: &str) -> Origin {
         self.settings.origin(name)
     }
@@ -184,7 +184,7 @@ impl Config {
     }
 
     /// What keeps a server from its first start, and only is a warning later: lines that may have
-    /// been meant to decide who bootstraps a cluster, and do not.
+    /// been meant to decide which server bootstraps a cluster, and do not.
     pub const fn doubts(&self) -> &Problems {
         &self.doubts
     }

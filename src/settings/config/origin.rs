@@ -20,7 +20,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// Who set a value. Ordered as messages are sorted: files by line, then the rest.
+/// Where a value was set. Ordered as messages are sorted: files by line, then the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// A line of a configuration file.

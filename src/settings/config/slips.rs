@@ -1,4 +1,4 @@
-//! Finds what the operator really typed where YAML sees nonsense.
+//! Explains YAML syntax errors by the typing mistake that probably caused them.
 //!
 //! A YAML reader complains about the line where it gave up, in words about its own insides. What
 //! people got wrong is usually one of a few things, on that line or where the reader began to go

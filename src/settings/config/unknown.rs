@@ -3,9 +3,9 @@
 //!
 //! # Invariants
 //!
-//! - Such a line is a warning, as in K3s, unless it may have been meant to decide who bootstraps a
-//!   cluster ([`founding`]). Then it is also among the doubts that keep a server from its first
-//!   start.
+//! - Such a line is a warning, as in K3s, unless it may have been meant to decide which server
+//!   bootstraps a cluster ([`founding`]). Then it is also among the doubts that keep a server from
+//!   its first start.
 
 use super::founding;
 use super::keys::{KEYS, RETIRED, find_any};

@@ -35,7 +35,7 @@ pub enum Start {
 pub struct DatastoreArgument {
     /// Its key.
     pub name: &'static str,
-    /// Who wrote it.
+    /// Where it was written.
     pub origin: Origin,
 }
 

@@ -1,6 +1,6 @@
-//! Decides at every door of the cluster whether a server's flags open it.
+//! Compares a server's critical flags with the cluster's, at bootstrap, join and start.
 //!
-//! | door | compared | with |
+//! | when | compared | with |
 //! |---|---|---|
 //! | bootstrap | nothing: the flags become the record | |
 //! | a start | own configuration | the record as a quorum has it; while there is none, the start goes on |
@@ -15,7 +15,8 @@
 //!
 //! # Not here
 //!
-//! Changing a flag on purpose: [`super::change`]. Who asks whom, and when: `join` and `server`.
+//! Changing a flag on purpose: [`super::change`]. Which node asks which, and when: `join` and
+//! `server`.
 
 use bytes::Bytes;
 use thiserror::Error;

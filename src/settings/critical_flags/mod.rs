@@ -22,8 +22,8 @@
 //!
 //! # Not here
 //!
-//! When to compare and whom to ask (`join`, `server`), the commands that show and change flags
-//! (`etcd`, `admin`).
+//! When to compare and which node to ask (`join`, `server`), the commands that show and change
+//! flags (`etcd`, `admin`).
 
 pub mod matching;
 

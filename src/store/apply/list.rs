@@ -1,5 +1,4 @@
-//! Ranges in the bytes that their clients get, for answers that may be long: each value is copied
-//! once, from its page into the answer.
+//! Encodes long ranges for their clients: each value is copied once, from its page into the answer.
 
 use std::panic::resume_unwind;
 use std::thread;

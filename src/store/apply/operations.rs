@@ -1,4 +1,4 @@
-//! Counts what a reply says was done; for metrics.
+//! Counts the operations in a reply, for metrics.
 
 use std::ops::AddAssign;
 

@@ -1,4 +1,4 @@
-//! The clockwork of leases; see the module documentation of [`crate::lease`].
+//! The timers of leases; see the module documentation of [`crate::lease`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};

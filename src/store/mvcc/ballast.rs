@@ -1,4 +1,5 @@
-//! Keeps room on the card for the day it is full: a file that can be given back, and the rule when.
+//! Reserves room for the day when the card is full: a ballast file, and the rule for when it is
+//! released.
 //!
 //! The log is preallocated, so a full card does not touch it. The state file grows when it is
 //! written, and the very commands that make room (deletes, compaction) have to be written first.

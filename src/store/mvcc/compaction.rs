@@ -1,4 +1,5 @@
-//! Forgets history: of every key, what lies before its newest change at the compacted revision.
+//! Compaction: removes, of every key, the revisions before its newest change at the compacted
+//! revision.
 //!
 //! Each record names its predecessor, so walking the records *inside* the window finds everything
 //! that has to go; older history is not read again, and history above it is not touched. The

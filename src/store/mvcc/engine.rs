@@ -24,7 +24,7 @@ use super::{StoreError, WriteTxn};
 const WRITES_MAX: u32 = 64;
 const BYTES_MAX: u64 = 64 << 10;
 
-/// Who carries writes to the card.
+/// What carries writes to the card.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DrainOn {
     /// A thread of its own: the card may block it.
@@ -38,7 +38,7 @@ pub enum DrainOn {
 pub struct Options {
     /// Page cache.
     pub cache_bytes: usize,
-    /// Who carries writes to the card.
+    /// What carries writes to the card.
     pub drain: DrainOn,
 }
 

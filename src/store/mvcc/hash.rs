@@ -1,4 +1,4 @@
-//! Sums the store up in one number, so that members can be compared.
+//! Hashes the store, so that members can be compared.
 //!
 //! Two sums. [`ReadTxn::hash_kv`] is the keys as they were at a revision: comparable between
 //! members whatever they have compacted so far. [`ReadTxn::state_hash`] is every record of every

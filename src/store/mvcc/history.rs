@@ -1,5 +1,4 @@
-//! Takes over history that was made elsewhere, with the revisions it has there: how another
-//! datastore's content becomes this store's.
+//! Imports another datastore's history into this store, with its original revisions.
 //!
 //! Kubernetes' clients remember revisions. So an imported key keeps the numbers under which they
 //! know it, and the store goes on where the other one ended.

@@ -73,7 +73,7 @@ struct Inner {
     room_low: AtomicBool,
 }
 
-/// Held by who writes.
+/// Held by the writer.
 #[derive(Debug, Default)]
 struct Writer {
     /// So far, so that a replacement notices that it was overtaken.
@@ -405,7 +405,7 @@ impl Store {
     /// Makes everything durable and closes the file. Later calls fail with [`StoreError::Closed`].
     ///
     /// Completes when the last reader has let go of the file. Everything is durable before that, so
-    /// a caller who does not want to wait for readers may stop waiting.
+    /// a caller that does not want to wait for readers may stop waiting.
     pub async fn close(&self) -> Result<(), StoreError> {
         let _only = self.inner.replacing.lock().await;
         let engine = {

@@ -1,5 +1,5 @@
-//! Defines every byte of a log file: slot header, frame header, records; and reads them back
-//! without trust.
+//! Defines every byte of a log file: slot header, frame header, records; and validates them when
+//! reading.
 //!
 //! A log file (a *slot*) is a row of 4 KiB blocks. The first is the slot's header, the last has
 //! room for a copy of it; every other block belongs to a *frame*: one batch of records, aligned,

@@ -1,5 +1,5 @@
-//! Keeps every acknowledged write through any crash, at one 4 KiB block and one device flush for an
-//! isolated one.
+//! The write-ahead log. Keeps every acknowledged write through any crash, at one 4 KiB block and
+//! one fsync for an isolated write.
 //!
 //! On an SD card the fsync is the cost, and a file that grows pays it twice: once for the data,
 //! once for the metadata. So log files (*slots*) are zero-filled once, in the background, and

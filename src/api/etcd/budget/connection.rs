@@ -1,4 +1,4 @@
-//! Watches what a connection is written, and ends it when it stands in the way of others.
+//! Tracks what is written to a connection, and closes one that holds memory without reading.
 //!
 //! A client that leaves its answers alone keeps their room. It may: it has only its own share. But
 //! when others wait, and nothing of note was written to it for a while, it loses the connection.

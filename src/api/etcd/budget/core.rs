@@ -1,4 +1,4 @@
-//! Decides who may hold how many bytes of answers.
+//! Decides how many bytes of answers each connection may hold.
 //!
 //! An account is a connection. What it holds may not exceed its own maximum, nor what would still
 //! be free beside it: the more accounts hold on to theirs, the less is in reach of each, and the
@@ -11,8 +11,8 @@
 //! # Shape
 //!
 //! Pure: no clock, no waiting. [`Core::take`] answers at once; [`Core::wait`] queues, and whatever
-//! gives room back returns who of the queue now has some. The queue is in order of arrival, but who
-//! fits passes who does not.
+//! gives room back returns the requests of the queue that now have some. The queue is in order of
+//! arrival, but a request that fits passes one that does not.
 //!
 //! # Invariants
 //!
@@ -62,7 +62,7 @@ pub(super) type Granted = Vec<(Ticket, Hold)>;
 pub(super) struct Core {
     limits: Limits,
     used: u64,
-    /// Who has the large place.
+    /// The account that has the large place.
     large: Option<AccountKey>,
     held: HashMap<AccountKey, u64>,
     begun: Vec<AccountKey>,

@@ -9,8 +9,8 @@
 //!
 //! One [`Budget`] for the process, one [`Account`] for a connection. [`Account::reserve`] waits for
 //! a [`Permit`], which an answer in the making may [`Permit::grow`] and which [`super::answer`]
-//! ties to the answer's bytes. `core` decides who gets what; [`connection`] closes a connection
-//! that holds room others wait for and takes nothing.
+//! ties to the answer's bytes. `core` decides which account gets what; [`connection`] closes a
+//! connection that holds room others wait for and takes nothing.
 //!
 //! # Invariants
 //!
@@ -80,7 +80,7 @@ impl State {
     }
 
     /// A connection that held nothing until now was idle through no fault of its own. It has to be
-    /// said in the moment in which it is given room, not when it wakes and takes it: others who
+    /// said in the moment in which it is given room, not when it wakes and takes it: others that
     /// wait may look in between.
     fn touch_begun(&mut self) {
         for account in self.core.take_begun() {

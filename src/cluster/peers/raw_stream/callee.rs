@@ -1,4 +1,4 @@
-//! The end of a raw stream that answers. Who is heard is decided as for gRPC, by [`Service`].
+//! The answering end of a raw stream. [`Service`] decides which callers are accepted, as for gRPC.
 
 use std::pin::Pin;
 use std::sync::Arc;

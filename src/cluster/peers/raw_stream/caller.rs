@@ -1,4 +1,4 @@
-//! The end of a raw stream that opens it.
+//! The calling end of a raw stream.
 
 use std::io;
 use std::sync::Arc;

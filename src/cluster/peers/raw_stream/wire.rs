@@ -1,4 +1,4 @@
-//! Envelopes on a byte stream, each behind its length.
+//! Length-prefixed envelopes on a byte stream.
 
 use std::io;
 

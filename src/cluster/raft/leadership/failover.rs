@@ -1,5 +1,5 @@
-//! Fills the leader's place as soon as its process has ended or its host is off, instead of after
-//! its whole silence.
+//! Starts an election as soon as the leader's process has ended or its host is off, without waiting
+//! for the election timeout.
 //!
 //! # Shape
 //!
@@ -305,8 +305,8 @@ mod tests {
         Some(LogId { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(index) })
     }
 
-    /// Columns: what the voter has lost, who asks, the end of the candidate's log, whether it is
-    /// elected. The voter is node 2, follows node 1 in term 3, and its log ends at 7.
+    /// Columns: what the voter has lost, which node asks, the end of the candidate's log, whether
+    /// it is elected. The voter is node 2, follows node 1 in term 3, and its log ends at 7.
     #[test]
     fn only_who_lost_the_same_leader_elects_and_only_the_best() {
         let leader = vote(3, 1, true);

@@ -1,4 +1,4 @@
-//! Says whether an answer to another node promises more than a power cut would leave.
+//! Checks that a reply to another node promises nothing that is not durable yet.
 //!
 //! Every safety argument of Raft rests on it: a vote that was granted, an entry that was
 //! acknowledged and an accepted leader survive the next power cut. openraft and the log each keep

@@ -1,4 +1,4 @@
-//! What a crash may leave between log and state, put in order before Raft sees it.
+//! Makes log and state consistent after a crash, before Raft starts.
 
 use std::io;
 

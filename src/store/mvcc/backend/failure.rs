@@ -1,4 +1,4 @@
-//! Says what went wrong with the state file, and to whom.
+//! Failures of the state file, and how they are reported.
 
 use std::fmt;
 use std::io;

@@ -351,7 +351,7 @@ impl Backend {
         Self::open_reporting(env, path, options, Reports::default())
     }
 
-    /// The same, for an owner who has several files one after the other and one place to be told.
+    /// The same, for an owner that has several files one after the other and one place to be told.
     pub fn open_reporting(
         env: &Env,
         path: &Path,

@@ -1,4 +1,4 @@
-//! Decides what of the state file may be believed after a clean stop, a crash or damage.
+//! Decides which parts of the state file are valid after a clean stop, a crash or damage.
 //!
 //! # Shape
 //!

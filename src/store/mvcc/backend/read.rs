@@ -1,5 +1,5 @@
-//! Reads blocks and holds them against their checksums. What is wrong is read once more from the
-//! card before it counts.
+//! Reads blocks and verifies their checksums. A bad block is read once more from the card before it
+//! counts as damaged.
 
 use std::io;
 use std::ops::Range;

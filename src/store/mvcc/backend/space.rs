@@ -1,4 +1,4 @@
-//! Decides where in the file the next blocks go: one behind the other.
+//! Allocates space in the file, so that blocks are written sequentially.
 //!
 //! A card takes about as long for one block that is out of order as for fifteen in a row, and
 //! programs a whole flash page for it. So nothing is written where it was. The file is divided into
