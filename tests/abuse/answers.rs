@@ -9,7 +9,9 @@ use prost::Message;
 
 use crate::host::Host;
 use crate::support::Endpoint;
-use crate::wire::{END_STREAM, SETTINGS, WINDOW_UPDATE, Wire, call, frame, message, stream};
+use crate::support::wire::{
+    END_STREAM, SETTINGS, WINDOW_UPDATE, Wire, call, frame, message, stream,
+};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -306,7 +308,7 @@ async fn many_connections_that_do_not_read_leave_room_for_one_that_does() {
         let mut slowest = Duration::ZERO;
         let mut rss_mib_max = 0;
         // Another connection, so that one's wait is not the other's.
-        let channel = crate::client::channel(host.endpoint()).await.unwrap();
+        let channel = crate::support::client::channel(host.endpoint()).await.unwrap();
         let listed = async move {
             let mut kv =
                 pb::kv_client::KvClient::new(channel).max_decoding_message_size(usize::MAX);

@@ -10,10 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::client;
 use crate::host::Host;
 use crate::support::TlsFiles;
 use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
+use crate::support::client;
 
 const PATIENCE: Duration = Duration::from_secs(15);
 

@@ -8,9 +8,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::client;
 use crate::host::Host;
 use crate::support::Endpoint;
+use crate::support::client;
 
 /// The server gives a handshake 5 seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(20);
@@ -70,7 +70,7 @@ async fn a_thousand_idle_connections_disturb_nobody() {
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
         let mut header = [0; 9];
         timeout(Duration::from_secs(10), stream.read_exact(&mut header)).await.unwrap().unwrap();
-        assert_eq!(header[3], crate::wire::SETTINGS);
+        assert_eq!(header[3], crate::support::wire::SETTINGS);
     }
     drop(connections);
     host.is_well().await;
@@ -91,8 +91,8 @@ async fn connect(endpoint: &Endpoint, count: usize) -> Vec<Box<dyn client::Strea
     connected
 }
 
-/// Beyond the limit newcomers are turned away at once, and there is room again when somebody
-/// leaves.
+/// Beyond the limit newcomers are turned away at once, and there is room again when a connection
+/// closes.
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_beyond_the_limit_are_refused_and_nobody_else_suffers() {
     const LIMIT: usize = 2_048;

@@ -13,14 +13,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use k3s_server::proto::etcdserverpb as pb;
+use k3s_server::timings::SMALL;
 use nix::sys::signal::{self, Signal};
 use nix::unistd::{Pid, Uid};
 use prost::Message;
 use tempfile::TempDir;
 
-use crate::client;
+use crate::support::client;
+use crate::support::machine::program;
 use crate::support::process::free_ports;
-use crate::support::{Endpoint, TlsFiles, ours};
+use crate::support::{Endpoint, TlsFiles};
 
 const FAILED: i32 = 1;
 const CONFIGURATION: i32 = 78;
@@ -28,7 +30,7 @@ const CONFIGURATION: i32 = 78;
 /// Longest time until a server ends or serves.
 const PATIENCE: Duration = crate::support::HANGS;
 
-/// Nobody.
+/// The uid of `nobody`.
 const STRANGER: u32 = 65_534;
 
 /// How a start ended.
@@ -56,8 +58,9 @@ impl<'a> Start<'a> {
 
     fn command(&self, log: &Path) -> Command {
         let [client, peer, metrics] = self.ports;
-        let mut command = ours::program();
+        let mut command = program();
         command
+            .env(SMALL, "1")
             .arg("server")
             .arg("--db-dir")
             .arg(self.db_dir)
@@ -194,7 +197,7 @@ fn used() -> TempDir {
     copy
 }
 
-/// Makes somebody the owner of all that is there.
+/// Makes a user the owner of all that is there.
 fn give(path: &Path, user: u32) {
     let owner = format!("{user}:{user}");
     assert!(Command::new("chown").arg("-R").arg(owner).arg(path).status().unwrap().success());
@@ -453,7 +456,7 @@ fn what_can_be_made_again_is() {
     served_when(|db| truncate(&state(db), 0));
     served_when(|db| fs::remove_file(state(db)).unwrap());
     served_when(|db| fs::remove_file(db.join("lock")).unwrap());
-    // The authority's key may be kept elsewhere; nothing has to be signed now.
+    // The CA's key may be kept elsewhere; nothing has to be signed now.
     served_when(|db| fs::remove_file(db.join("tls/ca.key")).unwrap());
     served_when(|db| fs::write(db.join("tls/server.crt.tmp"), "half").unwrap());
 }
@@ -482,7 +485,7 @@ fn damaged_log_is_named() {
     );
 }
 
-/// The state has what the damaged frame held, and nobody else votes.
+/// The state has what the damaged frame held, and no other node votes.
 #[test]
 fn damage_that_the_state_covers_is_mended_and_said() {
     for frame in [1, 2, 4] {
@@ -493,7 +496,7 @@ fn damage_that_the_state_covers_is_mended_and_said() {
         assert_eq!(ended.status, None, "{}", ended.printed);
         let said = format!("slot-00.wal is damaged at byte {}", frame * 4_096);
         let nothing = "nothing has to be done now; a card that lost a bit will lose more";
-        for words in [&said, "the log begins anew after it", "nothing was lost", nothing] {
+        for words in [&said, "the log starts over after it", "nothing was lost", nothing] {
             assert!(ended.printed.contains(words), "expected {words:?} in:\n{}", ended.printed);
         }
         // It is a log like any other now, and takes writes.
@@ -580,7 +583,7 @@ fn damage_that_hides_a_write_is_repaired_only_with_consent() {
         &["slot-00.wal is damaged at byte", "is not in the state"],
     );
     let repair = |flags: &[&str]| {
-        let output = ours::program().args(["wal", "repair"]).args(flags).arg(&crashed).output();
+        let output = program().args(["wal", "repair"]).args(flags).arg(&crashed).output();
         let output = output.unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout), text(&output.stderr))

@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use k3s_server::proto::etcdserverpb as pb;
+use nix::sys::signal::Signal;
 use nix::sys::statvfs::statvfs;
 use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::client;
-use crate::support::process::{Process, free_ports};
-use crate::support::{Endpoint, ours};
+use crate::support::Options;
+use crate::support::client;
+use crate::support::machine::Machine;
 
 /// Longest time until the server notices, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -76,36 +77,12 @@ fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
     Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// A server whose data is on the card.
-struct OnCard {
-    process: Process,
-    endpoint: Endpoint,
-    log: PathBuf,
-}
-
-impl OnCard {
-    fn start(card: &Card) -> Self {
-        let [client, peer, metrics] = free_ports().map(|port| format!("127.0.0.1:{port}"));
-        let mut command = ours::program();
-        command
-            .args(["server", "--insecure-http", "--db-dir"])
-            .arg(card.mount_point().join("db"))
-            .args(["--client-listen", &client, "--peer-listen", &peer])
-            .args(["--metrics-listen", &metrics]);
-        let log = card.dir.path().join("log");
-        let mut process = Process::start(&mut command, &log);
-        process.wait_for_port(&client);
-        let endpoint = Endpoint { address: client, metrics_address: metrics, tls: None };
-        Self { process, endpoint, log }
-    }
-
-    async fn channel(&self) -> Channel {
-        client::channel(&self.endpoint).await.unwrap()
-    }
-
-    fn printed(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
+/// A server with its data on the card, and with the log and the ballast of a release.
+fn on(card: &Card) -> Machine {
+    let mut server = Machine::like_etcd(&Options::default());
+    server.insert(card.mount_point().join("db"));
+    server.real_timings = true;
+    server
 }
 
 async fn put(channel: &Channel, key: u32) -> Result<(), Status> {
@@ -140,7 +117,7 @@ async fn has(channel: &Channel, key: u32) -> bool {
 
 /// Takes room until no more than so much is left; what the server gives back meanwhile, too.
 fn fill(card: &Card, leave: u64) -> PathBuf {
-    let path = card.mount_point().join("somebody-elses");
+    let path = card.mount_point().join("filler");
     let mut file = fs::File::create(&path).unwrap();
     let chunk = vec![7; 256 << 10];
     let free = || {
@@ -162,14 +139,13 @@ async fn twenty_keys(channel: &Channel) -> Vec<u32> {
 
 /// A server on this card has all of them, and then stops as it should.
 async fn has_all(card: &Card, kept: &[u32]) {
-    let mut server = OnCard::start(card);
+    let mut server = on(card).started();
     let channel = server.channel().await;
     for key in kept {
         assert!(has(&channel, *key).await, "{key} was acknowledged and is gone");
     }
     drop(channel);
-    assert!(server.process.stop().success(), "{}", server.printed());
-    assert!(!server.printed().contains("panicked"), "{}", server.printed());
+    server.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +154,7 @@ async fn a_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
         Ok(card) => card,
         Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
     };
-    let mut server = OnCard::start(&card);
+    let mut server = on(&card).started();
     let channel = server.channel().await;
     let mut kept = twenty_keys(&channel).await;
 
@@ -213,7 +189,7 @@ async fn a_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
     kept.push(next);
 
     drop(channel);
-    assert!(server.process.stop().success(), "{}", server.printed());
+    server.stop();
     has_all(&card, &kept).await;
 }
 
@@ -225,7 +201,7 @@ async fn a_card_without_a_single_free_block_loses_nothing() {
         Ok(card) => card,
         Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
     };
-    let mut server = OnCard::start(&card);
+    let mut server = on(&card).started();
     let channel = server.channel().await;
     let mut kept = twenty_keys(&channel).await;
 
@@ -240,10 +216,11 @@ async fn a_card_without_a_single_free_block_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    let (status, printed) = (server.process.stop(), server.printed());
+    server.signal(Signal::SIGTERM);
+    let (status, printed) = server.ended();
     assert!(!printed.contains("panicked"), "{printed}");
-    if !status.success() {
-        assert_eq!(status.code(), Some(1), "{printed}");
+    if status != 0 {
+        assert_eq!(status, 1, "{printed}");
         for words in ["No space left on device", "fix: free space on the file system that holds"] {
             assert!(printed.contains(words), "expected {words:?} in:\n{printed}");
         }
@@ -290,29 +267,22 @@ async fn a_card_that_is_read_only_is_named() {
         Ok(card) => card,
         Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
     };
-    let mut server = OnCard::start(&card);
+    let mut server = on(&card).started();
     let channel = server.channel().await;
     put(&channel, 1).await.unwrap();
-    assert!(server.process.stop().success());
+    server.stop();
 
     run("mount", &["-o", "remount,ro", text(&card.mount_point())]).unwrap();
-    let [client, peer, metrics] = free_ports().map(|port| format!("127.0.0.1:{port}"));
-    let output = ours::program()
-        .args(["server", "--insecure-http", "--db-dir"])
-        .arg(card.mount_point().join("db"))
-        .args(["--client-listen", &client, "--peer-listen", &peer])
-        .args(["--metrics-listen", &metrics])
-        .output()
-        .unwrap();
-    let printed = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{printed}");
+    let refused = server.try_start(&[]);
+    let printed = refused.said();
+    assert_eq!(refused.status, 1, "{printed}");
     for words in ["Read-only file system", "fix: ", text(&card.mount_point())] {
         assert!(printed.contains(words), "expected {words:?} in:\n{printed}");
     }
     assert!(!printed.contains("panicked"), "{printed}");
 
     run("mount", &["-o", "remount,rw", text(&card.mount_point())]).unwrap();
-    let mut server = OnCard::start(&card);
+    let mut server = on(&card).started();
     assert!(has(&server.channel().await, 1).await);
-    assert!(server.process.stop().success());
+    server.stop();
 }

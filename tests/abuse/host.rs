@@ -1,16 +1,13 @@
 //! A server under abuse, beside a well-behaved client that remembers what it was promised.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use k3s_server::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use crate::client;
-use crate::support::ours::Ours;
+use crate::support::machine::Machine;
 use crate::support::{Endpoint, HANGS, Options};
 
 /// Longest time a well-behaved client waits for an answer, on a busy machine.
@@ -20,7 +17,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 const RSS_MIB_MAX: u64 = 192;
 
 pub struct Host {
-    ours: Ours,
+    machine: Machine,
+    endpoint: Endpoint,
     channel: Channel,
     written: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -38,15 +36,15 @@ impl Host {
 
     /// Blocks the test's own thread, on purpose: a server dies with the thread that started it.
     pub async fn start(options: &Options) -> Self {
-        let ours = Ours::start(options);
-        let channel = client::channel(ours.endpoint()).await.unwrap();
-        let mut host = Self { ours, channel, written: BTreeMap::new() };
+        let machine = Machine::like_etcd(options).started();
+        let (endpoint, channel) = (machine.endpoint(), machine.channel().await);
+        let mut host = Self { machine, endpoint, channel, written: BTreeMap::new() };
         host.write("before", "any abuse").await;
         host
     }
 
     pub fn endpoint(&self) -> &Endpoint {
-        self.ours.endpoint()
+        &self.endpoint
     }
 
     pub fn channel(&self) -> Channel {
@@ -91,17 +89,16 @@ impl Host {
 
     /// Runs something while the server stands still, as it does when its board has no time for it.
     pub async fn frozen<T>(&self, meanwhile: impl Future<Output = T>) -> T {
-        self.ours.pause();
+        self.machine.pause();
         let result = meanwhile.await;
-        self.ours.resume();
+        self.machine.resume();
         result
     }
 
     /// Waits until it has said something.
     pub async fn says(&self, words: &str) -> bool {
-        let log = log(self.ours.pid());
         let said = async {
-            while !fs::read_to_string(&log).unwrap().contains(words) {
+            while !self.machine.printed().contains(words) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -111,9 +108,9 @@ impl Host {
     /// Killed and started again, it still has everything.
     pub async fn survives_a_kill(mut self) {
         self.has_not_panicked();
-        self.ours.kill();
-        self.ours.restart();
-        self.channel = client::channel(self.ours.endpoint()).await.unwrap();
+        self.machine.kill();
+        self.machine.up();
+        self.channel = self.machine.channel().await;
         self.has_everything().await;
         self.stops().await;
     }
@@ -121,27 +118,15 @@ impl Host {
     /// Told to stop, it does, with status 0.
     pub async fn stops(mut self) {
         drop(self.channel);
-        let log = log(self.ours.pid());
-        let stopped = self.ours.stop();
-        let printed = fs::read_to_string(log).unwrap();
-        assert!(stopped, "did not stop with status 0:\n{printed}");
-        assert!(!printed.contains("panicked"), "{printed}");
+        self.machine.stop();
     }
 
     pub fn rss_mib(&self) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.ours.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        let kib: u64 = line.trim().strip_suffix(" kB").unwrap().trim().parse().unwrap();
-        kib / 1024
+        self.machine.usage().rss_kib / 1024
     }
 
     fn has_not_panicked(&self) {
-        let printed = fs::read_to_string(log(self.ours.pid())).unwrap();
+        let printed = self.machine.printed();
         assert!(!printed.contains("panicked"), "{printed}");
     }
-}
-
-/// The file that a child's output goes to.
-fn log(pid: u32) -> PathBuf {
-    fs::read_link(format!("/proc/{pid}/fd/1")).expect("the server runs")
 }

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::host::Host;
-use crate::wire::{
+use crate::support::wire::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, RST_STREAM, SETTINGS,
     WINDOW_UPDATE, Wire, block, call, call_headers, frame, message, stream,
 };
@@ -73,8 +73,8 @@ async fn client_that_gave_up_many_requests_on_a_frozen_server_keeps_its_watch() 
     host.stops().await;
 }
 
-/// The library refuses them before anybody of ours is asked, so the journal has to tell why a K3s
-/// of that age does not start.
+/// The library refuses them before our code is asked, so the journal has to tell why a K3s of that
+/// age does not start.
 #[tokio::test(flavor = "multi_thread")]
 async fn old_client_that_names_the_server_wrongly_is_told_of_with_the_version_that_helps() {
     let mut host = Host::plain().await;
@@ -89,7 +89,7 @@ async fn old_client_that_names_the_server_wrongly_is_told_of_with_the_version_th
         wire
     };
     assert!(wire.is_answered_within(PATIENCE).await);
-    assert!(host.says("upgrade K3s to 1.23.2 or later").await, "nobody is told");
+    assert!(host.says("upgrade K3s to 1.23.2 or later").await, "it is not logged");
     assert!(host.says("#initially=[http://127.0.0.1:2379]").await);
     host.is_well().await;
     drop(wire);

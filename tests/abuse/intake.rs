@@ -11,9 +11,9 @@ use prost::Message;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::client;
 use crate::host::Host;
-use crate::wire::{Wire, call, message, stream};
+use crate::support::client;
+use crate::support::wire::{Wire, call, message, stream};
 
 const CONNECTIONS: usize = 4;
 const PUTS_PER_CONNECTION: usize = 100;
@@ -159,7 +159,7 @@ async fn requests_that_never_arrive_do_not_keep_others_out() {
         for number in 0..8 {
             let id = stream(number);
             wire.send(&call(id, PUT)).await.unwrap();
-            wire.send(&crate::wire::frame(0, 0, id, piece)).await.unwrap();
+            wire.send(&crate::support::wire::frame(0, 0, id, piece)).await.unwrap();
         }
         idle.push(wire);
     }

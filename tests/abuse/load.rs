@@ -15,7 +15,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::host::Host;
-use crate::wire::{Wire, call, message, stream};
+use crate::support::wire::{Wire, call, message, stream};
 
 const PATIENCE: Duration = crate::support::HANGS;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";

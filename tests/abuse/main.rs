@@ -1,5 +1,5 @@
-//! Does to a running server what nobody should: bad certificates, bad frames, bad requests, too much of everything,
-//! and bad disks.
+//! Does to a running server what no client should: bad certificates, bad frames, bad requests, too
+//! much of everything, and bad disks.
 //!
 //! After each misdeed the server must still be there, answer a well-behaved client, hold a bounded amount of memory, have
 //! lost nothing, and have panicked nowhere ([`host::Host::is_well`]). Servers are real processes on loopback with their own
@@ -12,14 +12,13 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod client;
 mod host;
-mod wire;
 
 mod answers;
 mod certificates;
 mod connections;
 mod directory;
+mod floods;
 mod full_disk;
 mod http2;
 mod intake;

@@ -10,8 +10,8 @@ use prost::Message;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::client;
 use crate::host::Host;
+use crate::support::client;
 use crate::support::{self, Options, etcd};
 
 /// What the server is to say.
@@ -333,7 +333,7 @@ fn other_cases() -> Vec<Case> {
             Says::Exactly(Code::NotFound, "etcdserver: member not found"),
         ),
         case(
-            "leadership to nobody",
+            "leadership to an unknown member",
             "/etcdserverpb.Maintenance/MoveLeader",
             pb::MoveLeaderRequest { target_id: 404 }.encode_to_vec(),
             Says::Anything,
@@ -396,7 +396,7 @@ fn other_cases() -> Vec<Case> {
             Says::Begins(Code::Unknown, "etcdserver: requested lease not found"),
         ),
         case(
-            "a resignation by nobody",
+            "a resignation without a leader key",
             "/v3electionpb.Election/Resign",
             vec![],
             Says::Exactly(Code::Unknown, "\"leader\" field must be provided"),

@@ -63,7 +63,7 @@ impl Drop for Card {
         // What stays behind takes 256 MiB of /tmp and a loop device with every run. A test that
         // fails anyway says enough.
         if !std::thread::panicking() {
-            unmounted.and(detached).expect("a card that nobody uses any more");
+            unmounted.and(detached).expect("a card that is no longer in use");
         }
     }
 }

@@ -21,7 +21,7 @@ use k3s_server::env::{Env, Open, host};
 use k3s_server::testkit::{ManualClock, Random};
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term};
 use k3s_server::wal::{Identity, Options, Record, Urgency, Wal};
-use support::ours::Ours;
+use support::machine::Machine;
 use tokio::sync::oneshot;
 
 const BLOCK: u64 = 4_096;
@@ -199,7 +199,8 @@ fn idle_minute() -> Vec<(u64, Urgency)> {
     writes
 }
 
-/// The writes of each period of `linger`, which begins with the first that has nobody to wait for.
+/// The writes of each period of `linger`, which begins with the first that has no earlier write to
+/// wait for.
 fn windows(writes: &[(u64, Urgency)], linger: u64) -> Vec<Vec<Urgency>> {
     let mut windows: Vec<(u64, Vec<Urgency>)> = Vec::new();
     for (at, urgency) in writes {
@@ -224,7 +225,7 @@ async fn cost_of_idle_minute(linger: Duration) -> Option<Counters> {
     for window in windows(&idle_minute(), u64::try_from(linger.as_millis()).unwrap()) {
         let pending: Vec<_> = window.iter().map(|urgency| log.append(1, *urgency)).collect();
         if window.last() != Some(&Urgency::Urgent) {
-            // Nobody urgent: the writer sleeps until the first has waited long enough.
+            // No urgent write: the writer sleeps until the first has waited long enough.
             while !clock.advance_to_next() {
                 tokio::task::yield_now().await;
             }
@@ -254,8 +255,10 @@ async fn an_idle_minute_costs_one_block_and_one_flush_per_linger() {
 #[tokio::test]
 async fn an_isolated_put_costs_one_block_and_one_flush() {
     let Some(card) = card() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let server = Ours::start_at(&support::Options::default(), dir, card.mount_point().join("db"));
+    let mut server = Machine::like_etcd(&support::Options::default());
+    server.insert(card.mount_point().join("db"));
+    server.real_timings = true;
+    server.up();
     let endpoint = server.endpoint();
     let mut client = etcd_client::Client::connect([endpoint.url()], None).await.unwrap();
     client.put("first", "write", None).await.unwrap();

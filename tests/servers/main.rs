@@ -9,18 +9,10 @@
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
 #![allow(clippy::let_underscore_must_use, reason = "writing to a string, dropping what is gone")]
 
-#[path = "../abuse/client.rs"]
-#[allow(dead_code, reason = "shared with tests/abuse")]
-#[allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
-mod client;
 #[path = "../support/mod.rs"]
 mod support;
 #[path = "../tidy/text.rs"]
 mod text;
-#[path = "../abuse/wire.rs"]
-#[allow(dead_code, reason = "shared with tests/abuse")]
-#[allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
-mod wire;
 
 mod appliance;
 mod cluster;

@@ -1,5 +1,5 @@
-//! Makes certificates: a throw-away CA with a server and a client certificate, for real etcds in TLS tests, and for our server
-//! whatever somebody may show to it.
+//! Makes certificates: a throw-away CA with a server and a client certificate, for real etcds in
+//! TLS tests, and for our server whatever a caller may show to it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,10 +50,10 @@ pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
     )
 }
 
-/// What somebody shows in a handshake, if anything.
+/// What a caller shows in a handshake, if anything.
 pub type Shown = Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>;
 
-/// A certificate and its key, as they lie in a directory.
+/// A certificate and its key, as they are stored in a directory.
 pub fn from_files(dir: &Path, name: &str) -> Shown {
     let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt")));
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key")));
@@ -66,7 +66,7 @@ pub fn uri(dir: &Path, name: &str) -> String {
     k3s_server::pki::Identity::of(&certificate.expect("a certificate")).expect("a name").to_string()
 }
 
-/// The authority in a server's directory: the worst case is a certificate that it really signed.
+/// The CA in a server's directory: the worst case is a certificate that it really signed.
 pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
     let key = fs::read_to_string(dir.join("ca.key")).expect("the authority's key");
     let key = KeyPair::from_pem(&key).expect("a key");
@@ -74,7 +74,7 @@ pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
     Issuer::from_ca_cert_pem(&certificate, key).expect("an authority")
 }
 
-/// An authority that nobody knows.
+/// A CA that no server trusts.
 pub fn stranger() -> Issuer<'static, KeyPair> {
     let params = CertificateParams::new(Vec::new()).expect("no names to refuse");
     Issuer::new(params, KeyPair::generate().expect("a key"))

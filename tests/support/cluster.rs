@@ -7,7 +7,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::lan::Lan;
-use super::machine::{Machine, Street, until};
+use super::machine::{Machine, until};
+use super::street::Street;
 
 /// See the module documentation.
 #[derive(Debug)]
@@ -25,11 +26,17 @@ impl Cluster {
         Self { machines: Vec::new(), street: Street::new(), dir }
     }
 
-    /// One that runs with this many servers; all but the first joined at once. `lines` are in everybody's configuration.
+    /// One that runs with this many servers; all but the first joined at once. `lines` are in every
+    /// server's configuration.
     pub fn of(count: usize, lines: &str) -> Self {
+        Self::with(count, lines, |_| ())
+    }
+
+    /// The same, with something done to each machine before its first start.
+    pub fn with(count: usize, lines: &str, prepare: impl Fn(&mut Machine)) -> Self {
         let mut cluster = Self::empty();
         for _ in 0..count {
-            cluster.add();
+            prepare(cluster.add());
         }
         cluster.found(lines);
         cluster
@@ -90,6 +97,11 @@ impl Cluster {
         self.machines.last_mut().unwrap()
     }
 
+    /// Every server that runs must stop cleanly.
+    pub fn stop(mut self) {
+        self.machines.iter_mut().filter(|machine| machine.runs()).for_each(Machine::stop);
+    }
+
     /// Any machine that runs.
     pub fn any(&self) -> &Machine {
         self.machines.iter().find(|machine| machine.runs()).expect("a machine that runs")
@@ -117,10 +129,10 @@ impl Cluster {
         (0..self.machines.len()).filter(|at| *at != leader).collect()
     }
 
-    /// Waits until so many vote, and nobody is on the way in or out.
+    /// Waits until so many vote, and no node is on the way in or out.
     pub fn settled(&self, voters: usize) {
         until(&format!("{voters} voters"), || {
-            // A server that is being filled again refuses to list them.
+            // A server that is being resynchronised refuses to list them.
             let (status, said) = self.any().etcdctl(&["member", "list", "-w", "json"]);
             if status != 0 {
                 return false;
@@ -138,7 +150,7 @@ impl Cluster {
         }
     }
 
-    /// Writes through everybody, and reads what everybody wrote through everybody.
+    /// Writes through every server, and reads all these writes through every server.
     pub fn serves(&self, round: &str) {
         for machine in self.machines.iter().filter(|machine| machine.runs()) {
             machine.put(&format!("serves/{}", machine.name), round);

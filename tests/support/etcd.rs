@@ -43,8 +43,8 @@ impl Release {
         }
     }
 
-    /// What a program of somebody else's says it is. Its etcdctl and etcdutl lie beside it, if a
-    /// test needs them.
+    /// What a foreign etcd program says it is. Its etcdctl and etcdutl are beside it, if a test
+    /// needs them.
     fn of(program: &Path) -> Self {
         let output = Command::new(program).arg("--version").output();
         let output = output.unwrap_or_else(|error| panic!("{}: {error}", program.display()));

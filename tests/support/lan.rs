@@ -1,16 +1,17 @@
 //! A network whose links can be cut, in each direction by itself: a namespace for every machine,
 //! and one that routes between them.
 //!
-//! What is cut is lost without a word, as by a broken switch: nobody gets an error. Needs root and
-//! `ip`; the namespaces end with the processes that hold them.
+//! What is cut is lost without a word, as by a broken switch: neither end gets an error. Needs root
+//! and `ip`; the namespaces end with the processes that hold them.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
+use std::time::Duration;
 
 use tempfile::TempDir;
 
 use super::machine::until;
-use super::process::Process;
+use super::process::{Process, behind};
 
 /// Where a machine lives: the processes that hold its namespace and the router's.
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +38,7 @@ fn hold(dir: &TempDir) -> Process {
 
 /// This command in the namespace that a process holds.
 pub fn inside(pid: u32, command: &Command) -> Command {
-    let mut wrapped = Command::new("nsenter");
-    wrapped.arg(format!("--net=/proc/{pid}/ns/net")).arg("--").arg(command.get_program());
-    wrapped.args(command.get_args()).env_clear();
-    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    wrapped
+    behind(&["nsenter", &format!("--net=/proc/{pid}/ns/net"), "--"], command)
 }
 
 fn run(pid: u32, line: &str) -> Result<(), String> {
@@ -178,6 +175,13 @@ impl Lan {
                 self.cut(at, other);
             }
         }
+    }
+
+    /// No link works for so long. One shell does it all, so that a busy machine adds little.
+    pub fn interrupt(&self, time: Duration) {
+        let (forward, seconds) = ("/proc/sys/net/ipv4/ip_forward", time.as_secs_f32());
+        let line = format!("echo 0 >{forward} && sleep {seconds} && echo 1 >{forward}");
+        run(self.router.pid(), &line).unwrap();
     }
 
     /// Everything gets through again.

@@ -1,63 +1,58 @@
 //! One server: a loopback address, a directory with configuration, data and output, and a process
-//! that may run.
+//! that may run. [`super::ask`] has the commands and clients that talk to it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use k3s_server::timings::SMALL;
 use k3s_server::versions::PRETEND;
+use nix::sys::signal::Signal;
 use serde_json::Value;
+use tempfile::TempDir;
 
-use super::etcd::http_get;
 use super::lan::{Place, inside};
-use super::ours::program;
-use super::process::Process;
+use super::process::{Process, Ran, behind};
+use super::street::Street;
+use super::{Endpoint, Options, TlsFiles};
 
-/// A configuration that has to be changed before another start makes sense.
+/// Exit status: the configuration has to be changed before another start makes sense.
 pub const CONFIGURATION: i32 = 78;
 
 /// Longest wait for anything.
 pub const LONG: Duration = super::HANGS;
 
-const POLL: Duration = Duration::from_millis(20);
+/// Printed once by every start that succeeds.
+const READY: &str = "ready, serving";
 
 /// Waits until something holds, and says how long that took.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) -> Duration {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < LONG, "never: {what}");
-        thread::sleep(POLL);
+        // A check may start a process, and takes its processor time from the servers.
+        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(250));
+        thread::sleep((began.elapsed() / 8).clamp(shortest, longest));
     }
     began.elapsed()
 }
 
-/// Addresses 127.x.y.* for one test: no two tests of one run share them, and two runs at a time
-/// hardly ever do.
-#[derive(Clone, Copy, Debug)]
-pub struct Street {
-    high: u8,
-    low: u8,
-}
-
-impl Street {
-    pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = std::process::id().wrapping_mul(31) + NEXT.fetch_add(1, Ordering::Relaxed);
-        let [.., high, low] = (number % (200 * 250)).to_be_bytes();
-        // Neither 127.0 nor a broadcast address.
-        Self { high: high % 200 + 10, low }
-    }
-
-    pub const fn address(self, number: u8) -> Ipv4Addr {
-        Ipv4Addr::new(127, self.high, self.low, number)
-    }
+/// The program under test.
+pub fn program() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_k3s-server"));
+    // The developer's own K3S_* variables and journal must not reach the test.
+    command.env_clear();
+    command
 }
 
 /// See the module documentation.
+///
+/// The kernel kills the process when the thread that started it ends.
 #[derive(Debug)]
 pub struct Machine {
     pub name: String,
@@ -69,6 +64,7 @@ pub struct Machine {
     db_dir: PathBuf,
     process: Option<Process>,
     runs: u32,
+    tls: bool,
     /// The release that its process pretends to be: see `k3s_server::versions`.
     pub release: Option<&'static str>,
     /// On a network of its own.
@@ -77,71 +73,65 @@ pub struct Machine {
     pub finds_address: bool,
     /// More variables for its process.
     pub environment: Vec<(&'static str, &'static str)>,
+    /// A line of shell before each start, such as `umask 0`.
+    pub shell: Option<&'static str>,
+    /// It has the pauses and sizes of a release, not the small ones of `k3s_server::timings`.
+    pub real_timings: bool,
+    /// `dir`, unless a cluster owns it. Dropped after the process, which writes into it.
+    home: Option<TempDir>,
 }
 
+/// Making and configuring one.
 impl Machine {
-    /// A machine that has never run.
+    /// Where the lines given to [`Self::configure`] begin in the file.
+    pub const FIRST_LINE: usize = 7;
+
+    /// A machine that has never run, with its files in a new directory below `dir`.
     pub fn new(dir: &Path, name: &str, address: Ipv4Addr) -> Self {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).unwrap();
-        let db_dir = dir.join("db");
+        Self::in_dir(dir, name, address)
+    }
+
+    /// A configured machine outside any [`super::cluster::Cluster`]; it has never run.
+    pub fn configured(name: &str, lines: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let mut machine = Self::in_dir(home.path().to_owned(), name, Street::new().address(1));
+        machine.home = Some(home);
+        machine.configure(lines);
+        machine
+    }
+
+    /// A configured machine with the settings that a real etcd would get in its place.
+    pub fn like_etcd(options: &Options) -> Self {
+        let mut machine = Self::configured("pi-1", "");
+        machine.tls = options.tls;
+        let settings: Value = options.etcd_settings.clone().into();
+        machine.set(&format!("insecure-http: {}\netcd-arg: {settings}\n", !options.tls));
+        machine
+    }
+
+    fn in_dir(dir: PathBuf, name: &str, address: Ipv4Addr) -> Self {
         Self {
             name: name.to_owned(),
             address,
             ipv6: None,
+            db_dir: dir.join("db"),
             dir,
-            db_dir,
             process: None,
             runs: 0,
+            tls: true,
             release: None,
             place: None,
             finds_address: false,
             environment: Vec::new(),
+            shell: None,
+            real_timings: false,
+            home: None,
         }
     }
 
-    pub fn db_dir(&self) -> &Path {
-        &self.db_dir
-    }
-
-    pub fn config(&self) -> PathBuf {
-        self.dir.join("config.yaml")
-    }
-
-    pub fn token_file(&self) -> PathBuf {
-        self.db_dir.join("token")
-    }
-
-    /// The token that others join with.
-    pub fn token(&self) -> String {
-        fs::read_to_string(self.token_file()).unwrap().trim().to_owned()
-    }
-
-    /// Where it serves, as it stands before a port.
-    fn host(&self) -> String {
-        self.ipv6.map_or_else(|| self.address.to_string(), |address| format!("[{address}]"))
-    }
-
-    /// As upstream's servers are named to joining ones.
-    pub fn url(&self) -> String {
-        format!("https://{}:6443", self.host())
-    }
-
-    pub fn client_url(&self) -> String {
-        format!("https://{}:2379", self.host())
-    }
-
-    pub fn peer_url(&self) -> String {
-        format!("https://{}:2380", self.host())
-    }
-
-    /// Lines of a configuration that joins through another machine.
-    pub fn joining(&self, through: &Self) -> String {
-        format!("server: {}\ntoken-file: {}\n", through.url(), through.token_file().display())
-    }
-
-    /// Writes the configuration: what a machine needs here, and these lines. Line numbers of
-    /// `lines` begin at [`Self::FIRST_LINE`].
+    /// Writes the configuration: name, directory, addresses, and these lines.
     pub fn configure(&self, lines: &str) {
         let Self { name, address, db_dir, .. } = self;
         let db_dir = db_dir.display();
@@ -151,18 +141,138 @@ impl Machine {
             let host = self.host();
             let second = self.ipv6.map_or_else(String::new, |address| format!(",{address}"));
             format!(
-                "node-ip: {address}{second}\nclient-listen: '{host}:2379'\npeer-listen: '{host}:2380'\n\
-                 metrics-listen: {address}:2381\n"
+                "node-ip: {address}{second}\nclient-listen: '{host}:2379'\n\
+                 peer-listen: '{host}:2380'\nmetrics-listen: {address}:2381\n"
             )
         };
         let text = format!("node-name: {name}\ndb-dir: {db_dir}\n{addresses}{lines}");
         fs::write(self.config(), text).unwrap();
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-        fs::set_permissions(self.config(), mode).unwrap();
+        fs::set_permissions(self.config(), PermissionsExt::from_mode(0o600)).unwrap();
     }
 
-    /// Where the lines given to [`Self::configure`] begin in the file.
-    pub const FIRST_LINE: usize = 7;
+    /// Puts lines into the configuration, in the place of those with the same keys.
+    pub fn set(&self, lines: &str) {
+        lines.lines().filter_map(|line| line.split(':').next()).for_each(|key| self.unset(key));
+        let text = fs::read_to_string(self.config()).unwrap();
+        fs::write(self.config(), text + lines).unwrap();
+    }
+
+    /// Removes a key's line from the configuration.
+    pub fn unset(&self, key: &str) {
+        let text = fs::read_to_string(self.config()).unwrap();
+        let kept = text.lines().filter(|line| line.split(':').next() != Some(key));
+        let kept: String = kept.map(|line| format!("{line}\n")).collect();
+        fs::write(self.config(), kept).unwrap();
+    }
+
+    /// Lines of a configuration that joins through another machine.
+    pub fn joining(&self, through: &Self) -> String {
+        format!("server: {}\ntoken-file: {}\n", through.url(), through.token_file().display())
+    }
+
+    /// Moves to another address; to be configured again.
+    pub fn move_to(&mut self, address: Ipv4Addr) {
+        assert!(self.process.is_none(), "{} runs", self.name);
+        self.address = address;
+    }
+
+    /// Puts a card in, and names it in the configuration if there is one.
+    pub fn insert(&mut self, card: PathBuf) {
+        if self.config().exists() {
+            self.set(&format!("db-dir: {}\n", card.display()));
+        }
+        self.db_dir = card;
+    }
+}
+
+/// Its files and addresses.
+impl Machine {
+    pub fn config(&self) -> PathBuf {
+        self.dir.join("config.yaml")
+    }
+
+    pub fn db_dir(&self) -> &Path {
+        &self.db_dir
+    }
+
+    pub fn tls_dir(&self) -> PathBuf {
+        self.db_dir.join("tls")
+    }
+
+    pub fn token_file(&self) -> PathBuf {
+        self.db_dir.join("token")
+    }
+
+    /// The token that other servers join with.
+    pub fn token(&self) -> String {
+        fs::read_to_string(self.token_file()).unwrap().trim().to_owned()
+    }
+
+    /// Its member id, as it is written in its identity.
+    pub fn id(&self) -> u64 {
+        let text = fs::read_to_string(self.db_dir.join("node.json")).unwrap();
+        let json: Value = serde_json::from_str(&text).unwrap();
+        u64::from_str_radix(json["node"].as_str().unwrap(), 16).unwrap()
+    }
+
+    /// Copies the card as it is now.
+    pub fn image(&self, to: &Path) {
+        copy_dir(&self.db_dir, to);
+    }
+
+    /// Every file below the data directory with its content.
+    pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let mut found = BTreeMap::new();
+        collect(&self.db_dir, &mut found);
+        found
+    }
+
+    /// Where it serves, as it stands before a port.
+    fn host(&self) -> String {
+        self.ipv6.map_or_else(|| self.address.to_string(), |address| format!("[{address}]"))
+    }
+
+    /// Its IPv4 address with this port.
+    pub fn at(&self, port: u16) -> String {
+        format!("{}:{port}", self.address)
+    }
+
+    /// As K3s names a server to one that joins.
+    pub fn url(&self) -> String {
+        format!("https://{}:6443", self.host())
+    }
+
+    pub fn client_url(&self) -> String {
+        self.endpoint().url()
+    }
+
+    pub fn peer_url(&self) -> String {
+        format!("https://{}:2380", self.host())
+    }
+
+    /// For a client with this server's own client certificate.
+    pub fn endpoint(&self) -> Endpoint {
+        let file = |name| self.tls_dir().join(name);
+        Endpoint {
+            address: format!("{}:2379", self.host()),
+            metrics_address: self.at(2381),
+            tls: self.tls.then(|| TlsFiles {
+                ca: file("ca.crt"),
+                certificate: file("client.crt"),
+                key: file("client.key"),
+            }),
+        }
+    }
+}
+
+/// Its process.
+impl Machine {
+    /// The program with these arguments and this machine's configuration.
+    pub fn program(&self, arguments: &[&str]) -> Command {
+        let mut command = program();
+        command.args(arguments).arg("--config").arg(self.config());
+        command
+    }
 
     /// Starts the process and does not wait for anything.
     pub fn start(&mut self) {
@@ -171,54 +281,41 @@ impl Machine {
 
     /// Starts the process with more arguments.
     pub fn start_with(&mut self, arguments: &[&str]) {
-        assert!(self.process.is_none(), "{} runs already", self.name);
-        let mut command = program();
-        command.arg("server").arg("--config").arg(self.config()).args(arguments);
-        command.envs(self.environment.iter().copied());
-        self.spawn(&mut command);
+        self.spawn(self.program(&["server"]).args(arguments));
     }
 
     /// Starts this command as the server's process.
     pub fn spawn(&mut self, command: &mut Command) {
+        assert!(self.process.is_none(), "{} runs already", self.name);
         self.runs += 1;
-        if let Some(release) = self.release {
-            command.env(PRETEND, release);
+        self.process = Some(self.launch(command, &self.log_file(self.runs)));
+    }
+
+    fn launch(&self, command: &mut Command, log: &Path) -> Process {
+        command.envs(self.environment.iter().copied());
+        command.envs(self.release.map(|release| (PRETEND, release)));
+        command.envs((!self.real_timings).then_some((SMALL, "1")));
+        let script = self.shell.map(|line| format!("{line}\nexec \"$0\" \"$@\""));
+        let mut in_shell = script.map(|script| behind(&["/bin/sh", "-c", &script], command));
+        let command = in_shell.as_mut().unwrap_or(command);
+        // The directory may be that of an earlier machine with the same name.
+        drop(fs::remove_file(log));
+        match self.place {
+            None => Process::start(command, log),
+            Some(place) => Process::start(&mut inside(place.own, command), log),
         }
-        let log = self.dir.join(format!("log-{}", self.runs));
-        self.process = Some(match self.place {
-            None => Process::start(command, &log),
-            Some(place) => Process::start(&mut inside(place.own, command), &log),
-        });
-    }
-
-    fn process(&mut self) -> &mut Process {
-        let name = &self.name;
-        self.process.as_mut().unwrap_or_else(|| panic!("{name} does not run"))
-    }
-
-    /// What this start has printed so far.
-    pub fn printed(&self) -> String {
-        let log = self.dir.join(format!("log-{}", self.runs));
-        fs::read_to_string(log).unwrap_or_default()
     }
 
     /// Waits for READY, and says how long it took.
     pub fn ready(&mut self) -> Duration {
         let began = Instant::now();
-        let address = format!("{}:2381", self.address);
-        self.process().wait_until_printed("ready, serving");
-        if self.place.is_some() {
-            return began.elapsed();
+        self.says(READY);
+        if self.place.is_none() {
+            self.wait_until("answers /readyz", |own| {
+                own.get("/readyz").starts_with("HTTP/1.1 200")
+            });
         }
-        until("readyz", || {
-            http_get(&address, "/readyz").is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
-        });
         began.elapsed()
-    }
-
-    /// Waits until this start has said something.
-    pub fn says(&mut self, text: &str) {
-        self.process().wait_until_printed(text);
     }
 
     /// Starts and waits for READY.
@@ -227,47 +324,24 @@ impl Machine {
         self.ready()
     }
 
-    /// Whether its process has ended by itself; then it may be started again, as systemd does.
-    pub fn has_ended(&mut self) -> bool {
-        let ended = self.process().has_ended();
-        if ended {
-            self.process = None;
-        }
-        ended
+    /// The same machine, ready.
+    pub fn started(mut self) -> Self {
+        self.up();
+        self
     }
 
-    pub fn runs(&self) -> bool {
-        self.process.is_some()
-    }
-
-    /// SIGKILL.
-    pub fn kill(&mut self) {
-        self.process().kill();
-        self.process = None;
-    }
-
-    /// SIGTERM must end in status 0.
-    pub fn stop(&mut self) {
-        let status = self.process().stop();
-        assert!(status.success(), "{} ended with {status}:\n{}", self.name, self.printed());
-        self.process = None;
-    }
-
-    /// SIGSTOP: a machine that hangs.
-    pub fn pause(&mut self) {
-        self.process().pause();
-    }
-
-    /// SIGCONT.
-    pub fn resume(&mut self) {
-        self.process().resume();
-    }
-
-    /// Waits for the process to end by itself. Its status, and what it printed.
-    pub fn ended(&mut self) -> (i32, String) {
-        let status = self.process().ended();
-        self.process = None;
-        (status.code().unwrap_or(-1), self.printed())
+    /// A start that must end by itself without having served. What it prints is not part of
+    /// [`Self::log`].
+    pub fn try_start(&self, arguments: &[&str]) -> Ran {
+        let log = self.dir.join("log-attempt");
+        let mut process = self.launch(self.program(&["server"]).args(arguments), &log);
+        until("the start ends", || {
+            let ended = process.has_ended();
+            assert!(ended || !process.printed().contains(READY), "{} serves", self.name);
+            ended
+        });
+        let status = process.ended().code().unwrap_or(-1);
+        Ran { status, out: process.printed(), err: String::new() }
     }
 
     /// Starts, and expects a refusal that no repetition changes. What it printed.
@@ -278,115 +352,100 @@ impl Machine {
         printed
     }
 
-    /// Runs a command of ours with this machine's configuration.
-    pub fn command(&self, arguments: &[&str]) -> (i32, String) {
-        let config = self.config();
-        let config = config.to_str().unwrap();
-        said(program().args(arguments).args(["--config", config]).output().unwrap())
+    /// Waits until this start has printed something.
+    pub fn says(&mut self, text: &str) {
+        self.process_mut().wait_until_printed(text);
     }
 
-    /// A command of ours that must succeed.
-    pub fn run(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.command(arguments);
-        assert_eq!(status, 0, "{arguments:?}: {said}");
-        said
+    /// Waits until something is true of it. Fails at once if its process ends.
+    pub fn wait_until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
+        until(&format!("{} {what}", self.name), || {
+            let holds = holds(self);
+            let is_lost = !holds && self.process_mut().has_ended();
+            assert!(!is_lost, "{} ended before it {what}:\n{}", self.name, self.printed());
+            holds
+        });
     }
 
-    fn file(&self, name: &str) -> String {
-        self.db_dir.join("tls").join(name).display().to_string()
+    /// What this start has printed so far.
+    pub fn printed(&self) -> String {
+        fs::read_to_string(self.log_file(self.runs)).unwrap_or_default()
     }
 
-    /// `etcdctl`, asking this machine only.
-    pub fn etcdctl(&self, arguments: &[&str]) -> (i32, String) {
-        self.etcdctl_at(&self.client_url(), arguments)
+    /// What all starts have printed.
+    pub fn log(&self) -> String {
+        (1..=self.runs).filter_map(|run| fs::read_to_string(self.log_file(run)).ok()).collect()
     }
 
-    /// `etcdctl` with this machine's certificates, asking these endpoints.
-    pub fn etcdctl_at(&self, endpoints: &str, arguments: &[&str]) -> (i32, String) {
-        let mut command = Command::new("etcdctl");
-        command.env_clear().env("ETCDCTL_API", "3").args([
-            format!("--endpoints={endpoints}"),
-            format!("--cacert={}", self.file("ca.crt")),
-            format!("--cert={}", self.file("client.crt")),
-            format!("--key={}", self.file("client.key")),
-            "--command-timeout=20s".to_owned(),
-            "--dial-timeout=10s".to_owned(),
-        ]);
-        command.args(arguments);
-        if let Some(place) = self.place {
-            command = inside(place.router, &command);
+    fn log_file(&self, run: u32) -> PathBuf {
+        self.dir.join(format!("log-{run}"))
+    }
+
+    fn process(&self) -> &Process {
+        self.process.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name))
+    }
+
+    fn process_mut(&mut self) -> &mut Process {
+        let name = &self.name;
+        self.process.as_mut().unwrap_or_else(|| panic!("{name} does not run"))
+    }
+
+    pub fn runs(&self) -> bool {
+        self.process.is_some()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process().pid()
+    }
+
+    /// Memory and processor time so far.
+    pub fn usage(&self) -> super::process::Usage {
+        self.process().usage()
+    }
+
+    /// Whether its process has ended by itself; then it may be started again, as systemd does.
+    pub fn has_ended(&mut self) -> bool {
+        let ended = self.process_mut().has_ended();
+        if ended {
+            self.process = None;
         }
-        said(command.output().expect("etcdctl (Debian: etcd-client)"))
+        ended
     }
 
-    /// An `etcdctl` that must succeed.
-    pub fn ctl(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.etcdctl(arguments);
-        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name);
-        said
+    /// Waits for the process to end by itself. Its status (-1 after a signal), and what it printed.
+    pub fn ended(&mut self) -> (i32, String) {
+        let status = self.process_mut().ended();
+        self.process = None;
+        (status.code().unwrap_or(-1), self.printed())
     }
 
-    /// An `etcdctl` that must succeed, as JSON.
-    pub fn json(&self, arguments: &[&str]) -> Value {
-        let text = self.ctl(&[arguments, &["-w", "json"]].concat());
-        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
+    /// SIGTERM must end in status 0, and no thread may have panicked.
+    pub fn stop(&mut self) {
+        self.signal(Signal::SIGTERM);
+        let (status, printed) = self.ended();
+        let is_clean = status == 0 && !printed.contains("panicked");
+        assert!(is_clean, "{} ended with {status}:\n{printed}", self.name);
     }
 
-    pub fn put(&self, key: &str, value: &str) {
-        assert_eq!(self.ctl(&["put", key, value]).trim(), "OK");
+    /// SIGKILL.
+    pub fn kill(&mut self) {
+        self.process_mut().kill();
+        self.process = None;
     }
 
-    /// A linearizable read.
-    pub fn value(&self, key: &str) -> String {
-        self.ctl(&["get", key, "--print-value-only"]).trim().to_owned()
+    /// SIGSTOP: it hangs, and its connections stay open.
+    pub fn pause(&self) {
+        self.signal(Signal::SIGSTOP);
     }
 
-    /// Whether it says that it leads.
-    pub fn leads(&self) -> bool {
-        if self.place.is_none() {
-            let metrics =
-                http_get(&format!("{}:2381", self.address), "/metrics").unwrap_or_default();
-            return metrics.lines().any(|line| line.starts_with("etcd_server_is_leader 1"));
-        }
-        let (status, said) = self.etcdctl(&["endpoint", "status", "-w", "json"]);
-        let said: Value = serde_json::from_str(&said).unwrap_or_default();
-        status == 0 && said[0]["Status"]["leader"] == self.id()
+    /// SIGCONT.
+    pub fn resume(&self) {
+        self.signal(Signal::SIGCONT);
     }
 
-    /// The term in which it is.
-    pub fn term(&self) -> u64 {
-        let said = self.json(&["endpoint", "status"]);
-        said[0]["Status"]["raftTerm"].as_u64().unwrap()
+    pub fn signal(&self, signal: Signal) {
+        self.process().signal(signal);
     }
-
-    /// Its member id, as it is written in its identity.
-    pub fn id(&self) -> u64 {
-        let text = fs::read_to_string(self.db_dir.join("node.json")).unwrap();
-        let json: Value = serde_json::from_str(&text).unwrap();
-        u64::from_str_radix(json["node"].as_str().unwrap(), 16).unwrap()
-    }
-
-    /// Moves to another address; to be configured anew.
-    pub fn move_to(&mut self, address: Ipv4Addr) {
-        assert!(self.process.is_none(), "{} runs", self.name);
-        self.address = address;
-    }
-
-    /// Copies the card as it is now.
-    pub fn image(&self, to: &Path) {
-        copy_dir(&self.db_dir, to);
-    }
-
-    /// Puts a card in.
-    pub fn insert(&mut self, card: PathBuf) {
-        self.db_dir = card;
-    }
-}
-
-fn said(output: Output) -> (i32, String) {
-    let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-    said.push_str(&String::from_utf8_lossy(&output.stderr));
-    (output.status.code().unwrap_or(-1), said)
 }
 
 /// Everything below `from`, with the modes of the files.
@@ -400,6 +459,17 @@ pub fn copy_dir(from: &Path, to: &Path) {
             copy_dir(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), &target).unwrap();
+        }
+    }
+}
+
+fn collect(dir: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) {
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            collect(&path, found);
+        } else {
+            found.insert(path.clone(), fs::read(&path).unwrap());
         }
     }
 }

@@ -1,24 +1,29 @@
-//! Starts real processes for tests: ours, and real etcds that `.ci/setup` unpacked. Shared by
+//! Starts real processes for tests: our server, and real etcds that `.ci/setup` unpacked. Shared by
 //! `#[path]`.
 //!
-//! Every process listens on 127.0.0.1 only, on ports the kernel chose, keeps its data in its own
-//! temporary directory, and is killed by its pid when its value is dropped.
+//! Every process listens on loopback or in a network namespace, keeps its data in its own temporary
+//! directory, and is killed by its pid when its value is dropped.
 //!
 //! # Shape
 //!
-//! [`ours`] is the only file that knows our command line, configuration keys and file names.
-//! [`etcd`] knows etcd's. A test that takes a [`Subject`] runs against our server, or against the
-//! real etcd named by `HARNESS_SUBJECT`: a test that a real etcd fails is a wrong test.
+//! A [`machine::Machine`] is our server, a [`cluster::Cluster`] several of them, an [`etcd::Etcd`]
+//! the real thing. A test that takes a [`Subject`] runs against our server, or against the etcd
+//! named by `HARNESS_SUBJECT`: a test that a real etcd fails is a wrong test.
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
+pub mod ask;
 pub mod certificates;
+pub mod client;
 pub mod cluster;
 pub mod etcd;
+pub mod init;
 pub mod lan;
 pub mod machine;
-pub mod ours;
 pub mod process;
 pub mod random;
+pub mod street;
+#[allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
+pub mod wire;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -46,6 +51,13 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
+impl TlsFiles {
+    fn etcdctl_flags(&self) -> [String; 3] {
+        [("cacert", &self.ca), ("cert", &self.certificate), ("key", &self.key)]
+            .map(|(flag, file)| format!("--{flag}={}", file.display()))
+    }
+}
+
 impl Endpoint {
     /// The URL of the client API.
     pub fn url(&self) -> String {
@@ -56,11 +68,7 @@ impl Endpoint {
     /// What `etcdctl` needs to reach the server.
     pub fn etcdctl_flags(&self) -> Vec<String> {
         let mut flags = vec![format!("--endpoints={}", self.url())];
-        if let Some(tls) = &self.tls {
-            flags.push(format!("--cacert={}", tls.ca.display()));
-            flags.push(format!("--cert={}", tls.certificate.display()));
-            flags.push(format!("--key={}", tls.key.display()));
-        }
+        flags.extend(self.tls.iter().flat_map(TlsFiles::etcdctl_flags));
         flags
     }
 }
@@ -76,7 +84,7 @@ pub struct Options {
 
 /// The server under test.
 pub enum Subject {
-    Ours(Box<ours::Ours>),
+    Ours(Box<machine::Machine>, Endpoint),
     Etcd(Box<etcd::Etcd>),
 }
 
@@ -87,13 +95,17 @@ impl Subject {
             Ok(version) => {
                 Self::Etcd(Box::new(etcd::Etcd::start(&etcd::Release::named(&version), options)))
             }
-            Err(_) => Self::Ours(Box::new(ours::Ours::start(options))),
+            Err(_) => {
+                let machine = machine::Machine::like_etcd(options).started();
+                let endpoint = machine.endpoint();
+                Self::Ours(Box::new(machine), endpoint)
+            }
         }
     }
 
     pub fn endpoint(&self) -> &Endpoint {
         match self {
-            Self::Ours(ours) => ours.endpoint(),
+            Self::Ours(_, endpoint) => endpoint,
             Self::Etcd(etcd) => etcd.endpoint(),
         }
     }
@@ -101,23 +113,25 @@ impl Subject {
     /// SIGKILL, as the kernel's out-of-memory killer does it.
     pub fn kill(&mut self) {
         match self {
-            Self::Ours(ours) => ours.kill(),
+            Self::Ours(machine, _) => machine.kill(),
             Self::Etcd(etcd) => etcd.kill(),
         }
     }
 
-    /// SIGTERM, and waits for the end. Returns whether it ended with status 0.
-    pub fn stop(&mut self) -> bool {
+    /// SIGTERM must end it cleanly.
+    pub fn stop(&mut self) {
         match self {
-            Self::Ours(ours) => ours.stop(),
-            Self::Etcd(etcd) => etcd.stop(),
+            Self::Ours(machine, _) => machine.stop(),
+            Self::Etcd(etcd) => assert!(etcd.stop(), "etcd did not stop cleanly"),
         }
     }
 
     /// Starts it again on the same data and ports.
     pub fn restart(&mut self) {
         match self {
-            Self::Ours(ours) => ours.restart(),
+            Self::Ours(machine, _) => {
+                machine.up();
+            }
             Self::Etcd(etcd) => etcd.restart(),
         }
     }

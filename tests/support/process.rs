@@ -29,7 +29,8 @@ impl Process {
         let open = || -> File {
             OpenOptions::new().create(true).append(true).open(log).expect("log of the child")
         };
-        let child = dying_with_us(command)
+        // The kernel kills it should this test end without cleaning up.
+        let child = behind(&["setpriv", "--pdeathsig", "KILL", "--"], command)
             .stdin(Stdio::null())
             .stdout(open())
             .stderr(open())
@@ -81,19 +82,21 @@ impl Process {
         self.wait_until(&format!("printed {text:?}"), || printed().contains(text));
     }
 
-    /// SIGSTOP: it hangs, and its connections stay open.
-    pub fn pause(&self) {
-        self.signal(Signal::SIGSTOP);
-    }
-
-    /// SIGCONT.
-    pub fn resume(&self) {
-        self.signal(Signal::SIGCONT);
-    }
-
-    fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a pid"));
         signal::kill(pid, signal).expect("signal to an own child");
+    }
+
+    pub fn usage(&self) -> Usage {
+        let read = |file| std::fs::read_to_string(format!("/proc/{}/{file}", self.pid())).unwrap();
+        let (status, stat) = (read("status"), read("stat"));
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let rss_kib = line.trim().strip_suffix(" kB").unwrap().trim().parse().unwrap();
+        // The name in parentheses may hold anything; fields are counted after it.
+        let fields: Vec<_> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
+        let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+        // The kernel's USER_HZ is 100 everywhere.
+        Usage { rss_kib, processor: Duration::from_millis(ticks * 10) }
     }
 
     /// Waits until it ends by itself.
@@ -140,11 +143,51 @@ impl Drop for Process {
     }
 }
 
-/// The same command, killed by the kernel should this test process end without cleaning up.
-fn dying_with_us(command: &Command) -> Command {
-    let mut wrapped = Command::new("setpriv");
-    wrapped.args(["--pdeathsig", "KILL", "--"]).arg(command.get_program());
-    wrapped.args(command.get_args()).env_clear();
+/// Memory and processor time of a process.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    pub rss_kib: u64,
+    pub processor: Duration,
+}
+
+/// What a command did.
+#[derive(Debug)]
+pub struct Ran {
+    /// -1 after a signal.
+    pub status: i32,
+    pub out: String,
+    pub err: String,
+}
+
+impl Ran {
+    /// Runs a command to its end.
+    pub fn of(command: &mut Command) -> Self {
+        let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let status = output.status.code().unwrap_or(-1);
+        Self { status, out: text(&output.stdout), err: text(&output.stderr) }
+    }
+
+    /// Everything it printed.
+    pub fn said(&self) -> String {
+        format!("{}{}", self.out, self.err)
+    }
+
+    /// The output of a command that must have worked.
+    pub fn done(self) -> String {
+        assert_eq!((self.status, self.err.as_str()), (0, ""), "{}", self.out);
+        self.out
+    }
+
+    pub fn json(self) -> serde_json::Value {
+        serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+}
+
+/// A command as the last arguments of another one, with no variables but its own.
+pub fn behind(first: &[&str], command: &Command) -> Command {
+    let mut wrapped = Command::new(first[0]);
+    wrapped.args(&first[1..]).arg(command.get_program()).args(command.get_args()).env_clear();
     wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     wrapped
 }

@@ -19,7 +19,8 @@ impl Random {
         (Self::new(seed), seed)
     }
 
-    /// Chance from the seed in this environment variable, else from `seed`: the same every time.
+    /// Random numbers from the seed in this environment variable, else from `seed`: the same every
+    /// time.
     pub fn from_env_or(name: &str, seed: u64) -> (Self, u64) {
         if std::env::var_os(name).is_some() {
             return Self::from_env(name);

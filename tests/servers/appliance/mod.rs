@@ -3,5 +3,4 @@
 
 mod bus;
 mod on_the_bus;
-mod server;
 mod service;

@@ -9,24 +9,25 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use zbus::object_server::SignalEmitter;
 use zbus::{OwnedFd, OwnedObjectPath, fdo, interface};
 
 use k3s_server::dbus::MemberRow;
 
 use crate::appliance::bus::Bus;
-use crate::appliance::server::{PATIENCE, Server};
+use crate::support::HANGS;
+use crate::support::init::Init;
+use crate::support::machine::Machine;
 
 const NAME: &str = "io.k3s.Server1";
 const PATH: &str = "/io/k3s/Server1";
 
 async fn object(bus: &zbus::Connection) -> zbus::Proxy<'static> {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + HANGS;
     let daemon = zbus::fdo::DBusProxy::new(bus).await.unwrap();
     while !daemon.name_has_owner(NAME.try_into().unwrap()).await.unwrap() {
-        assert!(std::time::Instant::now() < deadline, "nobody is {NAME}");
+        assert!(std::time::Instant::now() < deadline, "{NAME} has no owner");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     zbus::proxy::Builder::new(bus)
@@ -40,7 +41,7 @@ async fn object(bus: &zbus::Connection) -> zbus::Proxy<'static> {
 }
 
 async fn until(object: &zbus::Proxy<'_>, property: &str, wanted: &str) {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + HANGS;
     loop {
         let found: String = object.get_property(property).await.unwrap();
         if found == wanted {
@@ -54,8 +55,8 @@ async fn until(object: &zbus::Proxy<'_>, property: &str, wanted: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
     let Some(bus) = Bus::start() else { return };
-    let server = Server::configure("");
-    let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
+    let mut server = Machine::configured("pi-1", "");
+    let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let connection = bus.connect().await;
     let object = object(&connection).await;
     until(&object, "State", "ready").await;
@@ -71,13 +72,13 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
     );
 
     if !nix::unistd::getuid().is_root() {
-        eprintln!("skipped: methods are for root, and this is somebody else");
+        eprintln!("skipped: methods are for root, and this is another user");
         return;
     }
     let index: u64 = object.call("Checkpoint", &()).await.unwrap();
     assert!(index > 0);
     let path: String = object.call("Backup", &("first",)).await.unwrap();
-    assert_eq!(path, server.path("db/backups/first").display().to_string());
+    assert_eq!(path, server.db_dir().join("backups/first").display().to_string());
     assert!(std::fs::metadata(&path).unwrap().len() > 0);
     let again: zbus::Result<String> = object.call("Backup", &("first",)).await;
     assert!(again.unwrap_err().to_string().contains("of this name"));
@@ -85,21 +86,21 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
     assert!(outside.is_err());
     let alone: zbus::Result<String> = object.call("TransferLeadership", &("",)).await;
     assert!(alone.unwrap_err().to_string().contains("no other voter"));
-    server.append("tls-san: pi-1.lan");
+    server.set("tls-san: pi-1.lan\n");
     let said: Vec<String> = object.call("Reload", &()).await.unwrap();
     assert_eq!(said, ["tls-san: holds now"]);
 
-    // Asked of the bus, and not of the object: it is gone by the time somebody looks.
+    // Asked of the bus, and not of the object: it is gone by the time the test looks.
     let mut changes = fdo::PropertiesProxy::new(&connection, NAME, PATH)
         .await
         .unwrap()
         .receive_properties_changed()
         .await
         .unwrap();
-    server.append("cluster-cidr: nonsense");
+    server.set("cluster-cidr: nonsense\n");
     let refused: zbus::Result<Vec<String>> = object.call("Reload", &()).await;
     assert!(refused.unwrap_err().to_string().contains("cluster-cidr"));
-    kill(Pid::from_raw(i32::try_from(process.pid()).unwrap()), Signal::SIGHUP).unwrap();
+    server.signal(Signal::SIGHUP);
     let told = async {
         loop {
             let change = changes.next().await.expect("the bus goes on");
@@ -110,9 +111,9 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
             }
         }
     };
-    let error = tokio::time::timeout(PATIENCE, told).await.expect("the change is told");
+    let error = tokio::time::timeout(HANGS, told).await.expect("the change is told");
     assert!(error.contains("nothing was reloaded"), "{error}");
-    assert!(process.stop().success());
+    server.stop();
 }
 
 /// A user that may look must not be able to change anything.
@@ -123,8 +124,8 @@ async fn another_user_may_look_and_not_touch() {
         eprintln!("skipped: only root can become another user");
         return;
     }
-    let server = Server::configure("");
-    let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
+    let mut server = Machine::configured("pi-1", "");
+    let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let connection = bus.connect().await;
     until(&object(&connection).await, "State", "ready").await;
     let as_nobody = |arguments: &[&str]| {
@@ -150,8 +151,8 @@ async fn another_user_may_look_and_not_touch() {
         let (done, said) = as_nobody(&arguments);
         assert!(!done && said.contains("AccessDenied"), "{method}: {said}");
     }
-    assert!(!server.path("db/backups/mine").exists());
-    assert!(process.stop().success());
+    assert!(!server.db_dir().join("backups/mine").exists());
+    server.stop();
 }
 
 /// Stands where logind is: hands out delay locks, and says that the machine goes down.
@@ -188,10 +189,10 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
     let connection = bus.connect().await;
     connection.object_server().at("/org/freedesktop/login1", logind.clone()).await.unwrap();
     connection.request_name("org.freedesktop.login1").await.unwrap();
-    let server = Server::configure("");
-    let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
+    let mut server = Machine::configured("pi-1", "");
+    let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     until(&object(&connection).await, "State", "ready").await;
-    process.wait_until("holds a lock", || !logind.locks.lock().unwrap().is_empty());
+    server.wait_until("holds a lock", |_| !logind.locks.lock().unwrap().is_empty());
 
     let emitter = SignalEmitter::new(&connection, "/org/freedesktop/login1").unwrap();
     Logind::prepare_for_shutdown(&emitter, true).await.unwrap();
@@ -201,15 +202,15 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
         let mut lock = std::fs::File::from(lock);
         lock.read(&mut [0]).unwrap()
     });
-    let end = tokio::time::timeout(PATIENCE, released).await.expect("the lock was not let go");
+    let end = tokio::time::timeout(HANGS, released).await.expect("the lock was not let go");
     assert_eq!(end.unwrap(), 0);
-    process.wait_until_printed("the machine goes down");
-    process.wait_until_printed("the state is on the card");
+    server.says("the machine goes down");
+    server.says("the state is on the card");
 
     // The shutdown is called off: a new lock.
     Logind::prepare_for_shutdown(&emitter, false).await.unwrap();
-    process.wait_until("holds a lock again", || !logind.locks.lock().unwrap().is_empty());
-    assert!(process.stop().success());
+    server.wait_until("holds a lock again", |_| !logind.locks.lock().unwrap().is_empty());
+    server.stop();
 }
 
 /// Stands where timedated is.
@@ -233,14 +234,14 @@ async fn clock_counts_as_right_once_timedated_says_so() {
     let timedate = Timedate::default();
     connection.object_server().at("/org/freedesktop/timedate1", timedate.clone()).await.unwrap();
     connection.request_name("org.freedesktop.timedate1").await.unwrap();
-    let server = Server::configure("");
-    let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
+    let mut server = Machine::configured("pi-1", "");
+    let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let object = object(&connection).await;
     until(&object, "Clock", "plausible").await;
     timedate.synchronized.store(true, Ordering::Relaxed);
     until(&object, "Clock", "synchronized").await;
-    process.wait_until_printed("the clock follows a time server");
-    assert!(process.stop().success());
+    server.says("the clock follows a time server");
+    server.stop();
 }
 
 /// Stands where systemd is, and knows one unit.
@@ -314,25 +315,25 @@ async fn upstream_with_its_own_etcd_on_our_ports_is_refused_by_name_and_not_retr
     ] {
         let Some(bus) = Bus::start() else { return };
         let _systemd = with_upstream(&bus, arguments).await;
-        let server = Server::configure("");
-        let _held = TcpListener::bind(&server.client).unwrap();
-        let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
-        let ended = tokio::task::spawn_blocking(move || (process.ended(), process.printed()));
-        let (ended, printed) = ended.await.unwrap();
-        assert_eq!(ended.code(), Some(status), "{printed}");
+        let mut server = Machine::configured("pi-1", "");
+        let _held = TcpListener::bind(server.at(2379)).unwrap();
+        let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
+        let (ended, printed) = tokio::task::block_in_place(|| server.ended());
+        assert_eq!(ended, status, "{printed}");
         assert!(printed.contains(said), "{printed}");
         assert_eq!(printed.contains("datastore-endpoint"), status == 78, "{printed}");
     }
 }
 
-/// A bus where nobody gives locks and no name can be had, and no bus at all: the datastore does not
-/// care.
+/// A bus where no service gives locks and no name can be had, and no bus at all: the datastore does
+/// not care.
 #[test]
 fn without_a_bus_everything_else_works_and_nothing_is_said() {
-    let server = Server::configure("");
-    let mut process = server.start(&[("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent/bus")]);
-    server.notified("READY=1");
-    assert!(process.stop().success());
-    let printed = process.printed();
+    let mut server = Machine::configured("pi-1", "");
+    let init =
+        Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent/bus")]);
+    init.notified("READY=1");
+    server.stop();
+    let printed = server.printed();
     assert!(!printed.contains("bus"), "{printed}");
 }

@@ -19,6 +19,11 @@ const POWER_CYCLE_MAX: Duration = Duration::from_secs(20);
 /// Longer than any follower trusts a silent leader.
 const BEYOND_LEASE: Duration = Duration::from_secs(5);
 
+/// For tests of a promised time.
+fn as_released() -> Cluster {
+    Cluster::with(3, "", |machine| machine.real_timings = true)
+}
+
 #[test]
 fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
     let mut cluster = Cluster::of(3, "");
@@ -45,7 +50,7 @@ fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
 
 #[test]
 fn survivors_write_on_within_the_promised_time() {
-    let mut cluster = Cluster::of(3, "");
+    let mut cluster = as_released();
     let leader = cluster.leader();
     let followers = cluster.followers();
     let load = Load::start(followers.iter().map(|at| &cluster.machines[*at]));
@@ -117,7 +122,7 @@ fn paused_leader_never_answers_with_the_past() {
 
 #[test]
 fn paused_follower_holds_nobody_up_and_catches_up() {
-    let mut cluster = Cluster::of(3, "");
+    let cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let [one, other] = cluster.followers()[..] else { panic!() };
     let load = Load::start([&cluster.machines[leader], &cluster.machines[other]]);
@@ -139,7 +144,7 @@ const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2,
 
 #[test]
 fn cluster_that_lost_power_serves_again_in_every_order_of_starts() {
-    let mut cluster = Cluster::of(3, "");
+    let mut cluster = as_released();
     for (round, order) in ORDERS.into_iter().enumerate() {
         let load = Load::start(&cluster.machines);
         load.goes_on(30);
@@ -185,7 +190,7 @@ fn two_of_three_down_write_nothing_and_come_back() {
     );
     let (status, said) = machine.etcdctl(&["get", "before", "--command-timeout=4s"]);
     assert_ne!(status, 0, "{said}");
-    // A client that is ready to wait is answered when a majority is back.
+    // A client that is ready to wait is answered when a quorum is back.
     let runtime = runtime();
     let mut client = runtime.block_on(connect(machine));
     let waiting = runtime.spawn(async move { client.put("patient", "yes", None).await });
@@ -207,7 +212,7 @@ fn two_of_three_down_write_nothing_and_come_back() {
 /// A card must not be worn out by lines that say the same.
 #[test]
 fn dead_member_costs_the_journal_a_few_lines_and_no_more() {
-    let mut cluster = Cluster::of(3, "");
+    let mut cluster = as_released();
     let dead = cluster.followers()[0];
     cluster.machines[dead].kill();
     let leader = cluster.leader();

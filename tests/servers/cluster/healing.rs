@@ -128,7 +128,7 @@ fn checked(cluster: &mut Cluster, at: usize) {
     cluster.settled(3);
 }
 
-const FILLED: &str = "sets its data aside and is filled by them";
+const FILLED: &str = "sets its data aside and is resynchronised";
 
 #[test]
 fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
@@ -165,7 +165,7 @@ fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
         cluster.all_have("kept", "yes");
         cluster.serves(role);
 
-        // Again so soon: the card is failing, and nobody fills it every week.
+        // Again so soon: the card is failing, and it is not resynchronised every week.
         let new = cluster.machines[at].id();
         damage(&cluster, at);
         cluster.machines[at].says("so it is failing: replace it");

@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, members};
 use crate::support::lan::Lan;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
-/// Waits until everybody lists exactly the addresses that the machines have now.
+/// Waits until every server lists exactly the addresses that the machines have now.
 fn found_where_they_are(cluster: &Cluster) {
     let mut expected: Vec<(String, String, String)> = cluster
         .machines
@@ -59,7 +59,8 @@ fn cluster_follows_members_to_other_addresses() {
             cluster.machines[*at].move_to(street.address(number));
         }
         for at in &moving {
-            // Only when all have moved somebody has to say where one of the others is: no name service knows these.
+            // Only when all have moved does the operator have to say where one of the others is: no
+            // name service knows these.
             let other = cluster.machines[(at + 1) % 3].url();
             let hint = format!("server: {other}\n");
             let lines = if moving.len() == 3 { hint.as_str() } else { "" };
@@ -256,7 +257,7 @@ fn running_servers_follow_their_hosts_to_other_addresses() {
     }
     assert_eq!(members(&cluster.machines[0]).len(), 3);
 
-    // Addresses that flap move nobody, and the one that stays is followed.
+    // Addresses that flap move no server, and the one that stays is followed.
     let at = cluster.followers()[0];
     let moves = |cluster: &Cluster| {
         cluster.machines[at].printed().matches("this host has another address").count()
@@ -267,7 +268,7 @@ fn running_servers_follow_their_hosts_to_other_addresses() {
         // How long a router takes to change its mind.
         std::thread::sleep(Duration::from_secs(1));
     }
-    assert_eq!(moves(&cluster), before, "nobody runs after an address that does not stay");
+    assert_eq!(moves(&cluster), before, "an address that does not stay is not followed");
     cluster.machines[at].address = lan.address(at);
     found_where_they_are(&cluster);
     assert_eq!(moves(&cluster), before + 1);
@@ -303,11 +304,11 @@ fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
     }
     let names: Vec<String> = others.iter().map(|at| cluster.machines[*at].name.clone()).collect();
     for at in [stays, others[0], others[1]] {
-        cluster.machines[at].says("no majority: 3 servers vote and 2 are needed");
+        cluster.machines[at].says("no quorum: 3 servers vote and 2 are needed");
         cluster.machines[at].says("--cluster-reset");
     }
     let said = cluster.machines[stays].printed();
-    let line = said.lines().find(|line| line.contains("no majority")).unwrap();
+    let line = said.lines().find(|line| line.contains("no quorum")).unwrap();
     assert!(names.iter().all(|name| line.contains(name.as_str())), "{line}");
     let (status, said) =
         cluster.machines[stays].etcdctl(&["put", "a", "b", "--command-timeout=3s"]);

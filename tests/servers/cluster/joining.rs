@@ -1,16 +1,15 @@
-//! Founding and joining: in every order, interrupted anywhere, and refused for what cannot work.
+//! Bootstrap and joining: in every order, interrupted anywhere, and refused for what cannot work.
 
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, members};
-use crate::support::machine::{LONG, Machine, until};
-use crate::support::ours::program;
+use crate::support::init::Init;
+use crate::support::machine::{Machine, until};
 use crate::support::random::Random;
 
 /// Nothing of a node is in a directory: at most the lock that was taken.
@@ -38,37 +37,6 @@ fn two_join_at_once_and_a_fourth_through_a_follower() {
     }
 }
 
-/// What systemd hears of a start.
-struct Systemd {
-    socket: UnixDatagram,
-}
-
-impl Systemd {
-    fn start(machine: &mut Machine) -> Self {
-        let path = machine.dir.join("notify");
-        let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(LONG)).unwrap();
-        let mut command = program();
-        command.arg("server").arg("--config").arg(machine.config()).env("NOTIFY_SOCKET", &path);
-        machine.spawn(&mut command);
-        Self { socket }
-    }
-
-    /// Everything up to READY=1.
-    fn until_ready(&self) -> Vec<String> {
-        let mut heard = Vec::new();
-        let mut buffer = [0; 4096];
-        loop {
-            let length = self.socket.recv(&mut buffer).expect("READY=1 within a minute");
-            let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
-            heard.extend(text.lines().map(str::to_owned));
-            if heard.iter().any(|line| line == "READY=1") {
-                return heard;
-            }
-        }
-    }
-}
-
 #[test]
 fn joiner_is_ready_only_with_its_vote_and_all_data() {
     let mut cluster = Cluster::of(1, "");
@@ -79,9 +47,9 @@ fn joiner_is_ready_only_with_its_vote_and_all_data() {
     let lines = cluster.machines[0].joining(&cluster.machines[0]);
     let joiner = cluster.add();
     joiner.configure(&lines);
-    let systemd = Systemd::start(joiner);
+    let init = Init::start(joiner, &[]);
 
-    let heard = systemd.until_ready();
+    let heard = init.notified("READY=1");
 
     println!("{heard:?}");
     let joiner = &cluster.machines[1];

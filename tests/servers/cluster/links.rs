@@ -1,4 +1,5 @@
-//! Links that are cut, in one direction or both: every majority that can talk to each other goes on, and nobody serves the past.
+//! Links that are cut, in one direction or both: every majority that can talk to each other goes
+//! on, and no server serves stale data.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,7 @@ use crate::support::cluster::Cluster;
 use crate::support::lan::Lan;
 use crate::support::machine::LONG;
 
-/// How long a majority may need to write again.
+/// How long a quorum may need to write again.
 const NEW_LEADER_MAX: Duration = Duration::from_secs(20);
 
 /// Which links are cut, given the leader and the two others.
@@ -18,7 +19,7 @@ type Shape = (&'static str, Cut, [bool; 3]);
 const SHAPES: &[Shape] = &[
     ("follower alone", |lan, _, [one, _]| lan.isolate(one), [true, false, true]),
     ("leader alone", |lan, leader, _| lan.isolate(leader), [false, true, true]),
-    // Everybody still has a majority with the one in the middle.
+    // Every server still has a quorum with the one in the middle.
     ("bridge between followers", |lan, _, [one, other]| lan.cut(one, other), [true, true, true]),
     (
         "nothing from the leader to one",
@@ -31,7 +32,7 @@ const SHAPES: &[Shape] = &[
         [true, false, true],
     ),
     (
-        "nothing from the leader to anybody",
+        "nothing from the leader to any follower",
         |lan, leader, [one, other]| {
             lan.cut_one_way(leader, one);
             lan.cut_one_way(leader, other);
@@ -39,7 +40,7 @@ const SHAPES: &[Shape] = &[
         [false, true, true],
     ),
     (
-        "nothing from anybody to the leader",
+        "nothing from any follower to the leader",
         |lan, leader, [one, other]| {
             lan.cut_one_way(one, leader);
             lan.cut_one_way(other, leader);
@@ -62,7 +63,7 @@ fn cutting_the_leader_off_makes_another_one() {
 /// meanwhile must not wait until TCP has doubled its pauses some more.
 #[test]
 fn switch_that_restarts_costs_no_election() {
-    let mut lan = match Lan::new(3) {
+    let lan = match Lan::new(3) {
         Ok(lan) => lan,
         Err(why) => {
             println!("skipped: links cannot be cut here: {why}");
@@ -73,11 +74,7 @@ fn switch_that_restarts_costs_no_election() {
     let leader = cluster.leader();
     let term = cluster.machines[leader].term();
     for round in 0..3 {
-        for (one, other) in [(0, 1), (1, 2), (2, 0)] {
-            lan.cut(one, other);
-        }
-        std::thread::sleep(Duration::from_millis(1_800));
-        lan.heal();
+        lan.interrupt(Duration::from_millis(1_800));
         std::thread::sleep(Duration::from_millis(3_000 + 130 * round));
         assert_eq!(cluster.machines[leader].term(), term, "round {round}");
     }
@@ -138,7 +135,10 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
                 assert!(healed.elapsed() < LONG, "{name}: {said}");
             }
         }
-        println!("{name}: all wrote after {wrote:?}, everybody again {:?} after", healed.elapsed());
+        println!(
+            "{name}: a majority wrote after {wrote:?}, all three {:?} after",
+            healed.elapsed()
+        );
         cluster.all_have("shape", &format!("during {round}"));
     }
 }

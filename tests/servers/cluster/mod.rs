@@ -1,5 +1,5 @@
-//! Clusters of real processes: found, joined, killed, paused, cut off, moved, copied and put back,
-//! with etcd's own client.
+//! Clusters of real processes: bootstrapped, joined, killed, paused, cut off, moved, copied and put
+//! back, with etcd's own client.
 //!
 //! Every server is a `k3s-server` process with a configuration file, a data directory and a
 //! loopback address of its own, so that all of them listen on the usual ports. What is measured is

@@ -1,21 +1,16 @@
-//! What a cluster without a majority says of itself: the same everywhere, at once, and with what
+//! What a cluster without a quorum says of itself: the same everywhere, at once, and with what
 //! helps.
 
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
-use crate::support::etcd::http_get;
 use crate::support::machine::{Machine, until};
 
 /// No command waits for a leader that is known to be missing. A busy machine gets some seconds.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
-fn get(machine: &Machine, path: &str) -> String {
-    http_get(&format!("{}:2381", machine.address), path).unwrap_or_default()
-}
-
 fn metric(machine: &Machine, name: &str) -> Option<String> {
-    let page = get(machine, "/metrics");
+    let page = machine.get("/metrics");
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.map(str::to_owned)
 }
@@ -33,9 +28,9 @@ fn leader_without_a_majority_says_everywhere_that_writes_wait_and_for_whom() {
     machine.says("writes wait for 1 of");
     assert_eq!(metric(machine, "etcd_server_has_leader").as_deref(), Some("0"));
     assert_eq!(metric(machine, "etcd_server_is_leader").as_deref(), Some("0"));
-    let ready = get(machine, "/readyz");
+    let ready = machine.get("/readyz");
     assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("writes wait for 1 of"), "{ready}");
-    assert!(get(machine, "/livez").starts_with("HTTP/1.1 200"));
+    assert!(machine.get("/livez").starts_with("HTTP/1.1 200"));
     let says_all = |said: &str| {
         assert!(said.contains("writes wait for 1 of"), "{said}");
         assert!(names.iter().all(|name| said.contains(name.as_str())), "{said}");
@@ -72,12 +67,12 @@ fn server_that_comes_back_alone_answers_on_its_health_port_and_says_for_whom_it_
     cluster.machines.iter_mut().for_each(Machine::kill);
     let machine = &mut cluster.machines[2];
     machine.start();
-    until("livez", || get(machine, "/livez").starts_with("HTTP/1.1 200"));
-    let ready = get(machine, "/readyz");
+    until("livez", || machine.get("/livez").starts_with("HTTP/1.1 200"));
+    let ready = machine.get("/readyz");
     assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
     assert_eq!(metric(machine, "etcd_server_has_leader").as_deref(), Some("0"));
     machine.says("writes wait for 1 of pi-1");
-    let ready = get(machine, "/readyz");
+    let ready = machine.get("/readyz");
     assert!(ready.contains("meeting: writes wait for 1 of pi-1"), "{ready}");
     cluster.machines[0].up();
     cluster.machines[2].ready();

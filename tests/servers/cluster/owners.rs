@@ -49,7 +49,7 @@ fn three_vote(cluster: &Cluster, by: usize) {
     });
 }
 
-/// Loads the cluster, cuts the power of these servers, and puts the founder's image back.
+/// Loads the cluster, cuts the power of these servers, and puts the first server's image back.
 fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
     let load = Load::start(&cluster.machines);
     load.goes_on(60);
@@ -62,8 +62,8 @@ fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
     ledger
 }
 
-/// The founder finds out, is filled by the others, and nothing that the cluster had acknowledged is
-/// lost.
+/// The first server finds out, is resynchronised by the others, and nothing that the cluster had
+/// acknowledged is lost.
 fn comes_back(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
     cluster.machines[0].says("this server's card is an old image");
     three_vote(&cluster, 1);
@@ -132,7 +132,7 @@ fn copies_of_the_first_card_join_it() {
         let lines = format!("server: {server}\ntoken-file: {}\n", token.display());
         cluster.machines[at].configure(&lines);
     }
-    // The copies first: then nobody can tell them yet.
+    // The copies first: then no original can tell them yet.
     for at in [1, 2, 0] {
         cluster.machines[at].start();
     }
@@ -209,7 +209,7 @@ fn server_that_began_alone_says_so_and_joins_when_told_to() {
         assert_eq!(cluster.machines[1].value("lone"), "yes");
     }
     let (status, said) = cluster.machines[1].command(&["join"]);
-    assert_eq!(status, 1, "without a terminal nobody has agreed: {said}");
+    assert_eq!(status, 1, "without a terminal there is no confirmation: {said}");
     let (status, said) = cluster.machines[1].command(&["join", "--yes"]);
     assert_eq!(status, 0, "{said}");
     cluster.machines[1].stop();
@@ -230,7 +230,7 @@ fn one_of_two_with_a_new_card_is_told_what_helps() {
     cluster.machines[1].configure(&lines);
     cluster.machines[1].start();
     for machine in &mut cluster.machines {
-        machine.says("no majority: 2 servers vote and 2 are needed");
+        machine.says("no quorum: 2 servers vote and 2 are needed");
     }
     let first = &mut cluster.machines[0];
     first.stop();
@@ -243,7 +243,7 @@ fn one_of_two_with_a_new_card_is_told_what_helps() {
     cluster.all_have("kept", "yes");
 }
 
-/// The founder's card dies, and the new one comes with the founder's old file.
+/// The first server's card dies, and the new one comes with the first server's old file.
 #[test]
 fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
     const TOKEN: &str = "token: one-secret-for-all-boards\n";
@@ -255,6 +255,7 @@ fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
     cluster.machines[0].up();
     let server = cluster.machines[0].url();
     for at in [1, 2] {
+        cluster.machines[at].real_timings = true;
         cluster.machines[at].configure(&format!("server: {server}\n{TOKEN}"));
         cluster.machines[at].up();
     }
@@ -263,8 +264,9 @@ fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
     cluster.machines[0].put("kept", "yes");
     cluster.machines[0].kill();
     fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
+    cluster.machines[0].real_timings = true;
     cluster.machines[0].start();
-    cluster.machines[0].says("this card takes the place of a founder's");
+    cluster.machines[0].says("this card takes the place of the first server's");
     cluster.machines[0].ready();
     assert_eq!(members(&cluster.machines[0]).len(), 3, "the old card still votes");
     three_vote(&cluster, 0);
@@ -286,12 +288,13 @@ fn founder_with_a_new_card_and_an_old_token_founds_no_second_cluster() {
     cluster.machines[0].kill();
     fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
     cluster.machines[0].configure(&format!("cluster-init: true\ntoken: {old}\n"));
+    cluster.machines[0].real_timings = true;
     cluster.machines[0].start();
-    cluster.machines[0].says("this card takes the place of a founder's");
+    cluster.machines[0].says("this card takes the place of the first server's");
     cluster.machines[0].says("refuses the token");
 }
 
-/// Two of three cards are old images. What the third one has may be on no other card, so nobody
+/// Two of three cards are old images. What the third one has may be on no other card, so no server
 /// goes on by itself.
 #[test]
 fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
@@ -316,7 +319,7 @@ fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
         machine.start();
     }
     for machine in &mut cluster.machines {
-        machine.says("no majority: 3 servers vote and 2 are needed");
+        machine.says("no quorum: 3 servers vote and 2 are needed");
         machine.says("on pi-3: stop k3s-server, remove `server` from its configuration file");
     }
     cluster.machines[2].stop();
@@ -331,8 +334,8 @@ fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
     cluster.all_have("newest", "yes");
 }
 
-/// The first board is emptied and founds again; the second one still has the old data, and waits
-/// for a majority that nobody will make.
+/// The first board is emptied and bootstraps again; the second one still has the old data, and
+/// waits for a quorum that will never form.
 #[test]
 fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
     let mut cluster = Cluster::of(2, "");

@@ -114,7 +114,7 @@ fn board_that_was_off_starts_with_the_new_line_though_the_others_have_moved() {
     cluster.serves("all three");
 }
 
-/// A router gives everybody an address that somebody else had. Each way round, and two only.
+/// A router gives every board an address that another one had. Each way round, and two only.
 #[test]
 fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
     let mut cluster = Cluster::of(3, "");
@@ -132,7 +132,8 @@ fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
     }
 }
 
-/// Where nobody can find the others by itself, the journal says what to write, and that is enough.
+/// Where no server can find the others by itself, the journal says what to write, and that is
+/// enough.
 #[test]
 fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the_journal_says() {
     let mut cluster = Cluster::of(3, "");
@@ -167,8 +168,8 @@ fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the
     cluster.serves("found");
 }
 
-/// A read finds the damage, as K3s does at its start; the server is as young as can be, or founded
-/// the cluster.
+/// A read finds the damage, as K3s does at its start; the server is as young as can be, or
+/// bootstrapped the cluster.
 #[test]
 fn damaged_block_that_a_read_finds_is_made_good_by_the_others() {
     let mut cluster = Cluster::of(3, "");
@@ -211,12 +212,12 @@ impl SmallCard {
 
     fn fill(&self) {
         let whole = vec![0; 1 << 20];
-        let mut file = fs::File::create(self.0.join("somebody-elses-file")).unwrap();
+        let mut file = fs::File::create(self.0.join("filler")).unwrap();
         while std::io::Write::write_all(&mut file, &whole).is_ok() {}
     }
 
     fn free(&self) {
-        fs::remove_file(self.0.join("somebody-elses-file")).unwrap();
+        fs::remove_file(self.0.join("filler")).unwrap();
     }
 }
 
@@ -242,6 +243,7 @@ fn one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
     let db = card.0.join("db");
     cluster.machines[at].image(&db);
     cluster.machines[at].insert(db);
+    cluster.machines[at].real_timings = true;
     cluster.machines[at].configure("");
     cluster.machines[at].up();
     for restarted in [false, true] {
@@ -258,7 +260,7 @@ fn one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
         }
         cluster.serves("room again");
     }
-    // Two of three: now nobody may write, until one of them has room.
+    // Two of three: now no client may write, until one of them has room.
     let alarms = cluster.machines[other].ctl(&["alarm", "list"]);
     assert_eq!(alarms.trim(), "", "nothing is left of it");
 }

@@ -30,7 +30,7 @@ fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() 
         restart_as(&mut cluster.machines[at], release);
         load.goes_on(50);
         for machine in &cluster.machines {
-            assert_eq!(format(machine), 1, "{}: not everybody is upgraded", machine.name);
+            assert_eq!(format(machine), 1, "{}: not all are upgraded", machine.name);
         }
     }
     restart_as(&mut cluster.machines[2], Some("next"));
@@ -90,7 +90,7 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
     let told = |machine: &Machine| {
         machine.printed().contains("pi-3 runs release 0.1.0, which reads data up to format 1")
     };
-    assert!(cluster.machines.iter().any(told), "nobody told its own journal");
+    assert!(cluster.machines.iter().any(told), "no server logged it");
     let old = &mut cluster.machines[2];
     old.insert(card);
     old.configure("");
@@ -121,7 +121,7 @@ fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
     assert!(said.contains(both), "{said}");
     assert!(said.contains("upgrade one server at a time"), "{said}");
     let heard = (0..2).filter(|at| cluster.machines[*at].printed().contains(both)).count();
-    assert!(0 < heard, "nobody told its own journal");
+    assert!(0 < heard, "no server logged it");
     cluster.machines[0].put("meanwhile", "served");
 
     let lines = cluster.machines[0].joining(&cluster.machines[0]);

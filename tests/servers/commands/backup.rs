@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use sha2::{Digest, Sha256};
 
-use crate::commands::server::Server;
+use crate::support::machine::Machine;
 
 /// Settings with which a backup is due all the time, and a server looks for that every second.
 const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
@@ -20,18 +18,18 @@ fn backups(dir: &Path) -> BTreeSet<String> {
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-fn own(server: &Server) -> BTreeSet<String> {
+fn own(server: &Machine) -> BTreeSet<String> {
     backups(&server.db_dir().join("backups"))
 }
 
 #[test]
 fn backups_are_made_listed_and_deleted_with_k3s_commands() {
-    let mut server = Server::configure("pi-1", "127.0.0.1", "").start();
-    let saved = server.run(&["etcd-snapshot", "save"]).done();
+    let mut server = Machine::configured("pi-1", "").started();
+    let saved = server.cli(&["etcd-snapshot", "save"]).done();
     let name = saved.strip_prefix("Snapshot ").unwrap().strip_suffix(" saved.\n").unwrap();
     assert!(name.starts_with("on-demand-pi-1-"), "{saved}");
     let packed = ["etcd-snapshot", "save", "--name", "before", "--snapshot-compress"];
-    let packed = server.run(&packed).done();
+    let packed = server.cli(&packed).done();
     assert!(
         packed.starts_with("Snapshot before-pi-1-") && packed.contains(".zip saved."),
         "{packed}"
@@ -42,59 +40,59 @@ fn backups_are_made_listed_and_deleted_with_k3s_commands() {
     let (data, sum) = bytes.split_at(bytes.len() - 32);
     assert_eq!((data.len() % 512, Sha256::digest(data).as_slice()), (0, sum));
 
-    let list = server.run(&["etcd-snapshot", "ls"]).done();
+    let list = server.cli(&["etcd-snapshot", "ls"]).done();
     let head: Vec<&str> = list.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(head, ["Name", "Location", "Size", "Created"]);
     assert_eq!(list.lines().count(), 3, "{list}");
-    let json = server.run(&["etcd-snapshot", "list", "-o", "json"]).json();
+    let json = server.cli(&["etcd-snapshot", "list", "-o", "json"]).json();
     let items = json["items"].as_array().unwrap();
     let first = items.iter().find(|item| item["spec"]["snapshotName"] == name).unwrap();
     assert_eq!(first["kind"], "ETCDSnapshotFile");
     assert_eq!(first["status"]["size"], bytes.len().to_string());
-    let status = server.run(&["status"]).out;
+    let status = server.cli(&["status"]).out;
     assert!(status.contains("backup ") && status.contains("before-pi-1-"), "{status}");
 
-    let gone = server.run(&["etcd-snapshot", "delete", name]).done();
+    let gone = server.cli(&["etcd-snapshot", "delete", name]).done();
     assert_eq!(gone, format!("Snapshot {name} deleted.\n"));
-    let unknown = server.run(&["etcd-snapshot", "delete", name]);
+    let unknown = server.cli(&["etcd-snapshot", "delete", name]);
     assert_eq!((unknown.status, unknown.err), (1, format!("Snapshot {name} not found.\n")));
     for _ in 0..2 {
-        server.run(&["etcd-snapshot", "save"]).done();
+        server.cli(&["etcd-snapshot", "save"]).done();
     }
-    let pruned = server.run(&["etcd-snapshot", "prune", "--snapshot-retention", "1"]).done();
+    let pruned = server.cli(&["etcd-snapshot", "prune", "--snapshot-retention", "1"]).done();
     assert_eq!(pruned.lines().count(), 1, "{pruned}");
     assert_eq!(own(&server).len(), 2, "one of each name");
 
     server.stop();
-    server.restart();
+    server.up();
     server.wait_until("status knows them again", |server| {
-        server.run(&["status"]).out.contains("on-demand-pi-1-")
+        server.cli(&["status"]).out.contains("on-demand-pi-1-")
     });
 }
 
 #[test]
 fn a_place_that_cannot_be_written_to_is_named_everywhere() {
-    let server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let server = Machine::configured("pi-1", "").started();
     let dir = server.db_dir().join("no/such/place");
-    let refused = server.run(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]);
+    let refused = server.cli(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]);
     assert_eq!(refused.status, 1);
     let place = dir.display().to_string();
     assert!(refused.err.contains(&place) && refused.err.contains("No such file"), "{refused:?}");
     assert!(server.log().contains("no backup was made") && server.log().contains(&place));
-    let status = server.run(&["status"]).out.replace("\n", "");
+    let status = server.cli(&["status"]).out.replace("\n", "");
     assert!(status.contains("FAILED"), "{status}");
-    let metrics = metrics(&server);
+    let metrics = server.get("/metrics");
     assert!(metrics.contains("k3s_server_backups_failed_total 1\n"), "{metrics}");
-    let relative = server.run(&["etcd-snapshot", "save", "--dir", "here"]);
+    let relative = server.cli(&["etcd-snapshot", "save", "--dir", "here"]);
     assert!(relative.err.contains("a path that begins with /"), "{relative:?}");
-    let name = server.run(&["etcd-snapshot", "save", "--name", "../x"]);
+    let name = server.cli(&["etcd-snapshot", "save", "--name", "../x"]);
     assert!(name.err.contains("is no name for a backup"), "{name:?}");
 }
 
 /// Each would keep its room on the card for ever, and no command lists it.
 #[test]
 fn next_backup_removes_what_a_power_cut_has_left_of_another() {
-    let server = Server::configure("pi-1", "127.0.0.1", "").start();
+    let server = Machine::configured("pi-1", "").started();
     let dir = server.db_dir().join("backups");
     fs::create_dir_all(&dir).unwrap();
     let [cut, foreign, growing] =
@@ -104,25 +102,15 @@ fn next_backup_removes_what_a_power_cut_has_left_of_another() {
         fs::File::create(old).unwrap().set_modified(UNIX_EPOCH).unwrap();
     }
     fs::write(&growing, "").unwrap();
-    server.run(&["etcd-snapshot", "save"]).done();
+    server.cli(&["etcd-snapshot", "save"]).done();
     assert_eq!([cut, foreign, growing].map(|file| file.exists()), [false, true, true]);
-}
-
-fn metrics(server: &Server) -> String {
-    let config = fs::read_to_string(server.config()).unwrap();
-    let line = config.lines().find(|line| line.starts_with("metrics-listen")).unwrap();
-    let mut stream = TcpStream::connect(line.split('"').nth(1).unwrap()).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: pi\r\nConnection: close\r\n\r\n").unwrap();
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply).unwrap();
-    reply
 }
 
 #[test]
 fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() {
-    let mut servers = Server::three_with(OFTEN, &[LOOK]);
-    let makers = |servers: &[Server]| -> Vec<usize> {
-        let made = |server: &Server| server.log().contains("wrote a backup of");
+    let mut servers = super::three_servers(OFTEN, &[LOOK]);
+    let makers = |servers: &[Machine]| -> Vec<usize> {
+        let made = |server: &Machine| server.log().contains("wrote a backup of");
         (0..servers.len()).filter(|at| made(&servers[*at])).collect()
     };
     servers[0].wait_until("made three backups", |first| {
@@ -130,7 +118,7 @@ fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() 
     });
     assert_eq!(makers(&servers), [0], "the founder leads");
     assert!(own(&servers[0]).len() <= 3, "{:?}", own(&servers[0]));
-    let list = servers[1].run(&["etcd-snapshot", "ls"]).done();
+    let list = servers[1].cli(&["etcd-snapshot", "ls"]).done();
     assert!(list.contains("file://pi-1/"), "{list}");
 
     let [first, second, third] = &mut servers;

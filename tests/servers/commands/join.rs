@@ -1,8 +1,8 @@
 //! A server whose settings differ does not join, and leaves nothing behind on either side.
 
-use crate::commands::server::Server;
+use crate::support::machine::Machine;
 
-/// One line for every flag, and the flags that then differ from the founder's.
+/// One line for every flag, and the flags that then differ from the first server's.
 const WAYS: &[(&str, &[&str])] = &[
     ("cluster-cidr: 10.44.0.0/16", &["cluster-cidr"]),
     (
@@ -35,54 +35,53 @@ const WAYS: &[(&str, &[&str])] = &[
 /// The next start sets the data aside before it asks the other cluster.
 #[test]
 fn server_leaves_no_cluster_for_one_that_refuses_it() {
-    let founder = Server::configure("pi-1", "127.0.0.1", "cluster-init: true\n").start();
-    let token = founder.run(&["token", "--show"]).done();
-    let mut lone = Server::configure("pi-2", "127.0.0.2", "").start();
+    let founder = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let token = founder.cli(&["token", "--show"]).done();
+    let mut lone = Machine::configured("pi-2", "").started();
     let server = format!("server: {}\n", founder.url());
     for (lines, why) in [
         ("token: not-the-token-of-that-one\n".to_owned(), "token"),
         (format!("token: \"{}\"\nflannel-backend: host-gw\n", token.trim()), "flannel-backend"),
     ] {
-        lone.write(&format!("{server}{lines}"));
-        let refused = lone.run(&["join", "--yes"]);
+        lone.configure(&format!("{server}{lines}"));
+        let refused = lone.cli(&["join", "--yes"]);
         let said = format!("{}{}", refused.out, refused.err);
         assert!(refused.status == 78 && said.contains(why), "{refused:?}");
         assert!(said.contains("fix: "), "{said}");
     }
-    lone.write("");
+    lone.configure("");
     lone.stop();
-    lone.restart();
-    assert_eq!(lone.run(&["member", "list"]).done().matches("pi-").count(), 1, "its own cluster");
+    lone.up();
+    assert_eq!(lone.cli(&["member", "list"]).done().matches("pi-").count(), 1, "its own cluster");
 }
 
-/// Host names come and go, and a server that stays away may cost the majority.
+/// Host names come and go, and a server that stays away may cost the quorum.
 #[test]
 fn member_that_takes_anothers_name_serves_on_under_its_own() {
-    let founder = Server::configure("pi-1", "127.0.0.1", "cluster-init: true\n").start();
-    let token = founder.run(&["token", "--show"]).done();
+    let founder = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let token = founder.cli(&["token", "--show"]).done();
     let join = format!("server: {}\ntoken: \"{}\"\n", founder.url(), token.trim());
-    let mut second = Server::configure("pi-2", "127.0.0.2", &join).start();
+    let mut second = Machine::configured("pi-2", &join).started();
     second.stop();
-    second.put("node-name: pi-1\n");
-    second.restart();
+    second.set("node-name: pi-1\n");
+    second.up();
     second.wait_until("says so", |second| {
         second.log().contains("the cluster goes on calling this server pi-2")
     });
-    let members = founder.run(&["member", "list"]).done();
+    let members = founder.cli(&["member", "list"]).done();
     assert!(members.contains("pi-1 ") && members.contains("pi-2 "), "{members}");
 }
 
 #[test]
 fn every_flag_that_differs_refuses_the_join_and_leaves_no_trace() {
-    let founder =
-        Server::configure("pi-1", "127.0.0.1", "cluster-init: true\ndisable: [traefik]\n").start();
-    let token = founder.run(&["token", "--show"]).done();
+    let founder = Machine::configured("pi-1", "cluster-init: true\ndisable: [traefik]\n").started();
+    let token = founder.cli(&["token", "--show"]).done();
     let join = format!("server: {}\ntoken: \"{}\"\n", founder.url(), token.trim());
-    let joiner = Server::configure("pi-2", "127.0.0.2", "");
+    let joiner = Machine::configured("pi-2", "");
     for (lines, names) in WAYS {
         let disable = if lines.starts_with("disable:") { "" } else { "disable: traefik\n" };
-        joiner.write(&format!("{join}{disable}{lines}\n"));
-        let refused = joiner.refused();
+        joiner.configure(&format!("{join}{disable}{lines}\n"));
+        let refused = joiner.try_start(&[]);
         assert_eq!(refused.status, 78, "{lines}: {refused:?}");
         let settings = if names.len() == 1 { "setting differs" } else { "settings differ" };
         let said = format!("{}{}", refused.out, refused.err);
@@ -98,6 +97,6 @@ fn every_flag_that_differs_refuses_the_join_and_leaves_no_trace() {
             joiner.contents().into_keys().filter(|path| !path.ends_with("lock")).collect();
         assert!(left.is_empty(), "{lines}: {left:?}");
     }
-    let members = founder.run(&["member", "list", "-o", "json"]).json();
+    let members = founder.cli(&["member", "list", "-o", "json"]).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
 }

@@ -46,7 +46,7 @@ impl Client {
         let mut command = self.release.etcdctl(&self.endpoint);
         command.args(arguments.split_whitespace());
         if let Some(tls) = &self.endpoint.tls {
-            // What `check datascale` reads the page with trusts the host's authorities only.
+            // What `check datascale` reads the page with trusts the host's CAs only.
             command.env("SSL_CERT_FILE", &tls.ca);
         }
         command
@@ -91,7 +91,7 @@ impl Client {
             self.command(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let printed = BufReader::new(child.stdout.take().unwrap()).lines();
         let (tell, lines) = mpsc::channel();
-        // It ends with the child, or when nobody listens any more.
+        // It ends with the child, or when the receiver is gone.
         thread::spawn(move || printed.map_while(Result::ok).try_for_each(|line| tell.send(line)));
         Running { child, lines }
     }

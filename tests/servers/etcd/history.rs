@@ -1,4 +1,4 @@
-//! Old revisions go when somebody asks for it, or by themselves, and not before.
+//! Old revisions go when a client asks for it, or by themselves, and not before.
 
 use std::time::Duration;
 

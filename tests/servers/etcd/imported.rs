@@ -15,7 +15,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::support::etcd::{Etcd, Release};
-use crate::support::ours::{Ours, program};
+use crate::support::machine::{Machine, program};
 use crate::support::{Endpoint, Options, skip};
 
 const SAMPLES: &str = "K3S_SAMPLES";
@@ -179,13 +179,16 @@ async fn compare(sample: &Sample, endpoint: &Endpoint, who: &str) {
 }
 
 /// Imports a datastore and starts our server on it.
-fn imported(k3s: &Path, source: Option<&Path>) -> Ours {
-    let dir = tempfile::tempdir().unwrap();
-    let db = dir.path().join("db");
+fn imported(k3s: &Path, source: Option<&Path>) -> Machine {
+    let machine = Machine::like_etcd(&Options::default());
     let mut command = program();
-    command.args(["import", "--config=", "--data-dir"]).arg(k3s).arg("--db-dir").arg(&db);
+    command
+        .args(["import", "--config=", "--data-dir"])
+        .arg(k3s)
+        .arg("--db-dir")
+        .arg(machine.db_dir());
     run(command.args(source));
-    Ours::start_at(&Options::default(), dir, db)
+    machine.started()
 }
 
 fn save(endpoint: &Endpoint, release: &Release, to: &Path) {
@@ -219,13 +222,13 @@ fn every_datastore_comes_in_whole_goes_into_a_real_etcd_and_comes_back() {
         let (k3s, none) = (dir.path().join("k3s"), dir.path().join("none"));
         let source = sample.unpack(&k3s);
         let ours = imported(&k3s, source.as_deref());
-        runtime.block_on(compare(&sample, ours.endpoint(), "our server"));
+        runtime.block_on(compare(&sample, &ours.endpoint(), "our server"));
         let (out, back) = (dir.path().join("out.db"), dir.path().join("back.db"));
-        save(ours.endpoint(), &release, &out);
+        save(&ours.endpoint(), &release, &out);
         let etcd = restored(&release, &out);
         runtime.block_on(compare(&sample, etcd.endpoint(), "a real etcd"));
         save(etcd.endpoint(), &release, &back);
         let ours = imported(&none, Some(&back));
-        runtime.block_on(compare(&sample, ours.endpoint(), "our server again"));
+        runtime.block_on(compare(&sample, &ours.endpoint(), "our server again"));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use etcd_client::{Client, DeleteOptions, Error};
 
 use crate::support::etcd::{Etcd, Release};
-use crate::support::ours::Ours;
+use crate::support::machine::Machine;
 use crate::support::random::Random;
 use crate::support::{Endpoint, Options, skip};
 
@@ -90,8 +90,8 @@ fn assert_as_much_fits_as_into_etcd(load: Load) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let theirs = Etcd::start(&release, &options);
     let theirs = runtime.block_on(fills(&release, theirs.endpoint(), load));
-    let ours = Ours::start(&options);
-    let ours = runtime.block_on(fills(&release, ours.endpoint(), load));
+    let ours = Machine::like_etcd(&options).started();
+    let ours = runtime.block_on(fills(&release, &ours.endpoint(), load));
     println!("values of {} bytes: etcd {theirs:?}, ours {ours:?}", load.value_bytes);
     assert!(theirs.first * 9 <= ours.first * 10, "what etcd takes is taken here");
     // etcd's file has gaps between large values, ours has none: more fits, but no more than it says.

@@ -1,6 +1,7 @@
 //! Data directories as earlier releases left them, opened by this one.
 //!
-//! `tests/released/` has them, packed with `tar -S`, without what a start makes anew (certificates, token, ballast).
+//! `tests/released/` has them, packed with `tar -S`, without what a start makes again
+//! (certificates, token, ballast).
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use std::process::Command;
 use etcd_client::{Client, Error, GetOptions, KeyValue};
 
 use crate::support::Options;
-use crate::support::ours::Ours;
+use crate::support::machine::Machine;
 
 const MAPS: &str = "/registry/configmaps/shop/c";
 
@@ -31,10 +32,9 @@ fn texts(kvs: &[KeyValue]) -> Vec<(&str, &str, i64)> {
 /// log. `value n` went to map `n % 10`, for n from 1 to 40.
 #[test]
 fn data_of_release_0_1_0_that_was_killed_opens_whole() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("db");
-    unpack("0.1.0", &data);
-    let ours = Ours::start_at(&Options::default(), dir, data);
+    let mut ours = Machine::like_etcd(&Options::default());
+    unpack("0.1.0", ours.db_dir());
+    ours.up();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut client = Client::connect([ours.endpoint().url()], None).await.unwrap();

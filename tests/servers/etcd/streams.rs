@@ -136,7 +136,7 @@ async fn large_values_behind_many_small_ones_come_in_messages_that_clients_accep
     }
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
-    // gRPC accepts 4 MiB if nobody says otherwise.
+    // gRPC accepts 4 MiB by default.
     let mut kv = KvClient::new(channel);
     for number in 0..340 {
         let bytes = if number < 320 { 10 } else { 1_000_000 };

@@ -5,7 +5,7 @@
 //! its reply was written by hand where no such etcd could be had. Each file starts with an empty store; comments
 //! start with `#`; what etcd's settings must be is in a line `settings: a=1 b=2`.
 //!
-//! `UPDATE_TRANSCRIPTS=1` records the files anew from the newest real etcd that `.ci/setup` found.
+//! `UPDATE_TRANSCRIPTS=1` records the files again from the newest real etcd that `.ci/setup` found.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -17,9 +17,10 @@ use pb::maintenance_client::MaintenanceClient;
 use tokio_stream::StreamExt;
 
 use crate::security::secrets::Secrets;
-use crate::security::servers::{CONFIGURATION, Server, Servers, serves};
+use crate::support::client::serves;
+use crate::support::cluster::Cluster;
 use crate::support::etcd::http_get;
-use crate::support::ours::program;
+use crate::support::machine::{CONFIGURATION, Machine, program};
 
 /// Everything, of all crates.
 const TALKATIVE: (&str, &str) = ("K3S_SERVER_LOG", "trace");
@@ -106,7 +107,7 @@ fn nobody_else_can_read(dir: &Path) {
 }
 
 /// A client's own secrets: values, and a password for etcd's users, which are not supported.
-async fn writes_secrets(server: &Server, value: &str) {
+async fn writes_secrets(server: &Machine, value: &str) {
     let channel = server.channel().await;
     let bytes = || value.as_bytes().to_vec();
     let put = pb::PutRequest {
@@ -128,7 +129,7 @@ async fn writes_secrets(server: &Server, value: &str) {
     assert!(!refused.message().contains(value), "{refused}");
 }
 
-async fn backup(server: &Server) -> Vec<u8> {
+async fn backup(server: &Machine) -> Vec<u8> {
     let mut client = MaintenanceClient::new(server.channel().await);
     let mut stream = client.snapshot(pb::SnapshotRequest::default()).await.unwrap().into_inner();
     let mut bytes = Vec::new();
@@ -144,12 +145,11 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     let token = hunt.canary("token");
     let secrets = secret_lines(&mut hunt);
     let value = hunt.canary("value");
-    let mut servers = Servers::none();
+    let mut servers = Cluster::empty();
 
     let first = servers.add();
     first.configure(&format!("cluster-init: true\ntoken: \"{token}\"\n{secrets}"));
-    // The modes are the program's own, not the umask's.
-    first.start_as("umask 0", &[TALKATIVE]);
+    start_talkative(first);
     first.ready();
     let address = first.address;
     let ca_key = fs::read_to_string(first.tls_dir().join("ca.key")).unwrap();
@@ -159,9 +159,9 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     let join = format!("server: https://{address}:6443\n");
     let second = servers.add();
     second.configure(&format!("{join}token: {full}{secrets}"));
-    second.start_as("umask 0", &[TALKATIVE]);
+    start_talkative(second);
     second.ready();
-    writes_secrets(&servers.all[1], &value).await;
+    writes_secrets(&servers.machines[1], &value).await;
 
     let refused = [
         (format!("token: \"{}\"\n", hunt.canary("wrong")), "its password is not the one"),
@@ -171,30 +171,37 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     for (lines, words) in refused {
         let joiner = servers.add();
         joiner.configure(&format!("{join}{lines}{secrets}"));
-        joiner.start_as("umask 0", &[TALKATIVE]);
-        let (status, printed) = servers.all.pop().unwrap().ended();
-        assert_eq!(status, Some(CONFIGURATION), "{printed}");
+        start_talkative(joiner);
+        let (status, printed) = servers.machines.pop().unwrap().ended();
+        assert_eq!(status, CONFIGURATION, "{printed}");
         assert!(printed.contains(words), "{printed}");
         hunt.search(words, printed.as_bytes());
     }
 
-    commands(&mut hunt, &servers.all[0], address);
-    for server in &servers.all {
+    commands(&mut hunt, &servers.machines[0], address);
+    for server in &servers.machines {
         serves(server.channel().await, "meanwhile").await.unwrap();
         everywhere(&mut hunt, server);
         assert!(server.printed().contains("TRACE"), "the log is not talkative");
     }
-    hunt.search_but("a backup", &backup(&servers.all[0]).await, &DATA);
-    for server in &servers.all {
+    hunt.search_but("a backup", &backup(&servers.machines[0]).await, &DATA);
+    for server in &servers.machines {
         on_disk(&mut hunt, server);
-        nobody_else_can_read(&server.db_dir());
+        nobody_else_can_read(server.db_dir());
     }
     println!("{} forms of secrets in {} places", hunt.secrets.count(), hunt.places);
     servers.stop();
 }
 
+/// Without a umask, so that the modes of files are the program's own.
+fn start_talkative(server: &mut Machine) {
+    server.shell = Some("umask 0");
+    server.environment.push(TALKATIVE);
+    server.start();
+}
+
 /// Every command that there is, and the same with mistakes in the configuration.
-fn commands(hunt: &mut Hunt, server: &Server, address: Ipv4Addr) {
+fn commands(hunt: &mut Hunt, server: &Machine, address: Ipv4Addr) {
     let db_dir = server.db_dir();
     let wal = ["wal", "verify", db_dir.to_str().unwrap()];
     let dump = ["wal", "dump", db_dir.to_str().unwrap()];
@@ -215,20 +222,20 @@ fn commands(hunt: &mut Hunt, server: &Server, address: Ipv4Addr) {
         &["token"],
     ];
     for arguments in all {
-        let output = server.command(arguments).env(TALKATIVE.0, TALKATIVE.1).output().unwrap();
+        let output = server.program(arguments).env(TALKATIVE.0, TALKATIVE.1).output().unwrap();
         hunt.search_output(&arguments.join(" "), &output, &[]);
     }
     for arguments in [wal, dump] {
         let output = program().args(arguments).output().unwrap();
         hunt.search_output(&arguments.join(" "), &output, &DATA);
     }
-    let shown = server.run(&["token", "--show"]);
+    let shown = server.program(&["token", "--show"]).output().unwrap();
     assert!(hunt.secrets.found_in(&shown.stdout, &[]).is_some(), "what is there is not found");
     mistakes(hunt, server);
 }
 
 /// Mistakes in the lines that hold secrets.
-fn mistakes(hunt: &mut Hunt, server: &Server) {
+fn mistakes(hunt: &mut Hunt, server: &Machine) {
     let config = server.config().with_file_name("mistaken.yaml");
     let mut secret = || hunt.canary("mistaken");
     let hash = "0".repeat(64);
@@ -287,7 +294,7 @@ fn mistakes(hunt: &mut Hunt, server: &Server) {
 }
 
 /// What a running server shows to any process that looks.
-fn everywhere(hunt: &mut Hunt, server: &Server) {
+fn everywhere(hunt: &mut Hunt, server: &Machine) {
     hunt.search("the log", server.printed().as_bytes());
     for file in ["cmdline", "environ", "status", "maps"] {
         let path = format!("/proc/{}/{file}", server.pid());
@@ -295,14 +302,14 @@ fn everywhere(hunt: &mut Hunt, server: &Server) {
     }
     for page in ["/metrics", "/version", "/health", "/livez?verbose", "/readyz?verbose", "/nothing"]
     {
-        hunt.search(page, http_get(&server.door(2381), page).unwrap().as_bytes());
+        hunt.search(page, http_get(&server.at(2381), page).unwrap().as_bytes());
     }
 }
 
 /// What is kept, but for the files that are there to hold a secret.
-fn on_disk(hunt: &mut Hunt, server: &Server) {
-    for path in files(&server.db_dir()) {
-        // The ballast is 32 MiB of chance.
+fn on_disk(hunt: &mut Hunt, server: &Machine) {
+    for path in files(server.db_dir()) {
+        // The ballast is 32 MiB of random bytes.
         let own = ["token", "tls/ca.key", "ballast"].map(|name| server.db_dir().join(name));
         if path.is_file() && !own.contains(&path) {
             let bytes = fs::read(&path).unwrap();

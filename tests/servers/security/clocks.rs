@@ -19,8 +19,10 @@ use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::security::servers::{Server, Servers, serves};
 use crate::support::certificates::{Wish, authority, uri};
+use crate::support::client::serves;
+use crate::support::cluster::Cluster;
+use crate::support::machine::Machine;
 
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const DAY: u64 = 24 * 60 * 60;
@@ -124,8 +126,9 @@ async fn boards_in_1970_and_boards_of_today_form_a_cluster() {
     }
 }
 
-/// Its own certificates last; it is the others' that have ended, as far as it knows. Nobody else is disturbed, and with its clock
-/// put right it belongs to them again, with what it issued meanwhile.
+/// Its own certificates last; it is the others' that have ended, as far as it knows. No other
+/// server is disturbed, and with its clock put right it belongs to them again, with what it issued
+/// meanwhile.
 #[tokio::test]
 async fn a_board_years_ahead_is_alone_until_its_clock_is_right_and_spoils_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -143,7 +146,7 @@ async fn a_board_years_ahead_is_alone_until_its_clock_is_right_and_spoils_nothin
     assert!(ahead.reaches(&first).await && first.reaches(&ahead).await);
 }
 
-/// Ten years are the authority's life, and no clock can make it longer.
+/// Ten years are the CA's lifetime, and no clock can make it longer.
 #[tokio::test]
 async fn a_board_beyond_the_authoritys_life_says_so() {
     let dir = tempfile::tempdir().unwrap();
@@ -199,7 +202,7 @@ async fn renewal_comes_by_itself_within_the_hour() {
 }
 
 /// Gives a server certificates with this end, for the keys it has.
-fn replace_certificates(server: &Server, until: OffsetDateTime) {
+fn replace_certificates(server: &Machine, until: OffsetDateTime) {
     let tls = server.tls_dir();
     let issuer = authority(&tls);
     for (role, usages) in [
@@ -219,21 +222,22 @@ fn replace_certificates(server: &Server, until: OffsetDateTime) {
 /// Three boards that lay in a drawer for longer than their certificates last.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_servers_whose_certificates_have_ended_start_and_serve() {
-    let mut servers = Servers::three("");
-    servers.all.iter_mut().for_each(Server::stop);
-    let before: Vec<_> = servers.all.iter().map(|server| server.printed().len()).collect();
+    let mut servers = Cluster::of(3, "");
+    servers.machines.iter_mut().for_each(Machine::stop);
     let now =
         OffsetDateTime::from_unix_timestamp(certificate_time(host::env().clock.wall())).unwrap();
     let (yesterday, soon) = (now - time::Duration::days(1), now + time::Duration::days(30));
-    for (server, until) in servers.all.iter().zip([yesterday, yesterday, soon]) {
+    for (server, until) in servers.machines.iter().zip([yesterday, yesterday, soon]) {
         replace_certificates(server, until);
     }
 
-    servers.all.iter_mut().for_each(Server::start);
-    servers.all.iter_mut().for_each(Server::ready);
+    servers.machines.iter_mut().for_each(Machine::start);
+    for server in &mut servers.machines {
+        server.ready();
+    }
 
-    for (server, before) in servers.all.iter().zip(before) {
-        let log = &server.printed()[before..];
+    for server in &servers.machines {
+        let log = server.printed();
         let words = [".crt: it had expired", ".crt: it would have expired in "];
         let count: usize = words.iter().map(|words| log.matches(words).count()).sum();
         assert_eq!(count, 3, "{log}");

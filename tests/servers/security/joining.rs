@@ -15,30 +15,27 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::client;
 use crate::security::middle::{Middle, Ruse, Visit};
 use crate::security::secrets::Secrets;
-use crate::security::servers::{CONFIGURATION, LONG, Server, Servers, serves};
 use crate::support::certificates::uri;
+use crate::support::client::{self, serves};
+use crate::support::cluster::Cluster;
+use crate::support::machine::{CONFIGURATION, LONG, Machine};
 
 const REFUSED: &str = "refused an attempt to join";
 const GIVEN: &str = "gave the cluster's credentials";
 
-fn cluster(server: &Server) -> ClusterId {
+fn cluster(server: &Machine) -> ClusterId {
     uri(&server.tls_dir(), "peer").parse::<Identity>().unwrap().cluster
 }
 
-fn token(server: &Server) -> String {
-    fs::read_to_string(server.token_file()).unwrap().trim().to_owned()
-}
-
 /// What follows `server:`.
-fn password(server: &Server) -> String {
-    token(server).rsplit_once(':').unwrap().1.to_owned()
+fn password(server: &Machine) -> String {
+    server.token().rsplit_once(':').unwrap().1.to_owned()
 }
 
 /// The secrets that a join is about.
-fn secrets(server: &Server) -> Secrets {
+fn secrets(server: &Machine) -> Secrets {
     let mut secrets = Secrets::new();
     secrets.add("the password", password(server).as_bytes());
     let key = fs::read_to_string(server.tls_dir().join("ca.key")).unwrap();
@@ -47,7 +44,7 @@ fn secrets(server: &Server) -> Secrets {
 }
 
 /// What a joiner that was refused leaves behind: no file of the cluster.
-fn has_nothing(joiner: &Server) {
+fn has_nothing(joiner: &Machine) {
     for file in ["tls", "token", "node.json", "wal", "state.redb"] {
         assert!(!joiner.db_dir().join(file).exists(), "{file} is there");
     }
@@ -58,20 +55,20 @@ fn count(text: &str, what: &str) -> usize {
 }
 
 /// Joins through the middle with this token and is refused, in these words.
-async fn is_refused(servers: &mut Servers, ruse: Ruse, token: &str, words: &str) -> String {
-    let first = &servers.all[0];
-    let (door, cluster, before) = (first.door(2380), cluster(first), first.printed());
+async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, words: &str) -> String {
+    let first = &servers.machines[0];
+    let (door, cluster, before) = (first.at(2380), cluster(first), first.printed());
     let secrets = secrets(first);
-    let at = servers.free_addresses()[0];
+    let at = servers.street().address(99);
     let middle = Middle::start(ruse, at, door, cluster).await;
     let joiner = servers.add();
     joiner.configure(&format!("server: https://{at}:6443\ntoken: \"{token}\"\n"));
     joiner.start();
-    let mut joiner = servers.all.pop().unwrap();
+    let mut joiner = servers.machines.pop().unwrap();
     let (status, printed) = tokio::task::block_in_place(|| joiner.ended());
     let captured = middle.captured();
 
-    assert_eq!(status, Some(CONFIGURATION), "{ruse:?}: {printed}");
+    assert_eq!(status, CONFIGURATION, "{ruse:?}: {printed}");
     assert!(printed.contains(words), "{ruse:?}: {printed}");
     assert!(printed.contains("fix: "), "{ruse:?}: {printed}");
     assert!(!captured.is_empty(), "{ruse:?}: nothing went through the middle");
@@ -79,23 +76,23 @@ async fn is_refused(servers: &mut Servers, ruse: Ruse, token: &str, words: &str)
     secrets.are_not_in(&format!("what the joiner printed ({ruse:?})"), printed.as_bytes());
     has_nothing(&joiner);
     fs::remove_dir_all(joiner.db_dir()).ok();
-    let log = servers.all[0].printed()[before.len()..].to_owned();
+    let log = servers.machines[0].printed()[before.len()..].to_owned();
     assert_eq!(count(&log, GIVEN), 0, "{ruse:?}: {log}");
     log
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_man_in_the_middle_of_a_join_learns_nothing_and_gets_nothing() {
-    let mut servers = Servers::one();
-    let (full, bare) = (token(&servers.all[0]), password(&servers.all[0]));
+    let mut servers = Cluster::of(1, "");
+    let (full, bare) = (servers.machines[0].token(), password(&servers.machines[0]));
 
-    // The token names the authority: anybody else is found out before anything secret happens.
+    // The token names the CA: an impostor is found out before anything secret happens.
     for ruse in [Ruse::Guess, Ruse::RelayExchange] {
         let log = is_refused(&mut servers, ruse, &full, "token CA hash does not match").await;
         assert_eq!(count(&log, REFUSED), 0, "{log}");
     }
     for token in [&full, &bare] {
-        let words = "is not what it says: its certificate is not one of its authority's";
+        let words = "is not what it says: its certificate is not signed by its CA";
         is_refused(&mut servers, Ruse::Relay, token, words).await;
     }
     // A password alone: a caller that does not know it proves nothing, and one that hands it on is
@@ -106,29 +103,29 @@ async fn a_man_in_the_middle_of_a_join_learns_nothing_and_gets_nothing() {
     let log = is_refused(&mut servers, Ruse::RelayExchange, &bare, words).await;
     assert_eq!(count(&log, REFUSED), 1, "one line for the one attempt: {log}");
 
-    serves(servers.all[0].channel().await, "after all").await.unwrap();
+    serves(servers.machines[0].channel().await, "after all").await.unwrap();
     servers.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiretap_on_a_join_that_succeeds_hears_no_secret() {
-    let mut servers = Servers::one();
-    let first = &servers.all[0];
+    let mut servers = Cluster::of(1, "");
+    let first = &servers.machines[0];
     let (secrets, token_file) = (secrets(first), first.token_file());
-    let at = servers.free_addresses()[0];
-    let middle = Middle::start(Ruse::Wiretap, at, first.door(2380), cluster(first)).await;
+    let at = servers.street().address(99);
+    let middle = Middle::start(Ruse::Wiretap, at, first.at(2380), cluster(first)).await;
     let joiner = servers.add();
     let token_file = token_file.display();
     joiner.configure(&format!("server: https://{at}:6443\ntoken-file: {token_file}\n"));
     joiner.start();
     tokio::task::block_in_place(|| joiner.ready());
 
-    assert_eq!(count(&servers.all[0].printed(), GIVEN), 1);
+    assert_eq!(count(&servers.machines[0].printed(), GIVEN), 1);
     let captured = middle.captured();
     println!("{} bytes went over the wire", captured.len());
     assert!(2_000 < captured.len(), "the join did not go through the wiretap");
     secrets.are_not_in("the wire", &captured);
-    for server in &servers.all {
+    for server in &servers.machines {
         secrets.are_not_in("the log", server.printed().as_bytes());
     }
     servers.stop();
@@ -143,7 +140,7 @@ enum Guess {
     TooMany,
 }
 
-/// What anybody can know of a server.
+/// What any caller can know of a server.
 #[derive(Clone)]
 struct Target {
     door: String,
@@ -152,10 +149,10 @@ struct Target {
 }
 
 impl Target {
-    fn of(server: &Server) -> Self {
+    fn of(server: &Machine) -> Self {
         let ca = fs::read(server.tls_dir().join("ca.crt")).unwrap();
         let authority = AuthorityHash::of(&ca);
-        Self { door: server.door(2380), authority, cluster: cluster(server) }
+        Self { door: server.at(2380), authority, cluster: cluster(server) }
     }
 }
 
@@ -224,8 +221,8 @@ async fn wrong_guesses(target: &Target, count: u32, sources: u32) -> (usize, Dur
 /// five a second for all.
 #[tokio::test(flavor = "multi_thread")]
 async fn guesses_are_few_whoever_guesses() {
-    let servers = Servers::one();
-    let server = &servers.all[0];
+    let servers = Cluster::of(1, "");
+    let server = &servers.machines[0];
     let target = Target::of(server);
 
     let (looked_at, took) = wrong_guesses(&target, 100, 1).await;
@@ -238,10 +235,10 @@ async fn guesses_are_few_whoever_guesses() {
     let most = 20 + took.as_millis() as usize / 200 + 1;
     assert!((1..=most).contains(&looked_at), "{looked_at}, expected at most {most}");
 
-    // Somebody who knows it gets in meanwhile, when there is room again.
+    // A server that knows it gets in meanwhile, when there is room again.
     let began = Instant::now();
     let credentials = loop {
-        match guess(Ipv4Addr::new(127, 2, 2, 2), &target, &token(server)).await {
+        match guess(Ipv4Addr::new(127, 2, 2, 2), &target, &server.token()).await {
             Guess::Right(credentials) => break credentials,
             Guess::TooMany => assert!(began.elapsed() < LONG, "there is never room"),
             Guess::Wrong => panic!("the right password was wrong"),
@@ -301,12 +298,12 @@ fn noise() -> Vec<(&'static str, Bytes, Code)> {
 }
 
 /// Sends so many requests, a few at a time.
-async fn make_noise(server: &Server, requests: usize) {
+async fn make_noise(server: &Machine, requests: usize) {
     const CONNECTIONS: usize = 4;
     const STREAMS: usize = 4;
     let mut callers = JoinSet::new();
     for _ in 0..CONNECTIONS {
-        let visit = Visit::from(Ipv4Addr::LOCALHOST, &server.door(2380)).await.unwrap();
+        let visit = Visit::from(Ipv4Addr::LOCALHOST, &server.at(2380)).await.unwrap();
         for _ in 0..STREAMS {
             let channel = visit.channel.clone();
             callers.spawn(async move {
@@ -330,8 +327,8 @@ async fn make_noise(server: &Server, requests: usize) {
 async fn ten_thousand_bad_requests_cost_little() {
     const REQUESTS: usize = 10_000;
     const RSS_KIB_MAX: u64 = 8 << 10;
-    let servers = Servers::one();
-    let server = &servers.all[0];
+    let servers = Cluster::of(1, "");
+    let server = &servers.machines[0];
     make_noise(server, 800).await;
 
     let (began, before, printed) = (Instant::now(), server.usage(), server.printed());

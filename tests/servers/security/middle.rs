@@ -1,5 +1,5 @@
 //! Sits between a server and one that wants to join, with everything an attacker on the network
-//! has: an authority of its own, the real server's door, and time.
+//! has: a CA of its own, the real server's door, and time.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,9 +38,9 @@ pub enum Ruse {
     Wiretap,
     /// Speaks TLS to both and hands on what they say, every byte.
     Relay,
-    /// Introduces itself with its own authority and tries a password of its own.
+    /// Introduces itself with its own CA and tries a password of its own.
     Guess,
-    /// Introduces itself with its own authority and hands the exchange on, message by message.
+    /// Introduces itself with its own CA and hands the exchange on, message by message.
     RelayExchange,
 }
 
@@ -157,7 +157,7 @@ async fn copy(
     }
 }
 
-/// The server's part, played by somebody else.
+/// The server's part, played by an impostor.
 struct Actor {
     ruse: Ruse,
     pki: Pki,
@@ -257,7 +257,7 @@ impl Join for Actor {
     }
 }
 
-/// Somebody at a server's door for newcomers.
+/// A caller at a server's door for newcomers.
 pub struct Visit {
     pub client: JoinClient<Channel>,
     pub channel: Channel,

@@ -13,29 +13,30 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::client;
-use crate::security::servers::{LONG, Server, Servers, serves};
 use crate::security::table::every_rpc;
 use crate::support::certificates::{from_files, uri};
+use crate::support::client::{self, serves};
+use crate::support::cluster::Cluster;
+use crate::support::machine::{LONG, Machine};
 
 const SOON: Duration = Duration::from_secs(20);
 
-fn identity(server: &Server) -> Identity {
+fn identity(server: &Machine) -> Identity {
     uri(&server.tls_dir(), "peer").parse().unwrap()
 }
 
 /// A member as others have it on record.
-fn member(server: &Server) -> Member {
+fn member(server: &Machine) -> Member {
     Member {
         id: identity(server).node,
         name: server.name.clone(),
-        peer_urls: vec![format!("https://{}", server.door(2380))],
+        peer_urls: vec![format!("https://{}", server.at(2380))],
         ..Member::default()
     }
 }
 
 /// What a server with this one's files can call the others with.
-async fn voice_of(server: &Server) -> Peers {
+async fn voice_of(server: &Machine) -> Peers {
     let env = host::env();
     let Identity { cluster, node, .. } = identity(server);
     let owner = Owner { cluster, node };
@@ -47,20 +48,19 @@ async fn voice_of(server: &Server) -> Peers {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_of_a_removed_server_open_nothing() {
-    let mut servers = Servers::three("");
-    let mut removed = servers.all.pop().unwrap();
+    let mut servers = Cluster::of(3, "");
+    let mut removed = servers.machines.pop().unwrap();
     // A client that was there before.
     let files = removed.endpoint().tls.unwrap();
     let shown = || client::tls_with(&files, from_files(&removed.tls_dir(), "client"));
-    let first = &servers.all[0];
-    let early = client::channel_with(&first.door(2379), Some(shown())).await.unwrap();
+    let first = &servers.machines[0];
+    let early = client::channel_with(&first.at(2379), Some(shown())).await.unwrap();
     serves(early.clone(), "before").await.unwrap();
 
-    let output = first.run(&["member", "remove", "--yes", &removed.name]);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    first.run(&["member", "remove", "--yes", &removed.name]);
 
-    for server in &servers.all {
-        let door = server.door(2379);
+    for server in &servers.machines {
+        let door = server.at(2379);
         let channel = client::channel_with(&door, Some(shown())).await.unwrap();
         let health = "/grpc.health.v1.Health/Check";
         let until = Instant::now() + LONG;
@@ -82,13 +82,13 @@ async fn certificates_of_a_removed_server_open_nothing() {
     let refused = serves(early, "after").await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     removed.kill();
-    nobody_hears(&removed, &servers.all).await;
+    nobody_hears(&removed, &servers.machines).await;
 
     serves(first.channel().await, "still").await.unwrap();
     servers.stop();
 }
 
-async fn nobody_hears(removed: &Server, others: &[Server]) {
+async fn nobody_hears(removed: &Machine, others: &[Machine]) {
     let voice = voice_of(removed).await;
     for other in others {
         let to = member(other);

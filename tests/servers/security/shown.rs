@@ -1,4 +1,4 @@
-//! Every kind of credentials that somebody may show at a door.
+//! Every kind of credentials that a caller may show at a door.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,11 +6,11 @@ use std::sync::Arc;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls::ClientConfig;
 
-use crate::client;
 use crate::support::TlsFiles;
 use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
+use crate::support::client;
 
-/// What somebody shows.
+/// What a caller shows.
 pub struct Credentials {
     pub what: &'static str,
     pub config: Arc<ClientConfig>,

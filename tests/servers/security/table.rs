@@ -1,8 +1,8 @@
 //! Every RPC at every door with every kind of credentials: only the right ones are heard, and only
 //! what belongs behind that door is there.
 //!
-//! The RPCs come from the compiled protocol, so that a new one is in the table before anybody
-//! thinks of it.
+//! The RPCs come from the compiled protocol, so that a new one is in the table before a test is
+//! written for it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::client;
-use crate::security::servers::{LONG, Servers, serves};
 use crate::security::shown::all_kinds;
 use crate::support::TlsFiles;
 use crate::support::certificates::{Shown, from_files};
-use crate::wire::{END_STREAM, SETTINGS, call, frame, message};
+use crate::support::client::{self, serves};
+use crate::support::cluster::Cluster;
+use crate::support::machine::LONG;
+use crate::support::wire::{END_STREAM, SETTINGS, call, frame, message};
 
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
@@ -67,7 +68,7 @@ fn whole_call(path: &str) -> Vec<u8> {
     [preface, &frame(SETTINGS, 0, 0, &[]), &call(1, path), &message(1, END_STREAM, b"")].concat()
 }
 
-/// What a server says, inside of TLS, to somebody who calls; nothing if it hangs up.
+/// What a server says, inside of TLS, to a caller; nothing if it hangs up.
 async fn heard(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> {
     let Ok(mut stream) = client::dial(address, Some(config)).await else { return Vec::new() };
     // It may have hung up already.
@@ -82,8 +83,8 @@ async fn heard(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_rpc_is_heard_without_the_right_certificate() {
-    let servers = Servers::one();
-    let server = &servers.all[0];
+    let servers = Cluster::of(1, "");
+    let server = &servers.machines[0];
     let kinds = all_kinds(&server.tls_dir());
     let paths = every_rpc();
     let at_once = Arc::new(Semaphore::new(16));
@@ -91,8 +92,7 @@ async fn no_rpc_is_heard_without_the_right_certificate() {
     for kind in &kinds {
         for port in [CLIENTS, PEERS] {
             for path in &paths {
-                let (address, config, path) =
-                    (server.door(port), kind.config.clone(), path.clone());
+                let (address, config, path) = (server.at(port), kind.config.clone(), path.clone());
                 let (what, opens, at_once) = (kind.what, kind.opens == Some(port), at_once.clone());
                 calls.spawn(async move {
                     let _turn = at_once.acquire().await.unwrap();
@@ -116,12 +116,12 @@ async fn no_rpc_is_heard_without_the_right_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_rpc_is_heard_without_tls_or_with_an_old_one() {
-    let servers = Servers::one();
-    let server = &servers.all[0];
+    let servers = Cluster::of(1, "");
+    let server = &servers.machines[0];
     let files = server.endpoint().tls.unwrap();
     for port in [CLIENTS, PEERS] {
         for path in every_rpc() {
-            let mut stream = TcpStream::connect(server.door(port)).await.unwrap();
+            let mut stream = TcpStream::connect(server.at(port)).await.unwrap();
             stream.write_all(&whole_call(&path)).await.unwrap();
             let mut answer = Vec::new();
             // An alert of TLS at most, then the end.
@@ -132,12 +132,12 @@ async fn no_rpc_is_heard_without_tls_or_with_an_old_one() {
     }
     let shown = from_files(&server.tls_dir(), "peer");
     let old = old_tls(&files, shown);
-    assert!(heard(&server.door(PEERS), old, "/node.Peers/Call").await.is_empty(), "TLS 1.2");
+    assert!(heard(&server.at(PEERS), old, "/node.Peers/Call").await.is_empty(), "TLS 1.2");
     // Debian's tools may not speak a newer one to the client API; there it is not the version that
-    // keeps anybody out.
+    // keeps a client out.
     let old = old_tls(&files, from_files(&server.tls_dir(), "client"));
-    assert!(!heard(&server.door(CLIENTS), old, "/etcdserverpb.KV/Range").await.is_empty());
-    assert!(heard(&server.door(CLIENTS), old_tls(&files, None), "/x/y").await.is_empty());
+    assert!(!heard(&server.at(CLIENTS), old, "/etcdserverpb.KV/Range").await.is_empty());
+    assert!(heard(&server.at(CLIENTS), old_tls(&files, None), "/x/y").await.is_empty());
     servers.stop();
 }
 
@@ -186,7 +186,7 @@ async fn is_there(channel: &Channel, path: &str) -> bool {
     }
 }
 
-/// gRPC says nothing more of a method that nobody has; etcd's door has words of its own for it.
+/// gRPC says nothing more of a method that does not exist; etcd's door has words of its own for it.
 fn is_unknown(status: &Status) -> bool {
     let text = status.message();
     status.code() == Code::Unimplemented && (text.is_empty() || text.starts_with("unknown "))
@@ -207,8 +207,8 @@ async fn behind(address: &str, config: &ClientConfig) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_door_leads_to_its_own_services_and_to_no_others() {
-    let servers = Servers::one();
-    let server = &servers.all[0];
+    let servers = Cluster::of(1, "");
+    let server = &servers.machines[0];
     let tls = server.tls_dir();
     let files = server.endpoint().tls.unwrap();
     let expected = |belongs: &dyn Fn(&str) -> bool| {
@@ -218,7 +218,7 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
         paths
     };
     let peer = client::tls_with(&files, from_files(&tls, "peer"));
-    let found = behind(&server.door(PEERS), &peer).await;
+    let found = behind(&server.at(PEERS), &peer).await;
     assert_eq!(found, expected(&|path| path.starts_with(PEER_SERVICE)));
 
     // A caller that asks to join gets to the Join service, whatever else it asks for and whatever
@@ -228,7 +228,7 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
             let mut config = client::tls_with(&files, shown);
             config.alpn_protocols =
                 protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-            let found = behind(&server.door(PEERS), &config).await;
+            let found = behind(&server.at(PEERS), &config).await;
             assert_eq!(found, expected(&|path| path.starts_with(JOIN_SERVICE)), "{protocols:?}");
         }
     }
@@ -238,12 +238,12 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
         config.alpn_protocols = vec![b"k3s-join".to_vec()];
         let config = Arc::new(config);
         for path in every_rpc() {
-            assert!(heard(&server.door(CLIENTS), config.clone(), &path).await.is_empty());
+            assert!(heard(&server.at(CLIENTS), config.clone(), &path).await.is_empty());
         }
     }
 
     let client = client::tls_with(&files, from_files(&tls, "client"));
-    let found = behind(&server.door(CLIENTS), &client).await;
+    let found = behind(&server.at(CLIENTS), &client).await;
     let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !path.starts_with(JOIN_SERVICE);
     assert_eq!(found, expected(&inside));
     servers.stop();

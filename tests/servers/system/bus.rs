@@ -56,7 +56,7 @@ fn examples_of_the_man_page_work_as_they_stand_there() {
     }
 }
 
-/// The daemon is not root, and asks polkit about somebody who is not itself.
+/// The daemon is not root, and asks polkit about another user.
 #[test]
 fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
     let Some(lab) = cluster() else { return };
@@ -86,7 +86,7 @@ fn update_is_judged_by_this_host_and_not_by_its_peers() {
         other.run(&["systemctl", "stop", UNIT]);
     }
     host.run(&["systemctl", "restart", "--no-block", UNIT]);
-    // No majority: the unit does not become ready. The release is not to blame.
+    // No quorum: the unit does not become ready. The release is not to blame.
     host.run(&["systemctl", "start", HEALTH]);
     assert!(!host.is_active());
 

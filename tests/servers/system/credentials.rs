@@ -6,7 +6,8 @@ use crate::system::story::found;
 
 const PASSWORD: &str = "a-credential-of-the-unit";
 
-/// The host founds a cluster with the password, which is in no configuration and not in the journal.
+/// The host bootstraps a cluster with the password, which is in no configuration and not in the
+/// journal.
 fn founds_with_it(host: &Host) {
     found(host);
     let token = host.shell("cat /var/lib/k3s-server/token");

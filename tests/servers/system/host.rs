@@ -5,31 +5,20 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
+pub use crate::support::machine::{LONG, until};
 use crate::support::process::Process;
 use crate::system::layout::root;
 
-/// Longest wait for anything.
-pub const LONG: Duration = crate::support::HANGS;
 const POLL: Duration = Duration::from_millis(50);
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The unit under test.
 pub const UNIT: &str = "k3s-server.service";
 /// What systemd-nspawn says by its status when the host wants to be booted again.
 const REBOOTED: i32 = 133;
-
-/// Waits until something holds, and says how long that took.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) -> Duration {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < LONG, "never: {what}");
-        thread::sleep(POLL);
-    }
-    began.elapsed()
-}
 
 /// What a host consists of, running or not.
 #[derive(Clone, Debug)]

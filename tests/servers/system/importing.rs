@@ -63,7 +63,7 @@ fn three_servers_of_k3s_become_three_of_ours_with_everything() {
         let (key, value) = (format!("/registry/things/{}", at % 7), at.to_string());
         assert_eq!(old(first, &["put", &key, &value]).0, 0);
     }
-    // Founds nothing beside a K3s that runs, and imports as soon as it does not.
+    // Bootstraps nothing beside a K3s that runs, and imports as soon as it does not.
     first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     first.run(&["systemctl", "start", "--no-block", UNIT]);
     until("it waits for K3s", || first.journal().contains("K3s runs and has"));

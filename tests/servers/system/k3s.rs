@@ -13,7 +13,7 @@ pub const K3S: &str = "k3s.service";
 const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
 pub const TOKEN: &str = "token: a-long-random-text\n";
 
-/// Hosts with a K3s that nobody has configured.
+/// Hosts with a K3s that is not configured.
 pub fn boot(count: usize) -> Option<Lab> {
     boot_with(count, &root().join("tests/servers/system/k3s-stand-in"))
 }
@@ -103,7 +103,7 @@ fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);
 
-    // Whoever stops K3s alone wants it stopped.
+    // An operator who stops K3s alone wants it stopped.
     host.run(&["systemctl", "stop", K3S]);
     host.run(&["systemctl", "restart", UNIT]);
     handed_over(host);
@@ -321,7 +321,7 @@ fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
     assert_eq!(property(lone, K3S, "ActiveState"), "active", "{}", journal(lone, K3S));
 }
 
-/// `k3s token rotate` changes K3s' token only. It must not lead anybody into a dead end.
+/// `k3s token rotate` changes K3s' token only. It must not lead the operator into a dead end.
 #[test]
 fn token_that_k3s_has_changed_becomes_that_of_every_server() {
     let Some(lab) = boot(2) else { return };

@@ -6,11 +6,13 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use k3s_server::timings::SMALL;
 use tempfile::TempDir;
 
+use crate::support::machine::until;
 use crate::support::process::Process;
 use crate::support::skip;
-use crate::system::host::{Host, Parts, until};
+use crate::system::host::{Host, Parts, UNIT};
 use crate::system::layout::{lay_out, root};
 
 /// See the module documentation.
@@ -92,9 +94,18 @@ fn trees() -> Option<&'static Trees> {
         let package = root().join("target/system/package");
         let _ = fs::remove_dir_all(&package);
         lay_out(&package);
+        shorten_waits(&package);
         Some(Trees { package: package.display().to_string(), tree: tree.display().to_string() })
     });
     trees.as_ref()
+}
+
+/// Hosts that install the real package ([`Lab::boot_bare`]) keep the times and sizes of a release.
+fn shorten_waits(package: &Path) {
+    let dropins = package.join(format!("usr/lib/systemd/system/{UNIT}.d"));
+    fs::create_dir_all(&dropins).unwrap();
+    let text = format!("[Service]\nEnvironment={SMALL}=1\nRestartSec=1\n");
+    fs::write(dropins.join("00-small.conf"), text).unwrap();
 }
 
 fn hold(log: &Path) -> Process {

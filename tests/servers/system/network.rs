@@ -12,7 +12,7 @@ fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
     lab.unplug(old);
     let new = leader(&others);
     others[new].put("during", "2");
-    // Its majority is gone: it must not acknowledge.
+    // Its quorum is gone: it must not acknowledge.
     let (status, said) = lab.hosts[old].etcdctl(&["put", "alone", "3", "--command-timeout=2s"]);
     assert_ne!(status, 0, "{said}");
     assert!(lab.hosts[old].is_active(), "a server without its peers keeps running");

@@ -8,7 +8,7 @@ use crate::system::story::{CONFIG, cluster, found, leader_of, while_writing};
 fn assert_handed_over(old: &Host, boot: &str, others: &[&Host]) {
     let ended = old.when(boot, "stopped; everything is on the card").pop().expect("its last words");
     let led = others.iter().flat_map(|host| host.when("0", &format!("leader is {}", host.name())));
-    let first = led.min().unwrap_or_else(|| panic!("nobody has led after {}", old.name()));
+    let first = led.min().unwrap_or_else(|| panic!("no server has led after {}", old.name()));
     assert!(first < ended, "without a leader for {} us", first - ended);
     println!("another one led {} ms before {} had ended", (ended - first) / 1000, old.name());
 }
@@ -30,7 +30,7 @@ fn stopped_leader_hands_over_and_rejoins() {
     assert_eq!(lab.hosts[old].value("written"), written.acknowledged.to_string());
 }
 
-/// Connects over and over for two seconds, and says how often nobody listened.
+/// Connects over and over for two seconds, and says how often it was refused.
 const REFUSED: &str = "for _ in $(seq 200); do
     (exec 3<>/dev/tcp/127.0.0.1/2379) 2>/dev/null || echo refused; sleep 0.005
 done | wc -l";
@@ -60,8 +60,8 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
     assert_ne!(refused(&["systemctl", "stop", UNIT]), 0);
 
     // One that is still starting, because it waits for others, is restarted with another configuration.
-    let nobody = "server: https://127.0.0.9:6443\ntoken: of-no-cluster-here\n";
-    host.write(CONFIG, format!("{nobody}db-dir: /var/lib/k3s-server/joining\n"));
+    let absent = "server: https://127.0.0.9:6443\ntoken: of-no-cluster-here\n";
+    host.write(CONFIG, format!("{absent}db-dir: /var/lib/k3s-server/joining\n"));
     host.run(&["systemctl", "start", "--no-block", UNIT]);
     host.run(&[
         "bash",

@@ -26,7 +26,8 @@ fn quoted<'a>(said: &'a str, after: &str) -> Vec<&'a str> {
     rest.split('`').skip(1).step_by(2).collect()
 }
 
-/// Somebody founds on the second host by mistake, and goes the way that is printed from there on.
+/// The operator bootstraps on the second host by mistake, and goes the way that is printed from
+/// there on.
 #[test]
 fn two_hosts_become_a_cluster_by_doing_what_they_print() {
     let Some(lab) = Lab::boot(2) else { return };
@@ -112,7 +113,7 @@ fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
     host.shell("systemctl restart k3s-server");
     assert_eq!(host.value("kept"), "yes");
 
-    // The command that is printed where a majority is lost.
+    // The command that is printed where a quorum is lost.
     host.run(&["systemctl", "stop", UNIT]);
     let remedy = EventId::MajorityForgot.remedy().unwrap();
     let reset = quoted(remedy, "remove `server` from the configuration file, run ")[0];

@@ -10,7 +10,8 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::found;
 
-/// A founded server whose watchdog is as the unit has it, only sooner; and its process id on the host.
+/// A bootstrapped server whose watchdog is as the unit has it, only sooner; and its process id on
+/// the host.
 fn watched(lab: &Lab) -> (&Host, String) {
     let host = &lab.hosts[0];
     let dropin = format!("/etc/systemd/system/{UNIT}.d/test.conf");

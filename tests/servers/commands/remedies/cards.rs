@@ -9,8 +9,9 @@ use std::sync::OnceLock;
 use nix::unistd::Uid;
 
 use super::{Book, Case};
-use crate::commands::server::Server;
-use crate::support::ours::program;
+use crate::commands::bare;
+use crate::support::machine::{Machine, program};
+use crate::support::process::behind;
 
 pub const CASES: &[Case] = &[
     identity,
@@ -37,11 +38,11 @@ pub fn pristine() -> &'static Path {
         // For all cases, so none of them removes it; the next run does.
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("remedies");
         drop(fs::remove_dir_all(&dir));
-        let mut server = Server::configure("pi-1", "127.0.0.1", "").start();
+        let mut server = Machine::configured("pi-1", "").started();
         put(&server, "kept");
-        server.run(&["etcd-snapshot", "save", "--name", "kept"]).done();
+        server.cli(&["etcd-snapshot", "save", "--name", "kept"]).done();
         server.stop();
-        copy(&server.db_dir(), &dir);
+        copy(server.db_dir(), &dir);
         dir
     })
 }
@@ -54,34 +55,20 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 /// A stopped server with data.
-pub fn used(config: &str) -> Server {
-    let server = Server::configure("pi-1", "127.0.0.1", config);
-    copy(pristine(), &server.db_dir());
+pub fn used(config: &str) -> Machine {
+    let server = Machine::configured("pi-1", config);
+    copy(pristine(), server.db_dir());
     server
 }
 
-fn etcdctl(server: &Server, arguments: &[&str]) -> String {
-    let file = |name: &str| server.db_dir().join("tls").join(name).display().to_string();
-    let mut command = Command::new("etcdctl");
-    command.env_clear().env("ETCDCTL_API", "3").args([
-        format!("--endpoints={}", server.client_url()),
-        format!("--cacert={}", file("ca.crt")),
-        format!("--cert={}", file("client.crt")),
-        format!("--key={}", file("client.key")),
-    ]);
-    let output = command.args(arguments).output().expect("etcdctl (Debian: etcd-client)");
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-fn put(server: &Server, key: &str) {
-    etcdctl(server, &["put", key, "yes"]);
+fn put(server: &Machine, key: &str) {
+    server.put(key, "yes");
 }
 
 /// It starts, has its data, and stops.
-pub fn serves(server: &mut Server) {
-    server.restart();
-    assert!(etcdctl(server, &["get", "kept"]).contains("yes"), "nothing was kept");
+pub fn serves(server: &mut Machine) {
+    server.up();
+    assert_eq!(server.value("kept"), "yes", "nothing was kept");
     server.stop();
 }
 
@@ -107,33 +94,33 @@ fn identity(book: &Book) {
     let mut server = used("");
     let file = server.db_dir().join("node.json");
     fs::write(&file, "garbage").unwrap();
-    book.follow(&server.refused().said(), FIX, |_| {
+    book.follow(&server.try_start(&[]).said(), FIX, |_| {
         fs::copy(pristine().join("node.json"), &file).unwrap();
         serves(&mut server);
     });
     fs::remove_file(&file).unwrap();
-    book.follow(&server.refused().said(), FIX, |_| {
-        move_away(&server.db_dir());
-        server.restart();
+    book.follow(&server.try_start(&[]).said(), FIX, |_| {
+        move_away(server.db_dir());
+        server.up();
     });
 }
 
 fn file_in_the_way(book: &Book) {
-    let mut server = Server::configure("pi-1", "127.0.0.1", "");
+    let mut server = Machine::configured("pi-1", "");
     fs::write(server.db_dir(), "precious").unwrap();
-    book.follow(&server.refused().said(), "or move the file", |_| {
-        move_away(&server.db_dir());
-        server.restart();
+    book.follow(&server.try_start(&[]).said(), "or move the file", |_| {
+        move_away(server.db_dir());
+        server.up();
     });
 }
 
 fn place_where_nothing_can_be_made(book: &Book) {
-    let mut server = Server::configure("pi-1", "127.0.0.1", "");
+    let mut server = Machine::configured("pi-1", "");
     let right = fs::read_to_string(server.config()).unwrap();
-    server.put("db-dir: /proc/k3s-server/db\n");
-    book.follow(&server.refused().said(), "or set `db-dir` to a directory that is", |_| {
+    server.set("db-dir: /proc/k3s-server/db\n");
+    book.follow(&server.try_start(&[]).said(), "or set `db-dir` to a directory that is", |_| {
         fs::write(server.config(), right).unwrap();
-        server.restart();
+        server.up();
     });
 }
 
@@ -143,14 +130,14 @@ fn directory_of_another_user(book: &Book) {
         return println!("skipped: another user's files need root");
     }
     let server = used("");
-    let place = server.config().parent().unwrap().to_owned();
+    let place = server.dir.clone();
     let open = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     open(&place);
     open(&server.config());
     let db_dir = server.db_dir().display().to_string();
     assert!(run(&format!("chown -R nobody: {db_dir}")).0);
     let config = server.config().display().to_string();
-    book.follow(&server.refused().said(), "run it as that user: runuser -u nobody", |told| {
+    book.follow(&server.try_start(&[]).said(), "run it as that user: runuser -u nobody", |told| {
         let (_, line) = told.split_once(": ").unwrap();
         let line = line.replace("...", &format!("wal verify {db_dir}"));
         let (is_done, said) = run(&line);
@@ -164,18 +151,18 @@ fn directory_of_another_user(book: &Book) {
 }
 
 fn directory_in_use(book: &Book) {
-    let mut first = used("").start();
-    let mut second = Server::configure("pi-1", "127.0.0.1", "");
-    second.put(&format!("db-dir: {}\n", first.db_dir().display()));
-    book.follow(&second.refused().said(), "stop the other process", |_| {
+    let mut first = used("").started();
+    let mut second = Machine::configured("pi-1", "");
+    second.set(&format!("db-dir: {}\n", first.db_dir().display()));
+    book.follow(&second.try_start(&[]).said(), "stop the other process", |_| {
         first.stop();
-        second.restart();
+        second.up();
     });
     second.stop();
-    let mut first = first.start();
-    book.follow(&second.refused().said(), "or set another `db-dir`", |_| {
-        second.put(&format!("db-dir: {}\n", second.db_dir().display()));
-        second.restart();
+    let mut first = first.started();
+    book.follow(&second.try_start(&[]).said(), "or set another `db-dir`", |_| {
+        second.set(&format!("db-dir: {}\n", second.db_dir().display()));
+        second.up();
     });
     first.stop();
 }
@@ -183,9 +170,9 @@ fn directory_in_use(book: &Book) {
 fn parts_of_different_times(book: &Book) {
     let mut server = used("");
     fs::remove_dir_all(server.db_dir().join("wal")).unwrap();
-    book.follow(&server.refused().said(), "put the whole directory back", |_| {
-        move_away(&server.db_dir());
-        copy(pristine(), &server.db_dir());
+    book.follow(&server.try_start(&[]).said(), "put the whole directory back", |_| {
+        move_away(server.db_dir());
+        copy(pristine(), server.db_dir());
         serves(&mut server);
     });
 }
@@ -199,12 +186,12 @@ pub fn garble(path: &Path, from: usize, bytes: usize) {
 }
 
 /// A card that lost its power, and then a block of its log with a write that is nowhere else.
-fn without_a_write() -> Server {
-    let mut first = used("").start();
+fn without_a_write() -> Machine {
+    let mut first = used("").started();
     put(&first, "late");
     put(&first, "later");
-    let server = Server::configure("pi-1", "127.0.0.1", "");
-    copy(&first.db_dir(), &server.db_dir());
+    let server = Machine::configured("pi-1", "");
+    copy(first.db_dir(), server.db_dir());
     first.stop();
     let slot = server.db_dir().join("wal/slot-00.wal");
     let content = fs::read(&slot).unwrap();
@@ -215,23 +202,23 @@ fn without_a_write() -> Server {
 
 fn lost_writes(book: &Book) {
     let mut server = without_a_write();
-    let said = server.refused().said();
+    let said = server.try_start(&[]).said();
     book.follow(&said, "or go on without these entries", |told| {
         let (is_done, said) = run(told);
         assert!(is_done, "{told}: {said}");
         serves(&mut server);
     });
     let mut server = without_a_write();
-    let said = server.refused().said();
-    book.follow(&said, "do not delete anything; other servers that run", |_| ());
+    let said = server.try_start(&[]).said();
+    book.follow(&said, "do not delete anything; if other servers run", |_| ());
     book.follow(&said, "restore the last backup, or go on without", |_| restore(&mut server));
 }
 
-fn restore(server: &mut Server) {
+fn restore(server: &mut Machine) {
     let backups = fs::read_dir(server.db_dir().join("backups")).unwrap();
     let backup = backups.map(|entry| entry.unwrap().file_name()).next().unwrap();
     let backup = backup.to_str().unwrap();
-    let ran = server.refused_with(&["--cluster-reset", "--cluster-reset-restore-path", backup]);
+    let ran = server.try_start(&["--cluster-reset", "--cluster-reset-restore-path", backup]);
     assert_eq!(ran.status, 0, "{ran:?}");
     serves(server);
 }
@@ -242,8 +229,8 @@ fn lost_state(book: &Book) {
     fs::remove_file(server.db_dir().join("state.redb")).unwrap();
     garble(&server.db_dir().join("wal/slot-00.wal"), 4_096, 4_096);
     let db_dir = server.db_dir().display().to_string();
-    let repair = server.bare(&["wal", "repair", &db_dir]).said();
-    let said = server.refused().said();
+    let repair = bare(&["wal", "repair", &db_dir]).said();
+    let said = server.try_start(&[]).said();
     book.follow(&said, "nothing was changed; restore the last backup", |_| restore(&mut server));
     book.follow(&repair, "restore the last backup", |_| serves(&mut server));
 }
@@ -251,29 +238,28 @@ fn lost_state(book: &Book) {
 fn damaged_state(book: &Book) {
     let mut server = used("");
     garble(&server.db_dir().join("state.redb"), 4_096, 65_536);
-    let said = server.refused().said();
+    let said = server.try_start(&[]).said();
     book.follow(&said, "alone, restore a backup", |_| restore(&mut server));
 }
 
 fn commands_on_the_log(book: &Book) {
-    let mut server = used("").start();
+    let mut server = used("").started();
     let db_dir = server.db_dir().display().to_string();
-    let repair =
-        |server: &Server, more: &[&str]| server.bare(&[&["wal", "repair", &db_dir], more].concat());
-    book.follow(&repair(&server, &[]).said(), "stop it first: `systemctl stop", |_| {
+    let repair = |more: &[&str]| bare(&[&["wal", "repair", &db_dir], more].concat());
+    book.follow(&repair(&[]).said(), "stop it first: `systemctl stop", |_| {
         server.stop();
-        repair(&server, &[]).done();
+        repair(&[]).done();
     });
     let elsewhere = server.config().parent().unwrap().display().to_string();
-    let said = server.bare(&["wal", "repair", &elsewhere]).said();
+    let said = bare(&["wal", "repair", &elsewhere]).said();
     book.follow(&said, "give the directory that `db-dir` names", |_| {
-        repair(&server, &[]).done();
+        repair(&[]).done();
     });
     let server = without_a_write();
     let db_dir = server.db_dir().display().to_string();
-    let said = server.bare(&["wal", "repair", &db_dir]).said();
+    let said = bare(&["wal", "repair", &db_dir]).said();
     book.follow(&said, "give them up for good with `--accept-data-loss`", |_| {
-        server.bare(&["wal", "repair", "--accept-data-loss", &db_dir]).done();
+        bare(&["wal", "repair", "--accept-data-loss", &db_dir]).done();
     });
 }
 
@@ -283,13 +269,13 @@ fn certificates(book: &Book) {
     let (key, certificate) = (file("server.key"), file("server.crt"));
     let (peer, client) = (file("peer.crt"), file("client.crt"));
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-    book.follow(&server.refused().said(), "run `chmod 600 ", |told| {
+    book.follow(&server.try_start(&[]).said(), "run `chmod 600 ", |told| {
         assert!(run(told).0, "{told}");
         serves(&mut server);
     });
     for damaged in [&certificate, &key, &peer, &client] {
         fs::write(damaged, "x").unwrap();
-        book.follow(&server.refused().said(), "or move the whole pair away", |told| {
+        book.follow(&server.try_start(&[]).said(), "or move the whole pair away", |told| {
             assert!(told.contains(damaged.to_str().unwrap()), "{told}");
             fs::remove_file(damaged.with_extension("crt")).unwrap();
             fs::remove_file(damaged.with_extension("key")).unwrap();
@@ -297,11 +283,15 @@ fn certificates(book: &Book) {
         });
     }
     fs::copy(peer.with_extension("key"), &key).unwrap();
-    book.follow(&server.refused().said(), "files of two clusters or nodes were mixed", |told| {
-        let (_, rest) = told.split_once(" or move ").unwrap();
-        fs::remove_file(rest.split_once(" away").unwrap().0).unwrap();
-        serves(&mut server);
-    });
+    book.follow(
+        &server.try_start(&[]).said(),
+        "files of two clusters or nodes were mixed",
+        |told| {
+            let (_, rest) = told.split_once(" or move ").unwrap();
+            fs::remove_file(rest.split_once(" away").unwrap().0).unwrap();
+            serves(&mut server);
+        },
+    );
 }
 
 /// Certificates of another node.
@@ -311,13 +301,13 @@ fn certificates_of_another(book: &Book) {
         let file = |role: &str| server.db_dir().join("tls").join(role).with_extension(kind);
         fs::copy(file("peer"), file("server")).unwrap();
     }
-    book.follow(&server.refused().said(), "give this node its own data directory", |_| {
-        move_away(&server.db_dir());
-        server.restart();
+    book.follow(&server.try_start(&[]).said(), "give this node its own data directory", |_| {
+        move_away(server.db_dir());
+        server.up();
     });
 }
 
-/// What all others are signed by cannot be made anew.
+/// What all others are signed by cannot be made again.
 fn authority(book: &Book) {
     let mut server = used("");
     for name in ["ca.crt", "ca.key"] {
@@ -330,11 +320,15 @@ fn authority(book: &Book) {
             if is_missing {
                 fs::remove_file(&file).unwrap();
             }
-            book.follow(&server.refused().said(), &format!("restore {}", file.display()), |told| {
-                assert!(!told.contains("move the whole pair away"), "{told}");
-                fs::copy(pristine().join("tls").join(name), &file).unwrap();
-                serves(&mut server);
-            });
+            book.follow(
+                &server.try_start(&[]).said(),
+                &format!("restore {}", file.display()),
+                |told| {
+                    assert!(!told.contains("move the whole pair away"), "{told}");
+                    fs::copy(pristine().join("tls").join(name), &file).unwrap();
+                    serves(&mut server);
+                },
+            );
         }
     }
 }
@@ -342,10 +336,10 @@ fn authority(book: &Book) {
 /// What root may do, and what a person or the account of a service is told.
 fn another_account(book: &Book) {
     if !Uid::effective().is_root() {
-        return println!("skipped: only root can be somebody else");
+        return println!("skipped: only root can become another user");
     }
-    let server = used("");
-    let place = server.config().parent().unwrap().to_owned();
+    let mut server = used("");
+    let place = server.dir.clone();
     fs::set_permissions(&place, fs::Permissions::from_mode(0o755)).unwrap();
     let config = server.config().display().to_string();
     let db_dir = server.db_dir().display().to_string();
@@ -374,7 +368,7 @@ fn another_account(book: &Book) {
         assert!(is_done, "{said}");
         let request = server.db_dir().join("leaving");
         let owner = |path: &Path| fs::metadata(path).unwrap().uid();
-        assert_eq!(owner(&request), owner(&server.db_dir()), "the server cannot read it");
+        assert_eq!(owner(&request), owner(server.db_dir()), "the server cannot read it");
         fs::remove_file(request).unwrap();
     });
     let service = "--reuid=nobody --regid=nogroup";
@@ -386,14 +380,16 @@ fn another_account(book: &Book) {
     book.follow(&said, "check that the service's user owns ", |told| {
         assert!(told.contains(key.to_str().unwrap()), "{told}");
         assert!(run(&format!("chown nobody: {}", key.display())).0);
-        let (_, said) = run(&format!("timeout 5 setpriv {start}"));
-        assert!(said.contains("ready, serving"), "{said}");
+        let as_service = ["setpriv", "--pdeathsig=keep", "--clear-groups"];
+        let as_service: Vec<_> = as_service.into_iter().chain(service.split(' ')).collect();
+        server.spawn(&mut behind(&as_service, &server.program(&["server"])));
+        server.ready();
     });
 }
 
 fn quota(book: &Book) {
     const LARGE: &str = "head -c 1400000 /dev/urandom | base64 -w 0 | head -c 1400000";
-    let mut server = used("etcd-arg: [quota-backend-bytes=16777216]\n").start();
+    let mut server = used("etcd-arg: [quota-backend-bytes=16777216]\n").started();
     let endpoint = server.client_url();
     let tls = server.db_dir().join("tls").display().to_string();
     let etcdctl = format!(
@@ -401,7 +397,7 @@ fn quota(book: &Book) {
     );
     let put = || run(&format!("{LARGE} | {etcdctl} put large")).0;
     assert!((0..40).any(|_| !put()), "the quota is never full");
-    server.wait_for_log("NOSPACE: compact and defragment");
+    server.says("NOSPACE: compact and defragment");
     book.follow(&server.log(), "NOSPACE: compact and defragment", |_| {
         let status = run(&format!("{etcdctl} endpoint status -w json")).1;
         let (_, revision) = status.split_once("\"revision\":").unwrap();

@@ -1,4 +1,4 @@
-//! Configuration files with something wrong in them, and the same files after somebody has done
+//! Configuration files with something wrong in them, and the same files after the operator has done
 //! what `check` says.
 
 /// A file, and what doing as told makes of it: one file for every way that the remedy leaves open.
@@ -51,7 +51,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ("tls-san: &a [*a]\n", &["tls-san: [a]\n"]),
     // UTF-16, but for its mark.
     ("d\0e\0b\0u\0g\0:\0 \0\x31\0", &["debug: 1\n"]),
-    // Names that are no keys, or in places where nobody reads them.
+    // Names that are no keys, or in places where they are not read.
     (
         "sever: https://127.0.0.9:6443\ntoken: a-long-random-text-1\n",
         &[

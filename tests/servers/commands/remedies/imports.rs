@@ -8,7 +8,8 @@ use rusqlite::Connection;
 
 use super::cards::{move_away, pristine, run, serves, used};
 use super::{Book, Case};
-use crate::commands::server::{Ran, Server};
+use crate::support::machine::Machine;
+use crate::support::process::Ran;
 
 pub const CASES: &[Case] = &[
     datastore_that_nobody_asked_for,
@@ -24,10 +25,10 @@ pub const CASES: &[Case] = &[
 ];
 
 /// A board whose K3s has one key, as `serves` looks for it.
-fn board(config: &str) -> (Server, PathBuf) {
-    let server = Server::configure("pi-1", "127.0.0.1", config);
+fn board(config: &str) -> (Machine, PathBuf) {
+    let server = Machine::configured("pi-1", config);
     let data = server.config().with_file_name("k3s");
-    server.put(&format!("data-dir: {}\n", data.display()));
+    server.set(&format!("data-dir: {}\n", data.display()));
     let db = data.join("server/db/state.db");
     fs::create_dir_all(db.parent().unwrap()).unwrap();
     sqlite(&db, "kept");
@@ -51,13 +52,13 @@ fn sqlite(path: &Path, key: &str) -> Connection {
 }
 
 /// Before the start, as the unit does it.
-fn refused(server: &Server) -> String {
-    server.run(&["import", "--before-start"]).done();
-    server.refused().said()
+fn refused(server: &Machine) -> String {
+    server.cli(&["import", "--before-start"]).done();
+    server.try_start(&[]).said()
 }
 
-fn import(server: &Server) -> String {
-    let Ran { status, out, err } = server.run(&["import"]);
+fn import(server: &Machine) -> String {
+    let Ran { status, out, err } = server.cli(&["import"]);
     assert_eq!(status, 0, "{out}{err}");
     out
 }
@@ -65,34 +66,34 @@ fn import(server: &Server) -> String {
 fn datastore_that_nobody_asked_for(book: &Book) {
     const EMPTY: &str = "for an empty cluster, write `cluster-init-empty: true`";
     let (mut server, _) = board("");
-    book.follow(&server.refused().said(), "run `k3s-server import` as root", |_| {
+    book.follow(&server.try_start(&[]).said(), "run `k3s-server import` as root", |_| {
         book.follow(&import(&server), "`systemctl start k3s-server` goes on with it", |_| {
-            let said = server.run(&["check"]).done();
+            let said = server.cli(&["check"]).done();
             assert!(said.contains("the first start goes on with K3s' data"), "{said}");
-            server.run(&["import", "--before-start"]);
+            server.cli(&["import", "--before-start"]);
             serves(&mut server);
         });
     });
 
     let (mut server, _) = board("");
-    let checked = server.run(&["check"]);
+    let checked = server.cli(&["check"]);
     assert_eq!(checked.status, 78, "{checked:?}");
     let refused_for = refused(&server);
     book.says_the_same(&checked.out, "`cluster-init: true` the first start imports it");
     book.follow(&refused_for, "`cluster-init: true` the first start imports it", |_| {
-        server.put("cluster-init: true\n");
-        let said = server.run(&["check"]).done();
+        server.set("cluster-init: true\n");
+        let said = server.cli(&["check"]).done();
         assert!(said.contains("the first start imports the SQLite datastore"), "{said}");
-        server.run(&["import", "--before-start"]);
+        server.cli(&["import", "--before-start"]);
         serves(&mut server);
     });
 
     let (mut server, _) = board("");
     book.follow(&refused(&server), EMPTY, |_| {
-        server.put("cluster-init-empty: true\n");
-        let said = server.run(&["import"]).said();
+        server.set("cluster-init-empty: true\n");
+        let said = server.cli(&["import"]).said();
         book.follow(&said, "remove `cluster-init-empty` to import", |_| {
-            server.remove("cluster-init-empty");
+            server.unset("cluster-init-empty");
             import(&server);
             serves(&mut server);
         });
@@ -103,11 +104,11 @@ fn datastore_that_is_open(book: &Book) {
     let (mut server, db) = board("cluster-init: true\n");
     let k3s = Connection::open(&db).unwrap();
     k3s.query_row("SELECT COUNT(*) FROM kine", [], |_| Ok(())).unwrap();
-    let trial = server.run(&["import", "--dry-run"]).said().replace("odd: ", "fix: ");
-    let said = server.run(&["import"]).said();
+    let trial = server.cli(&["import", "--dry-run"]).said().replace("odd: ", "fix: ");
+    let said = server.cli(&["import"]).said();
     book.follow(&said, "then start k3s-server, which imports first", |_| {
         drop(k3s);
-        server.run(&["import", "--before-start"]);
+        server.cli(&["import", "--before-start"]);
         serves(&mut server);
     });
     book.says_the_same(&trial, "stop it before the import");
@@ -119,18 +120,18 @@ fn unreadable_datastore(book: &Book) {
     sqlite(&copy, "kept");
     let copy = copy.display().to_string();
     fs::write(&db, b"SQLite format 3\0 and then nothing").unwrap();
-    let said = server.run(&["import"]).said();
+    let said = server.cli(&["import"]).said();
     book.follow(&said, "otherwise import a snapshot or a copy of it", |_| {
-        assert_eq!(server.run(&["import", &copy]).status, 0);
+        assert_eq!(server.cli(&["import", &copy]).status, 0);
         serves(&mut server);
     });
 
     // An etcd that has a log and no database.
     let (mut server, db) = board("");
     fs::create_dir_all(db.with_file_name("etcd/member/wal")).unwrap();
-    let said = server.run(&["import"]).said();
+    let said = server.cli(&["import"]).said();
     book.follow(&said, "import a snapshot or a copy of the datastore instead", |_| {
-        assert_eq!(server.run(&["import", &db.display().to_string()]).status, 0);
+        assert_eq!(server.cli(&["import", &db.display().to_string()]).status, 0);
         serves(&mut server);
     });
 }
@@ -145,8 +146,8 @@ fn etcd_that_was_set_aside(book: &Book) {
         fs::create_dir_all(&aside).unwrap();
         drop(fs::remove_dir_all(etcd.parent().unwrap().parent().unwrap()));
     };
-    for said in [&|| server.refused().said(), &|| refused(&server), &|| {
-        server.run(&["import", "--dry-run"]).said()
+    for said in [&|| server.try_start(&[]).said(), &|| refused(&server), &|| {
+        server.cli(&["import", "--dry-run"]).said()
     }] as [&dyn Fn() -> String; 3]
     {
         lose();
@@ -165,15 +166,15 @@ fn etcd_that_is_there_again(book: &Book) {
     for path in [&etcd, &aside] {
         fs::create_dir_all(path.join("member/wal")).unwrap();
     }
-    let back = || server.run(&["import", "--back"]);
+    let back = || server.cli(&["import", "--back"]);
     book.follow(&back().said(), "move it away first, if the older one is wanted", |_| {
         fs::rename(&etcd, db.with_file_name("newer")).unwrap();
         back().done();
         assert!(etcd.exists() && !aside.exists());
     });
 
-    let mut server = used("").start();
-    let back = |server: &Server| server.run(&["import", "--back"]);
+    let mut server = used("").started();
+    let back = |server: &Machine| server.cli(&["import", "--back"]);
     book.follow(&back(&server).said(), "`systemctl disable --now k3s-server`", |_| {
         server.stop();
         back(&server).done();
@@ -181,23 +182,27 @@ fn etcd_that_is_there_again(book: &Book) {
 }
 
 fn place_that_is_no_directory(book: &Book) {
-    let mut server = Server::configure("pi-1", "127.0.0.1", "");
+    let mut server = Machine::configured("pi-1", "");
     let data = server.config().with_file_name("k3s");
     fs::write(&data, "").unwrap();
-    server.put(&format!("data-dir: {}\n", data.display()));
-    book.follow(&server.refused().said(), "make it readable, or write `cluster-init-empty", |_| {
-        server.put("cluster-init-empty: true\n");
-        server.restart();
-    });
+    server.set(&format!("data-dir: {}\n", data.display()));
+    book.follow(
+        &server.try_start(&[]).said(),
+        "make it readable, or write `cluster-init-empty",
+        |_| {
+            server.set("cluster-init-empty: true\n");
+            server.up();
+        },
+    );
 }
 
 fn state_without_its_owner(book: &Book) {
     let (mut server, _) = board("");
     fs::create_dir_all(server.db_dir()).unwrap();
     fs::copy(pristine().join("state.redb"), server.db_dir().join("state.redb")).unwrap();
-    let said = server.run(&["import"]).said();
+    let said = server.cli(&["import"]).said();
     book.follow(&said, "without one, move the directory away", |_| {
-        move_away(&server.db_dir());
+        move_away(server.db_dir());
         import(&server);
         serves(&mut server);
     });
@@ -208,10 +213,10 @@ fn second_import(book: &Book) {
     let other = db.with_file_name("other.db");
     sqlite(&other, "other");
     let other = other.display().to_string();
-    assert_eq!(server.run(&["import", &other]).status, 0);
-    let said = server.run(&["import", "--dry-run", &db.display().to_string()]).said();
+    assert_eq!(server.cli(&["import", &other]).status, 0);
+    let said = server.cli(&["import", "--dry-run", &db.display().to_string()]).said();
     book.follow(&said, "or import another datastore in its place", |_| {
-        assert_eq!(server.run(&["import", &db.display().to_string()]).status, 0);
+        assert_eq!(server.cli(&["import", &db.display().to_string()]).status, 0);
         serves(&mut server);
     });
     if Uid::effective().is_root() {
@@ -227,34 +232,38 @@ fn second_import(book: &Book) {
 
 fn backup_with_another_token(book: &Book) {
     const OLD: &str = "token: another-long-random-text\n";
-    let mut first = Server::configure("pi-1", "127.0.0.1", OLD).start();
-    first.run(&["etcd-snapshot", "save", "--name", "kept"]).done();
+    let mut first = Machine::configured("pi-1", OLD).started();
+    first.cli(&["etcd-snapshot", "save", "--name", "kept"]).done();
     first.stop();
     let backups = fs::read_dir(first.db_dir().join("backups")).unwrap();
     let backup = backups.map(|entry| entry.unwrap().path()).next().unwrap().display().to_string();
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", &backup];
     let mut server = used("");
-    let said = server.refused_with(&restore).said();
+    let said = server.try_start(&restore).said();
     book.follow(&said, "run the same command with `--token=` and the token", |_| {
         let token = "--token=another-long-random-text";
-        let ran = server.refused_with(&[&restore[..], &[token]].concat());
+        let ran = server.try_start(&[&restore[..], &[token]].concat());
         assert_eq!(ran.status, 0, "{ran:?}");
-        server.restart();
+        server.up();
     });
 }
 
 /// A board that runs pods only.
 fn worker(book: &Book) {
-    let server = Server::configure("pi-1", "127.0.0.1", "agent: true\n");
-    book.follow(&server.refused().said(), "add `server: https://HOST:6443` and `token:`", |_| {
-        server.put("server: https://127.0.0.9:6443\ntoken: a-long-random-text\n");
-        server.run(&["check"]).done();
-    });
+    let server = Machine::configured("pi-1", "agent: true\n");
+    book.follow(
+        &server.try_start(&[]).said(),
+        "add `server: https://HOST:6443` and `token:`",
+        |_| {
+            server.set("server: https://127.0.0.9:6443\ntoken: a-long-random-text\n");
+            server.cli(&["check"]).done();
+        },
+    );
     let token = fs::read_to_string(pristine().join("token")).unwrap();
     let joining = format!("server: https://127.0.0.9:6443\ntoken: {token}\n");
     let mut server = used(&format!("agent: true\n{joining}"));
-    book.follow(&server.refused().said(), "remove `agent`; or remove the server", |_| {
-        server.remove("agent");
+    book.follow(&server.try_start(&[]).said(), "remove `agent`; or remove the server", |_| {
+        server.unset("agent");
         serves(&mut server);
     });
 }

@@ -1,12 +1,13 @@
-//! Every remedy that the program prints helps whoever does what it says.
+//! Every remedy that the program prints helps an operator who does what it says.
 //!
 //! # Shape
 //!
 //! [`source`] finds the remedies in the source. A case brings a server into trouble, takes the
-//! printed remedy, does it to the letter, and sees the trouble gone: [`files`] has the mistakes in a
-//! configuration, [`cards`] what is wrong with data and certificates, [`clusters`] what is wrong
-//! between three servers, [`imports`] what a K3s has left, [`starts`] everything else. [`elsewhere`] names the tests that follow the others, and those
-//! that nobody can follow here. A remedy without any of that fails the test.
+//! printed remedy, does it to the letter, and sees the trouble gone: [`files`] has the mistakes in
+//! a configuration, [`cards`] what is wrong with data and certificates, [`clusters`] what is wrong
+//! between three servers, [`imports`] what a K3s has left, [`starts`] everything else.
+//! [`elsewhere`] names the tests that follow the others, and those that cannot be followed here. A
+//! remedy without any of that fails the test.
 //!
 //! No systemd runs here: where a remedy says `systemctl start k3s-server`, the test starts its
 //! server. `tests/servers/system/remedies.rs` has the real one.
@@ -30,8 +31,7 @@ use std::thread;
 
 use serde_json::Value as Json;
 
-use crate::commands::server::Ran;
-use crate::support::ours::program;
+use crate::support::machine::program;
 use files::Edit;
 use source::Remedy;
 
@@ -88,13 +88,6 @@ fn told(printed: &str) -> Vec<String> {
     fixes.chain(printed.lines().map(text)).collect()
 }
 
-impl Ran {
-    /// Everything it printed.
-    pub fn said(&self) -> String {
-        format!("{}{}", self.out, self.err)
-    }
-}
-
 /// What is wrong with a configuration, with the remedy where there is one.
 fn problems(dir: &Path, db_dir: &Path, text: &str) -> Vec<(String, Option<String>)> {
     let config = dir.join("config.yaml");
@@ -110,7 +103,7 @@ fn problems(dir: &Path, db_dir: &Path, text: &str) -> Vec<(String, Option<String
     listed.map(|problem| (text(&problem["what"]).unwrap(), text(&problem["fix"]))).collect()
 }
 
-/// What has to stand in the file of somebody who does as told.
+/// What has to stand in the file of an operator who does as told.
 fn is_literal(told: &str, after: &str) -> bool {
     let quoted = told.split('`').nth(1).unwrap_or_default();
     let is_whole = !["VALUE", "…", "...", "*"].iter().any(|gap| quoted.contains(gap));
@@ -172,5 +165,5 @@ fn every_remedy_that_is_printed_helps_when_it_is_followed() {
         .filter(|(at, _)| !followed.contains(at))
         .map(|(_, remedy)| (remedy.text.as_str(), remedy.places.as_slice()))
         .collect();
-    assert!(left.is_empty(), "nobody follows these; tests/servers/commands/remedies: {left:#?}");
+    assert!(left.is_empty(), "no test follows these; tests/servers/commands/remedies: {left:#?}");
 }

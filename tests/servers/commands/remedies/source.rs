@@ -22,7 +22,7 @@ const COMMANDS: &[&str] = &["`k3s-server ", "`systemctl ", "systemctl restart", 
 /// The manual is no message.
 const MANUAL: &str = "cli/man.rs";
 
-/// Strings that look like a remedy and ask nobody to do anything.
+/// Strings that look like a remedy and ask for no action.
 const OTHERS: &[&str] = &[
     "set is not in order",
     "set aside to be filled again",

@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::client::{self, Stream};
-use crate::support::Endpoint;
+use super::Endpoint;
+use super::client::{self, Stream};
 
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;

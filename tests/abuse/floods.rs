@@ -1,6 +1,6 @@
 //! Strangers in great number at all doors of three servers, which go on serving those who belong there.
 //!
-//! The servers have 1,024 file descriptors each, as a service has that nobody configured.
+//! The servers have 1,024 file descriptors each, as a service has by default.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,12 +18,13 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-use crate::client;
-use crate::security::servers::{LONG, Servers, serves};
-use crate::support::{Endpoint, skip};
-use crate::wire::{
+use crate::support::client::{self, serves};
+use crate::support::cluster::Cluster;
+use crate::support::machine::LONG;
+use crate::support::wire::{
     CONTINUATION, END_HEADERS, HEADERS, RST_STREAM, Wire, block, call, call_headers, frame, stream,
 };
+use crate::support::{Endpoint, skip};
 
 /// What the servers are started with.
 const FEW_DESCRIPTORS: &str = "ulimit -n 1024";
@@ -70,11 +71,11 @@ impl Drop for Siege {
 
 impl Siege {
     /// Of every door of every server.
-    fn of(servers: &Servers) -> Self {
+    fn of(servers: &Cluster) -> Self {
         let doors = servers
-            .all
+            .machines
             .iter()
-            .flat_map(|server| [2379, 2380, 2381].map(|port| server.door(port).parse().unwrap()));
+            .flat_map(|server| [2379, 2380, 2381].map(|port| server.at(port).parse().unwrap()));
         Self {
             doors: Arc::new(doors.collect()),
             counts: Arc::default(),
@@ -305,9 +306,9 @@ async fn new_clients(endpoints: Vec<Endpoint>, until: Instant) -> (Waits, u32) {
 }
 
 /// Leader and term, as every server sees them: all agree.
-async fn leadership(servers: &Servers) -> (u64, u64) {
+async fn leadership(servers: &Cluster) -> (u64, u64) {
     let mut seen = Vec::new();
-    for server in servers.all.iter().filter(|server| server.runs()) {
+    for server in servers.machines.iter().filter(|server| server.runs()) {
         let status = server.status().await;
         seen.push((status.leader, status.raft_term));
     }
@@ -315,13 +316,13 @@ async fn leadership(servers: &Servers) -> (u64, u64) {
     seen[0]
 }
 
-async fn all_are_served(servers: &Servers, siege: Siege) {
+async fn all_are_served(servers: &Cluster, siege: Siege) {
     let before = leadership(servers).await;
     let mut channels = Vec::new();
-    for server in &servers.all {
+    for server in &servers.machines {
         channels.push(server.channel().await);
     }
-    let endpoints = servers.all.iter().map(|server| server.endpoint()).collect();
+    let endpoints = servers.machines.iter().map(|server| server.endpoint()).collect();
     let until = Instant::now() + SIEGE;
 
     let (old, (new, failures)) =
@@ -332,7 +333,7 @@ async fn all_are_served(servers: &Servers, siege: Siege) {
     println!("{failures} attempts of clients that came failed");
     assert_eq!(leadership(servers).await, before, "the leader did not keep its place");
     siege.end().await;
-    for server in &servers.all {
+    for server in &servers.machines {
         println!("{}: {:?}", server.name, server.usage());
         assert!(!server.printed().contains("panicked"));
     }
@@ -343,7 +344,7 @@ async fn idle_connections_by_the_thousand_stop_nobody() {
     if !has_room() {
         return skip("6,000 file descriptors for 5,000 idle connections");
     }
-    let servers = Servers::three(FEW_DESCRIPTORS);
+    let servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);
     siege.idle(IDLE);
     all_are_served(&servers, siege).await;
@@ -355,7 +356,7 @@ async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
     if !has_room() {
         return skip("6,000 file descriptors for 5,000 idle connections");
     }
-    let mut servers = Servers::three(FEW_DESCRIPTORS);
+    let mut servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);
     siege.idle(1_000);
     siege.handshakes(24);
@@ -369,19 +370,19 @@ async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
     siege.frames();
     let (leader, term) = leadership(&servers).await;
     let mut ids = Vec::new();
-    for server in &servers.all {
+    for server in &servers.machines {
         ids.push(server.status().await.header.unwrap().member_id);
     }
     let at = ids.iter().position(|id| *id == leader).unwrap();
     let others: Vec<_> = (0..3).filter(|one| *one != at).collect();
-    let channel = servers.all[others[0]].channel().await;
-    servers.all[at].kill();
+    let channel = servers.machines[others[0]].channel().await;
+    servers.machines[at].kill();
     let began = Instant::now();
     loop {
         if let Ok(Ok(())) = timeout(ANSWER_MAX, serves(channel.clone(), "without it")).await {
             break;
         }
-        assert!(began.elapsed() < LONG, "nobody leads");
+        assert!(began.elapsed() < LONG, "no server leads");
     }
     println!("served again {:?} after the leader was killed", began.elapsed());
     let (new, later) = leadership(&servers).await;

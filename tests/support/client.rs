@@ -11,6 +11,8 @@ use bytes::{Buf, BufMut, Bytes};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
+use k3s_server::proto::etcdserverpb as pb;
+use pb::kv_client::KvClient;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -23,7 +25,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::support::{Endpoint, TlsFiles};
+use super::{Endpoint, TlsFiles};
 
 /// A connection of either kind.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -117,6 +119,16 @@ pub async fn call(channel: &Channel, path: &str, message: Bytes) -> Result<Bytes
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path: PathAndQuery = path.parse().expect("a path");
     grpc.unary(Request::new(message), path, Raw).await.map(tonic::Response::into_inner)
+}
+
+/// Writes a key and reads it back.
+pub async fn serves(channel: Channel, value: &str) -> Result<(), Status> {
+    let mut client = KvClient::new(channel);
+    let (key, value) = (Bytes::from_static(b"served"), value.as_bytes().to_vec().into());
+    client.put(pb::PutRequest { key: key.clone(), value, ..Default::default() }).await?;
+    let found = client.range(pb::RangeRequest { key, ..Default::default() }).await?.into_inner();
+    assert_eq!(found.kvs.len(), 1);
+    Ok(())
 }
 
 /// Messages are their bytes.

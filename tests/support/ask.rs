@@ -1,0 +1,106 @@
+//! What a test asks of a [`Machine`]: our own commands, `etcdctl`, gRPC and the metrics port.
+
+use std::process::Command;
+
+use k3s_server::proto::etcdserverpb as pb;
+use pb::maintenance_client::MaintenanceClient;
+use serde_json::Value;
+use tonic::transport::Channel;
+
+use super::client;
+use super::etcd::http_get;
+use super::lan::inside;
+use super::machine::Machine;
+use super::process::Ran;
+
+impl Machine {
+    /// Runs a command of ours with this machine's configuration.
+    pub fn cli(&self, arguments: &[&str]) -> Ran {
+        Ran::of(&mut self.program(arguments))
+    }
+
+    /// The same as its status and all that it printed.
+    pub fn command(&self, arguments: &[&str]) -> (i32, String) {
+        let ran = self.cli(arguments);
+        (ran.status, ran.said())
+    }
+
+    /// A command of ours that must succeed.
+    pub fn run(&self, arguments: &[&str]) -> String {
+        let (status, said) = self.command(arguments);
+        assert_eq!(status, 0, "{arguments:?}: {said}");
+        said
+    }
+
+    /// `etcdctl`, asking this machine only.
+    pub fn etcdctl(&self, arguments: &[&str]) -> (i32, String) {
+        self.etcdctl_at(&self.client_url(), arguments)
+    }
+
+    /// `etcdctl` (Debian: etcd-client) with this machine's certificates, asking these endpoints.
+    pub fn etcdctl_at(&self, endpoints: &str, arguments: &[&str]) -> (i32, String) {
+        let mut command = Command::new("etcdctl");
+        command.env_clear().env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));
+        command.args(self.endpoint().tls.iter().flat_map(super::TlsFiles::etcdctl_flags));
+        command.args(["--command-timeout=20s", "--dial-timeout=10s"]).args(arguments);
+        if let Some(place) = self.place {
+            command = inside(place.router, &command);
+        }
+        let ran = Ran::of(&mut command);
+        (ran.status, ran.said())
+    }
+
+    /// An `etcdctl` that must succeed.
+    pub fn ctl(&self, arguments: &[&str]) -> String {
+        let (status, said) = self.etcdctl(arguments);
+        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name);
+        said
+    }
+
+    /// An `etcdctl` that must succeed, as JSON.
+    pub fn json(&self, arguments: &[&str]) -> Value {
+        let text = self.ctl(&[arguments, &["-w", "json"]].concat());
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
+    }
+
+    pub fn put(&self, key: &str, value: &str) {
+        assert_eq!(self.ctl(&["put", key, value]).trim(), "OK");
+    }
+
+    /// A linearizable read.
+    pub fn value(&self, key: &str) -> String {
+        self.ctl(&["get", key, "--print-value-only"]).trim().to_owned()
+    }
+
+    /// A page of the metrics port, status line and headers included; empty without an answer.
+    pub fn get(&self, path: &str) -> String {
+        http_get(&self.at(2381), path).unwrap_or_default()
+    }
+
+    /// Whether it says that it leads.
+    pub fn leads(&self) -> bool {
+        if self.place.is_none() {
+            let metrics = self.get("/metrics");
+            return metrics.lines().any(|line| line.starts_with("etcd_server_is_leader 1"));
+        }
+        let (status, said) = self.etcdctl(&["endpoint", "status", "-w", "json"]);
+        let said: Value = serde_json::from_str(&said).unwrap_or_default();
+        status == 0 && said[0]["Status"]["leader"] == self.id()
+    }
+
+    /// The term in which it is.
+    pub fn term(&self) -> u64 {
+        let said = self.json(&["endpoint", "status"]);
+        said[0]["Status"]["raftTerm"].as_u64().unwrap()
+    }
+
+    /// A gRPC channel to its client port.
+    pub async fn channel(&self) -> Channel {
+        client::channel(&self.endpoint()).await.unwrap()
+    }
+
+    pub async fn status(&self) -> pb::StatusResponse {
+        let mut client = MaintenanceClient::new(self.channel().await);
+        client.status(pb::StatusRequest::default()).await.unwrap().into_inner()
+    }
+}

@@ -1,0 +1,44 @@
+//! Loopback addresses for one test, so that all its servers listen on the usual ports.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// Streets are 127.10.0 to 127.249.255: 127.0 is left to fixed addresses and to real etcds.
+const FIRST: u32 = 10 << 8;
+const COUNT: u32 = 240 << 8;
+
+/// The addresses 127.x.y.*. No street is handed out twice in one process.
+#[derive(Clone, Copy, Debug)]
+pub struct Street {
+    high: u8,
+    low: u8,
+}
+
+impl Street {
+    pub fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        // Processes with neighbouring ids start far apart.
+        let start = std::process::id().wrapping_mul(7_919) % COUNT;
+        loop {
+            let step = NEXT.fetch_add(1, Ordering::Relaxed);
+            assert!(step < COUNT, "no loopback addresses left");
+            let [.., high, low] = (FIRST + (start + step) % COUNT).to_be_bytes();
+            let street = Self { high, low };
+            if !street.is_used_by_another_run() {
+                return street;
+            }
+        }
+    }
+
+    pub const fn address(self, number: u8) -> Ipv4Addr {
+        Ipv4Addr::new(127, self.high, self.low, number)
+    }
+
+    fn is_used_by_another_run(self) -> bool {
+        let is_taken = |number| match TcpListener::bind((self.address(number), 2381)) {
+            Err(error) => error.kind() == std::io::ErrorKind::AddrInUse,
+            Ok(_) => false,
+        };
+        (1..=3).any(is_taken)
+    }
+}
