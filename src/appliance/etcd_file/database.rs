@@ -25,7 +25,8 @@ use super::origin::Origin;
 use k3s_server_base::env::DiskFile;
 use k3s_server_base::proto::etcdserverpb::AlarmMember;
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::types::{LeaseId, LogIndex, Term};
+use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Term};
+use k3s_server_cluster::raft::Member;
 use k3s_server_store::mvcc::{Change, LeaseRecord, Written};
 
 /// Changes are handed over in pages of about so many bytes, whatever the file's size.
@@ -103,6 +104,7 @@ pub struct Database {
     cursor: Cursor,
     facts: Facts,
     origin: Option<Origin>,
+    members: Vec<Member>,
 }
 
 impl Database {
@@ -128,6 +130,7 @@ impl Database {
         let last = keys.last_key().map_err(bolt)?;
         let last = last.and_then(|key| position(&key)).map_or(1, |(main, ..)| main);
         let applied = LogIndex::new(number("consistent_index")?.unwrap_or(0));
+        let members = members(&reader).map_err(bolt)?;
         let facts = Facts {
             revision: last.max(compacted.unwrap_or(1)),
             compacted,
@@ -138,11 +141,11 @@ impl Database {
                 AlarmMember::decode(key).ok().map(|alarm| (alarm.member_id, alarm.alarm))
             })
             .map_err(bolt)?,
-            members: rows(bucket("members")?, |_, value| member_name(&value)).map_err(bolt)?,
+            members: members.iter().map(|member| member.name.clone()).collect(),
         };
         let cursor = keys.cursor();
         let origin = Origin::read(&reader).map_err(bolt)?;
-        Ok(Self { path: path.to_owned(), keys, cursor, facts, origin })
+        Ok(Self { path: path.to_owned(), keys, cursor, facts, origin, members })
     }
 
     /// What it says of itself.
@@ -153,6 +156,11 @@ impl Database {
     /// Which cluster of ours it comes from, if one of ours has made it.
     pub const fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref()
+    }
+
+    /// The cluster's members when the file was written.
+    pub fn members(&self) -> &[Member] {
+        &self.members
     }
 
     /// The next changes; none at the end.
@@ -233,7 +241,20 @@ fn lease(value: &[u8]) -> Option<LeaseRecord> {
     })
 }
 
-fn member_name(value: &[u8]) -> Option<String> {
-    let member: serde_json::Value = serde_json::from_slice(value).ok()?;
-    Some(member.get("name")?.as_str()?.to_owned())
+/// The rows of the bucket `members`.
+pub(super) fn members(file: &Reader) -> Result<Vec<Member>, bolt::ReadError> {
+    rows(file.bucket("members")?, |_, value| member(&value))
+}
+
+fn member(value: &[u8]) -> Option<Member> {
+    let row: serde_json::Value = serde_json::from_slice(value).ok()?;
+    let urls = |name| serde_json::from_value(row.get(name)?.clone()).ok();
+    Some(Member {
+        id: NodeId::new(row.get("id")?.as_u64()?),
+        name: row.get("name")?.as_str()?.to_owned(),
+        peer_urls: urls("peerURLs").unwrap_or_default(),
+        client_urls: urls("clientURLs").unwrap_or_default(),
+        learner: row.get("isLearner").is_some_and(|learner| learner == true),
+        replaces: None,
+    })
 }

@@ -9,7 +9,8 @@
 //! [`bolt`] knows pages, trees and checksums and nothing of etcd. [`buckets`] knows which buckets
 //! etcd keeps and how their keys and values are spelled, and feeds them to the writer from
 //! iterators. [`database`] reads such a file, and [`snapshot`] opens a backup of one, packed or
-//! not. [`origin`] adds which cluster it was, for a restore.
+//! not. [`origin`] adds which cluster it was, for a restore, and [`label`] reads that from the
+//! ends of a file.
 //!
 //! # Not here
 //!
@@ -19,5 +20,6 @@
 pub mod bolt;
 pub mod buckets;
 pub mod database;
+pub mod label;
 pub mod origin;
 pub mod snapshot;

@@ -8,6 +8,7 @@
 //! - Nothing is unpacked for which there is no room.
 
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -26,10 +27,10 @@ const SUM: u64 = SUM_BYTES as u64;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// What an archive begins with.
-const ZIP: &[u8] = b"PK\x03\x04";
+pub(super) const ZIP: &[u8] = b"PK\x03\x04";
 
 /// What unpacking makes of damage; everything else is the card's fault.
-const DAMAGE: [ErrorKind; 3] =
+pub(super) const DAMAGE: [ErrorKind; 3] =
     [ErrorKind::InvalidData, ErrorKind::InvalidInput, ErrorKind::UnexpectedEof];
 
 const EXPECTED: &str = "a snapshot of an etcd: `.db`, or `.zip` with one in it";
@@ -64,7 +65,7 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), ReadError> {
         SUM if SUM < length => {}
         _ => return Err(foreign(path, format!("{length} bytes, which is no whole snapshot"))),
     }
-    let mut from = Part::of(Arc::clone(file), length - SUM);
+    let mut from = Part::new(Arc::clone(file), 0..length - SUM);
     let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
     loop {
         let count = from.read(&mut chunk).map_err(ReadError::io(path))?;
@@ -98,7 +99,7 @@ fn unpack(
         foreign(path, found)
     };
     let length = file.len().map_err(ReadError::io(path))?;
-    let mut archive = ZipArchive::new(Part::of(file, length)).map_err(damaged)?;
+    let mut archive = ZipArchive::new(Part::new(file, 0..length)).map_err(damaged)?;
     if archive.len() != 1 {
         return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
     }
@@ -129,16 +130,16 @@ fn unpack(
     Ok(to)
 }
 
-/// The first bytes of a file, as a stream.
-struct Part {
+/// A range of a file, as a stream. It seeks by the offsets of the file.
+pub(crate) struct Part {
     file: Arc<dyn DiskFile>,
     offset: u64,
     end: u64,
 }
 
 impl Part {
-    const fn of(file: Arc<dyn DiskFile>, end: u64) -> Self {
-        Self { file, offset: 0, end }
+    pub(crate) const fn new(file: Arc<dyn DiskFile>, range: Range<u64>) -> Self {
+        Self { file, offset: range.start, end: range.end }
     }
 }
 

@@ -27,7 +27,7 @@ mod writer;
 
 pub use format::PAGE_BYTES;
 pub use reader::{Bucket, Cursor, ReadError, Reader};
-pub use writer::{BucketWriter, FileWriter, Plan, WriteError};
+pub use writer::{BucketWriter, FileWriter, Plan, WriteError, WrittenBy, written_by};
 
 #[cfg(test)]
 mod tests;

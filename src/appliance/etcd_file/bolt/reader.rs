@@ -1,4 +1,4 @@
-//! Reads a bbolt file that somebody else wrote, and believes nothing in it that was not checked.
+//! Reads a bbolt file that another program wrote, and believes nothing in it that was not checked.
 //!
 //! Such a file comes from an operator's backup or from a card that lost power: any field may be
 //! anything.

@@ -23,6 +23,8 @@ use super::format::{
 /// The first page that holds content; 0 and 1 are meta pages, 2 is the empty free list.
 const FIRST_PAGE: PageId = PageId(3);
 const FREELIST_PAGE: PageId = PageId(2);
+/// The transaction that the first meta page names.
+const LAST_TXN: u64 = 2;
 /// With fewer children per branch page, a level would be as wide as the one below it and the tree
 /// would never end.
 const CHILDREN_MIN: usize = 2;
@@ -71,6 +73,22 @@ pub enum WriteError {
     Source(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
+/// The program that has written a bbolt file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WrittenBy {
+    /// This module.
+    Us,
+    /// bbolt itself, which moves the free list with each transaction.
+    Bbolt,
+}
+
+/// Tells by the beginning of a file. `None`: it is no bbolt file.
+pub fn written_by(head: &[u8]) -> Option<WrittenBy> {
+    let meta = Meta::decode(head.get(PAGE_HEADER_BYTES..)?)?;
+    let is_ours = (meta.txn, meta.freelist) == (LAST_TXN, FREELIST_PAGE);
+    Some(if is_ours { WrittenBy::Us } else { WrittenBy::Bbolt })
+}
+
 /// Where everything will be. Made by the first walk over the content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
@@ -101,7 +119,7 @@ impl Plan {
         sink: &mut dyn Write,
         fill: impl FnOnce(&mut FileWriter<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
-        for (page, txn) in [(PageId(0), 2), (PageId(1), 1)] {
+        for (page, txn) in [(PageId(0), LAST_TXN), (PageId(1), LAST_TXN - 1)] {
             sink.write_all(&self.meta_page(page, txn))?;
         }
         sink.write_all(&page(FREELIST_PAGE, PageKind::FreeList))?;

@@ -1,0 +1,327 @@
+//! Finds out which cluster has made a file, without reading all of it.
+//!
+//! A name proves nothing: K3s and other clusters use the same ones. The proof is the cluster's id
+//! in the file ([`origin`]). Our writer puts all small buckets behind the keys, so the first and
+//! the last pages are enough, on a disk as in S3.
+//!
+//! # Format
+//!
+//! A backup that a server writes to a file has two more rows in that bucket: `serial` (8 bytes,
+//! big-endian) and `server`. A zip archive repeats them in its comment, as
+//! `k3s-server backup CLUSTER SERIAL SERVER` with decimal numbers. An archive without this comment
+//! is unpacked in memory, a piece at a time.
+
+use std::io::{self, ErrorKind, Read};
+use std::sync::Arc;
+
+use flate2::read::DeflateDecoder;
+use k3s_server_base::env::{BoxFuture, DiskFile};
+use k3s_server_base::types::ClusterId;
+
+use super::bolt::{self, Reader, WrittenBy};
+use super::database::members;
+use super::origin::{self, Origin};
+use super::snapshot::{DAMAGE, ZIP};
+
+const SERIAL: &[u8] = b"serial";
+const SERVER: &[u8] = b"server";
+
+const COMMENT: &str = "k3s-server backup ";
+
+/// Holds the longest comment.
+const COMMENT_BYTES: u64 = 512;
+
+/// Both meta pages.
+const HEAD_BYTES: u64 = 8 << 10;
+
+/// The end of a file that is tried first, and the one that holds 100,000 leases.
+const TAIL_BYTES: u64 = 64 << 10;
+const TAIL_BYTES_MAX: usize = 4 << 20;
+
+/// The fixed part of a file's header in an archive. It ends with two lengths of what follows.
+const ZIP_HEADER_BYTES: usize = 30;
+
+/// What a server writes into a backup about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stamp {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Higher than that of each earlier backup, whatever the clock says.
+    pub serial: u64,
+    /// The server's name.
+    pub server: String,
+}
+
+impl Stamp {
+    /// To be written beside those of [`Origin::rows`].
+    pub fn rows(&self) -> [origin::Row; 2] {
+        [
+            (SERIAL.to_vec(), self.serial.to_be_bytes().to_vec()),
+            (SERVER.to_vec(), self.server.clone().into_bytes()),
+        ]
+    }
+
+    /// The comment of an archive.
+    pub fn comment(&self) -> String {
+        format!("{COMMENT}{} {} {}", self.cluster.get(), self.serial, self.server)
+    }
+
+    fn of_comment(end: &[u8]) -> Option<Self> {
+        let end = String::from_utf8_lossy(end);
+        let mut words = end.rsplit_once(COMMENT)?.1.splitn(3, ' ');
+        let cluster = ClusterId::new(words.next()?.parse().ok()?);
+        Some(Self { cluster, serial: words.next()?.parse().ok()?, server: words.next()?.into() })
+    }
+}
+
+/// What a file is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Label {
+    /// A backup of a cluster of k3s-server.
+    Cluster {
+        /// Which one.
+        cluster: ClusterId,
+        /// That of its [`Stamp`], if it has one.
+        serial: Option<u64>,
+        /// One of these has made it: the server of its stamp, or else the members of that time.
+        servers: Vec<String>,
+    },
+    /// A snapshot of etcd or K3s, or a backup that is cut short.
+    Snapshot,
+    /// Any other file.
+    NoBackup,
+}
+
+impl From<Stamp> for Label {
+    fn from(Stamp { cluster, serial, server }: Stamp) -> Self {
+        Self::Cluster { cluster, serial: Some(serial), servers: vec![server] }
+    }
+}
+
+/// Opens a file's bytes from an offset on.
+pub type Content<'a> = dyn Fn(u64) -> io::Result<Box<dyn Read + 'a>> + 'a;
+
+/// Reads the label of a file that has so many bytes. An error is one of `content`.
+pub fn read(bytes: u64, content: &Content<'_>) -> io::Result<Label> {
+    if bytes == 0 {
+        return Ok(Label::NoBackup);
+    }
+    let end = |length: u64| first(content(bytes.saturating_sub(length))?, length);
+    let head = first(content(0)?, HEAD_BYTES)?;
+    if head.starts_with(ZIP) {
+        if let Some(stamp) = Stamp::of_comment(&end(COMMENT_BYTES)?) {
+            return Ok(stamp.into());
+        }
+        return match unpack(content(0)?) {
+            Err(error) if DAMAGE.contains(&error.kind()) => Ok(Label::NoBackup),
+            label => label,
+        };
+    }
+    if let Some(label) = of_head(&head) {
+        return Ok(label);
+    }
+    for length in [TAIL_BYTES, TAIL_BYTES_MAX as u64] {
+        if let Ok(label) = (Ends { head: head.clone(), tail: end(length)?, bytes }).label() {
+            return Ok(label);
+        }
+    }
+    Ok(Label::Snapshot)
+}
+
+fn first(from: impl Read, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut out = Vec::new();
+    from.take(bytes).read_to_end(&mut out).map(|_| out)
+}
+
+/// The label of a file whose first page shows that we have not written it.
+fn of_head(head: &[u8]) -> Option<Label> {
+    match bolt::written_by(head) {
+        None => Some(Label::NoBackup),
+        Some(WrittenBy::Bbolt) => Some(Label::Snapshot),
+        Some(WrittenBy::Us) => None,
+    }
+}
+
+/// Reads the first file of an archive. The `zip` crate would have to seek for its length.
+fn unpack(mut archive: impl Read) -> io::Result<Label> {
+    let mut header = [0; ZIP_HEADER_BYTES];
+    archive.read_exact(&mut header)?;
+    let [.., a, b, c, d] = header;
+    let name_and_extra = [[a, b], [c, d]].map(|length| u64::from(u16::from_le_bytes(length)));
+    first(&mut archive, name_and_extra.iter().sum())?;
+    let mut file = DeflateDecoder::new(archive);
+    let head = first(&mut file, HEAD_BYTES)?;
+    if let Some(label) = of_head(&head) {
+        return Ok(label);
+    }
+    let mut ends = Ends { tail: head.clone(), bytes: head.len() as u64, head };
+    loop {
+        ends.tail.drain(..ends.tail.len().saturating_sub(TAIL_BYTES_MAX));
+        let length = (&mut file).take(1 << 20).read_to_end(&mut ends.tail)?;
+        if length == 0 {
+            return Ok(ends.label().unwrap_or(Label::Snapshot));
+        }
+        ends.bytes += length as u64;
+    }
+}
+
+/// A file of which only the beginning and the end can be read.
+#[derive(Debug)]
+struct Ends {
+    head: Vec<u8>,
+    tail: Vec<u8>,
+    bytes: u64,
+}
+
+impl Ends {
+    fn label(self) -> Result<Label, bolt::ReadError> {
+        let file = Reader::open(Arc::new(self))?;
+        let (Some(Origin { cluster, .. }), Some(rows)) =
+            (Origin::read(&file)?, file.bucket(origin::BUCKET)?)
+        else {
+            return Ok(Label::Snapshot);
+        };
+        let serial = rows.find(SERIAL)?.and_then(|row| row.first_chunk().copied());
+        let servers = match rows.find(SERVER)? {
+            Some(server) => vec![String::from_utf8_lossy(&server).into_owned()],
+            None => members(&file)?.into_iter().map(|member| member.name).collect(),
+        };
+        Ok(Label::Cluster { cluster, serial: serial.map(u64::from_be_bytes), servers })
+    }
+}
+
+impl DiskFile for Ends {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let tail_at = self.bytes.saturating_sub(self.tail.len() as u64);
+        let found = [(0, &self.head), (tail_at, &self.tail)].into_iter().find_map(|(at, part)| {
+            part.get(usize::try_from(offset.checked_sub(at)?).ok()?..)?.get(..buffer.len())
+        });
+        buffer.copy_from_slice(found.ok_or(ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.bytes)
+    }
+
+    fn write_at(&self, _bytes: &[u8], _offset: u64) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    fn set_len(&self, _len: u64) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Revision, Term};
+    use k3s_server_cluster::raft::Member;
+    use k3s_server_store::mvcc::LeaseRecord;
+
+    use super::*;
+    use crate::etcd_file::bolt::WriteError;
+    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+    use crate::etcd_file::snapshot::tests::{with_sum, zipped};
+
+    const CLUSTER: ClusterId = ClusterId::new(0xc1);
+
+    /// So many writes of 100 kB.
+    struct Writes(i64);
+
+    impl Revisions for Writes {
+        fn walk(
+            &self,
+            visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
+        ) -> Result<(), WriteError> {
+            let key_value = &vec![7; 100_000];
+            let row = |main| RevisionRow { main, sub: 0, tombstone: false, key_value };
+            (0..self.0).map(Revision::new).map(row).try_for_each(visit)
+        }
+    }
+
+    fn backup(writes: i64, leases: i64, origin: &[origin::Row]) -> Vec<u8> {
+        let lease = |id| LeaseRecord { id: LeaseId::new(id), ttl_secs: 60, remaining_secs: 0 };
+        let member = Member {
+            id: NodeId::new(1),
+            name: "cellar".into(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            learner: false,
+            replaces: None,
+        };
+        let file = EtcdFile {
+            revisions: &Writes(writes),
+            compacted: Revision::new(0),
+            applied: LogIndex::new(7),
+            term: Term::new(2),
+            leases: &(1..=leases).map(lease).collect::<Vec<_>>(),
+            alarms: &[],
+            members: &[member],
+            version: "3.6.0",
+            origin,
+        };
+        let mut bytes = Vec::new();
+        file.write(&file.plan().unwrap(), &mut bytes).unwrap();
+        with_sum(bytes)
+    }
+
+    fn origin() -> Vec<origin::Row> {
+        Origin { cluster: CLUSTER, ..Origin::default() }.rows()
+    }
+
+    fn stamp() -> Stamp {
+        Stamp { cluster: CLUSTER, serial: 1_800_000_007, server: "attic".into() }
+    }
+
+    fn label(file: &[u8]) -> Label {
+        let from = |at| &file[usize::try_from(at).unwrap()..];
+        read(file.len() as u64, &|at| Ok(Box::new(from(at)))).unwrap()
+    }
+
+    #[test]
+    fn a_backup_without_a_stamp_names_its_cluster_and_the_members_of_its_time() {
+        let expected =
+            Label::Cluster { cluster: CLUSTER, serial: None, servers: vec!["cellar".into()] };
+        for (writes, leases) in [(0, 0), (3, 5_000), (60, 1)] {
+            let file = backup(writes, leases, &origin());
+            assert_eq!(label(&file), expected, "{writes} writes");
+            assert_eq!(label(&zipped(&file)), expected, "{writes} writes, packed");
+        }
+    }
+
+    #[test]
+    fn a_stamp_is_read_from_the_two_ends_of_the_file() {
+        let file = backup(60, 1, &[origin(), stamp().rows().to_vec()].concat());
+        let earliest = Cell::new(u64::MAX);
+        let found = read(file.len() as u64, &|at| {
+            let rest = &file[usize::try_from(at).unwrap()..];
+            if at == 0 {
+                return Ok(Box::new(&rest[..8 << 10]));
+            }
+            earliest.set(earliest.get().min(at));
+            Ok(Box::new(rest))
+        });
+        assert_eq!(found.unwrap(), stamp().into());
+        assert_eq!(earliest.get(), file.len() as u64 - TAIL_BYTES);
+        assert_eq!(Stamp::of_comment(stamp().comment().as_bytes()), Some(stamp()));
+    }
+
+    #[test]
+    fn other_files_prove_no_cluster() {
+        let whole = backup(3, 0, &origin());
+        assert_eq!(label(&whole[..whole.len() / 2]), Label::Snapshot, "cut short");
+        assert_eq!(label(&backup(3, 0, &[])), Label::Snapshot);
+        assert_eq!(label(&zipped(&backup(3, 0, &[]))), Label::Snapshot);
+        let comment = stamp().comment().into_bytes();
+        for file in [&b""[..], b"PK\x03\x04", &[0; 20_000], &zipped(b"photos"), &comment] {
+            assert_eq!(label(file), Label::NoBackup);
+        }
+    }
+}
