@@ -28,11 +28,19 @@ struct Envelope {
     raw: Vec<u8>,
 }
 
-/// What `Secret` and `ConfigMap` have in common: to protobuf, text is bytes.
 #[derive(Clone, PartialEq, Message)]
-struct Object {
+struct Secret {
     #[prost(map = "string, bytes", tag = "2")]
     data: HashMap<String, Vec<u8>>,
+}
+
+/// To protobuf, the text in `data` is bytes.
+#[derive(Clone, PartialEq, Message)]
+struct ConfigMap {
+    #[prost(map = "string, bytes", tag = "2")]
+    data: HashMap<String, Vec<u8>>,
+    #[prost(map = "string, bytes", tag = "3")]
+    binary_data: HashMap<String, Vec<u8>>,
 }
 
 /// Why a Secret says nothing.
@@ -54,7 +62,7 @@ pub enum SecretError {
     Store(#[from] StoreError),
 }
 
-fn object(view: &ReadTxn, kind: &str, name: &str) -> Result<Object, SecretError> {
+fn object<T: Message + Default>(view: &ReadTxn, kind: &str, name: &str) -> Result<T, SecretError> {
     let shown = || format!("{} {name}", kind.trim_end_matches('s'));
     let key = format!("/registry/{kind}/kube-system/{name}");
     let found = view.get(key.as_bytes(), None)?.ok_or_else(|| SecretError::Missing(shown()))?;
@@ -62,17 +70,19 @@ fn object(view: &ReadTxn, kind: &str, name: &str) -> Result<Object, SecretError>
         return Err(SecretError::Encrypted(shown()));
     }
     let envelope = found.value.strip_prefix(MAGIC).and_then(|rest| Envelope::decode(rest).ok());
-    let object = envelope.and_then(|envelope| Object::decode(&envelope.raw[..]).ok());
+    let object = envelope.and_then(|envelope| T::decode(&envelope.raw[..]).ok());
     object.ok_or_else(|| SecretError::Unreadable(shown()))
 }
 
 /// What the Secret of this name sets, as the configuration would.
 pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, SecretError> {
-    let mut data = object(view, "secrets", name)?.data;
+    let Secret { mut data } = object(view, "secrets", name)?;
+    // K3s' template has all keys, and those that are not needed stay empty.
+    data.retain(|_, value| !value.trim_ascii().is_empty());
     let mut authorities: Vec<Vec<u8>> = data.remove(AUTHORITY).into_iter().collect();
     if let Some(name) = data.remove(AUTHORITY_NAME) {
-        let name = String::from_utf8_lossy(&name).trim().to_owned();
-        authorities.extend(object(view, "configmaps", &name)?.data.into_values());
+        let map: ConfigMap = object(view, "configmaps", String::from_utf8_lossy(&name).trim())?;
+        authorities.extend(map.data.into_values().chain(map.binary_data.into_values()));
     }
     let mut texts: BTreeMap<String, String> = data
         .into_iter()
@@ -119,6 +129,10 @@ mod tests {
         let rows = [
             ("secrets/kube-system/s3", secret),
             ("configmaps/kube-system/ca", stored("ConfigMap", &[entry("ca.crt", "PEM")])),
+            (
+                "secrets/kube-system/template",
+                stored("Secret", &[entry(AUTHORITY_NAME, ""), entry(AUTHORITY, "")]),
+            ),
             ("secrets/kube-system/hidden", b"k8s:enc:aescbc:v1:key:xyz".to_vec()),
             ("secrets/kube-system/broken", b"{}".to_vec()),
         ];
@@ -136,6 +150,7 @@ mod tests {
         let found = s3(&view, "s3").unwrap();
         assert_eq!(found["etcd-s3-bucket"], "backups");
         assert_eq!(found[AUTHORITY], BASE64.encode("PEM"));
+        assert_eq!(s3(&view, "template").unwrap()[AUTHORITY], "", "empty fields name nothing");
         let error = |name| s3(&view, name).unwrap_err().to_string();
         assert_eq!(error("other"), "kube-system has no secret other");
         assert!(error("hidden").contains("only K3s can read it"));

@@ -4,10 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::check::Check;
+use super::keys::find;
 use super::kinds;
 use super::problem::Problem;
 use super::s3::S3Texts;
 use super::schedule::Schedule;
+
+const SCHEDULE: &str = "etcd-snapshot-schedule-cron";
 
 /// Longest name; server, time and ending are added to it.
 const NAME_BYTES_MAX: usize = 128;
@@ -43,7 +46,9 @@ pub fn is_file_name(text: &str) -> bool {
 
 impl Check<'_> {
     pub(super) fn backups(&mut self) -> Backups {
-        let schedule = Schedule::parse(self.text("etcd-snapshot-schedule-cron")).ok();
+        // A wrong one has had its warning.
+        let texts = [Some(self.text(SCHEDULE)), find(SCHEDULE).map(|key| key.default)];
+        let schedule = texts.into_iter().flatten().find_map(|text| Schedule::parse(text).ok());
         let name = self.text("etcd-snapshot-name").to_owned();
         if !is_file_name(&name) {
             self.problems.push(

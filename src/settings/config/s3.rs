@@ -1,7 +1,7 @@
 //! S3-compatible storage for backups (`etcd-s3*`), with K3s' keys and their meaning.
 //!
 //! What is set comes from three places: the configuration, the flags of a command, and a Secret of
-//! the cluster. So it stays text ([`S3Texts`]) until somebody asks the storage; [`S3Texts::read`]
+//! the cluster. So it stays text ([`S3Texts`]) until the storage is asked; [`S3Texts::read`]
 //! makes an [`S3`] of it.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub const SWITCH: &str = "etcd-s3";
 const CONFIG_SECRET: &str = "etcd-s3-config-secret";
 const RETENTION: &str = "etcd-s3-retention";
 
-/// What nobody can guess.
+/// The keys without a default.
 const NEEDED: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-access-key", "etcd-s3-secret-key"];
 
 /// Where Amazon's storage is; its regions have hosts of their own.
@@ -33,7 +33,7 @@ const AMAZON_REGION: &str = "us-east-1";
 /// Services whose buckets have names of their own in DNS.
 const HOSTS_WITH_BUCKETS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".aliyuncs.com"];
 
-/// The keys that somebody has set, and their values.
+/// The keys that are set, and their values. An empty one stands for its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct S3Texts(BTreeMap<String, Secret>);
 
@@ -48,7 +48,7 @@ pub struct S3 {
     pub bucket: String,
     /// `etcd-s3-region`
     pub region: String,
-    /// `etcd-s3-folder`, without slashes around it.
+    /// `etcd-s3-folder`, as a clean path without slashes around it.
     pub folder: String,
     /// `etcd-s3-access-key`
     pub access_key: Secret,
@@ -90,11 +90,29 @@ impl S3Texts {
     /// Takes what belongs to S3. Values are trimmed: a file that became a Secret ends with a new
     /// line.
     pub fn new<K: Into<String>, V: AsRef<str>>(texts: impl IntoIterator<Item = (K, V)>) -> Self {
+        let mut texts = Self::given(texts);
+        texts.0.retain(|_, text| !text.expose().is_empty());
+        texts
+    }
+
+    /// The same for a command's flags, where an empty value overrides the configuration's.
+    pub fn given<K: Into<String>, V: AsRef<str>>(texts: impl IntoIterator<Item = (K, V)>) -> Self {
         let texts =
-            texts.into_iter().map(|(name, text)| (name.into(), text.as_ref().trim().into()));
-        let belongs =
-            |(name, text): &(String, String)| name.starts_with(SWITCH) && !text.is_empty();
-        Self(texts.filter(belongs).map(|(name, text)| (name, Secret::new(text))).collect())
+            texts.into_iter().map(|(name, text)| (name.into(), Secret::new(text.as_ref().trim())));
+        Self(texts.filter(|(name, _): &(String, Secret)| name.starts_with(SWITCH)).collect())
+    }
+
+    /// Why one of these flags, which are among the texts, would have no effect.
+    pub fn unused(&self, flags: &[String]) -> Option<String> {
+        let has = |name: &str| flags.iter().any(|flag| flag == name);
+        let flag = flags.iter().find(|flag| *flag != SWITCH)?;
+        if !self.is_on() {
+            let text = format!("--{flag} has no effect, because S3 is off: add --{SWITCH}");
+            return (!has(SWITCH)).then_some(text);
+        }
+        (has(CONFIG_SECRET) && !self.text(CONFIG_SECRET).is_empty() && self.has_others()).then(|| {
+            format!("--{CONFIG_SECRET} has no effect beside other settings of S3: remove it, or those")
+        })
     }
 
     /// These, where `over` has no others.
@@ -122,12 +140,15 @@ impl S3Texts {
     }
 
     fn has_others(&self) -> bool {
-        self.0.keys().any(|name| ![SWITCH, CONFIG_SECRET, RETENTION].contains(&name.as_str()))
+        let is_other = |name| ![SWITCH, CONFIG_SECRET, RETENTION].contains(&name);
+        let is_default = |name, text| find(name).is_some_and(|key| key.default == text);
+        self.pairs()
+            .any(|(name, text)| is_other(name) && !text.is_empty() && !is_default(name, text))
     }
 
     fn text(&self, name: &'static str) -> &str {
         let default = || find(name).map_or("", |key| key.default);
-        self.0.get(name).map_or_else(default, Secret::expose)
+        self.0.get(name).map(Secret::expose).filter(|text| !text.is_empty()).unwrap_or_else(default)
     }
 
     fn needed(&self) -> Result<[&str; 3], S3Error> {
@@ -142,7 +163,7 @@ impl S3Texts {
     /// What they mean.
     pub fn read(&self) -> Result<S3, S3Error> {
         for (name, text) in &self.0 {
-            let Some(key) = find(name) else { continue };
+            let Some(key) = find(name).filter(|_| !text.expose().is_empty()) else { continue };
             kinds::check(key.kind, text.expose()).map_err(|wrong| S3Error::Wrong {
                 key: name.clone(),
                 what: wrong.what,
@@ -170,7 +191,7 @@ impl S3Texts {
             in_host,
             bucket: bucket.to_owned(),
             region,
-            folder: self.text("etcd-s3-folder").trim_matches('/').to_owned(),
+            folder: folder(self.text("etcd-s3-folder")),
             access_key: Secret::new(access_key),
             secret_key: Secret::new(secret_key),
             session_token: secret("etcd-s3-session-token"),
@@ -185,6 +206,19 @@ impl S3Texts {
             retention: usize::try_from(retention).unwrap_or(usize::MAX),
         })
     }
+}
+
+/// Resolves `.`, `..` and double slashes, as K3s does. A URL does that, too, but a listing not.
+fn folder(text: &str) -> String {
+    let mut parts = Vec::new();
+    for part in text.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            part => parts.push(part),
+        }
+    }
+    parts.join("/")
 }
 
 /// K3s takes a host and a port. People also paste what their storage shows them: a URL, with the
@@ -222,6 +256,13 @@ impl Check<'_> {
                     format!("{CONFIG_SECRET} is not used, because other settings of S3 are there");
                 self.problems.push(Problem::warning(origin, text).fix("remove it, or the others"));
             }
+        } else if texts.is_on() && self.boolean("secrets-encryption") {
+            let text = format!(
+                "no backup goes to S3: with secrets-encryption only K3s can read the Secret that {CONFIG_SECRET} names"
+            );
+            let fix = "write the Secret's settings into this file instead of that line";
+            self.problems
+                .push(Problem::warning(self.settings.origin(CONFIG_SECRET), text).fix(fix));
         } else if self.settings.one(SWITCH).is_none() && texts.has_others() {
             let text = "S3 is off, so this has no effect";
             // Other programs have variables of the same names.
@@ -284,6 +325,26 @@ mod tests {
         assert_eq!(S3Texts::new([KEYS[0]]).read(), Err(S3Error::Missing(NEEDED.join(", "))));
         let error = read(&[("etcd-s3-timeout", "fast")]).unwrap_err().to_string();
         assert!(error.starts_with("etcd-s3-timeout is not a duration: expected "), "{error}");
+    }
+
+    #[test]
+    fn a_folder_is_a_clean_path() {
+        for (text, clean) in [("./k3s", "k3s"), ("/a//b/", "a/b"), ("a/../../b", "b"), (".", "")] {
+            assert_eq!(read(&[("etcd-s3-folder", text)]).unwrap().folder, clean, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_flag_overrides_also_with_nothing_and_is_never_without_effect() {
+        let configured = S3Texts::new(KEYS).under(&S3Texts::new([("etcd-s3-folder", "home")]));
+        let emptied = configured.under(&S3Texts::given([("etcd-s3-folder", "")]));
+        assert_eq!(emptied.read().unwrap().folder, "");
+        let unused = |texts: &S3Texts, name: &str| {
+            texts.under(&S3Texts::given([(name, "x")])).unused(&[name.to_owned()])
+        };
+        assert_eq!(unused(&configured, "etcd-s3-bucket"), None);
+        assert!(unused(&S3Texts::default(), "etcd-s3-bucket").unwrap().ends_with("add --etcd-s3"));
+        assert!(unused(&configured, CONFIG_SECRET).unwrap().contains("other settings"));
     }
 
     #[test]

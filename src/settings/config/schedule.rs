@@ -3,9 +3,9 @@
 //! Five fields: minute, hour, day of the month, month, day of the week; or a word such as `@daily`,
 //! or `@every 6h`. Times are this host's, unless the schedule begins with `CRON_TZ=Europe/Berlin `.
 //!
-//! K3s takes no backups at all if it cannot read the schedule, and does not say so. Here that is an
-//! error with the field that is wrong. A time that a change to summer time skips is made up for an
-//! hour later, where K3s leaves it out.
+//! K3s takes no backups at all if it cannot read the schedule, and does not say so. Here that is a
+//! warning with the field that is wrong, and the default schedule counts. A time that a change to
+//! summer time skips is made up for an hour later, where K3s leaves it out.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,6 +14,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
 
 use super::primitives::{self, Wrong};
+use super::problem::Severity;
 
 /// 29 February comes every four years, but for most turns of a century.
 const DAYS_MAX: u32 = 366 * 8;
@@ -32,6 +33,8 @@ const WORDS: &[(&str, &str)] = &[
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
 ];
+
+const WRONG: &str = "is not a schedule, so the default counts: every noon and midnight";
 
 const EXPECTED: &str = "minute, hour, day of the month, month and day of the week, such as \"0 */12 * * *\", or a word such as @daily";
 
@@ -88,7 +91,7 @@ impl Schedule {
     /// Reads one.
     pub fn parse(text: &str) -> Result<Self, Wrong> {
         parse(text).map_err(|expected| {
-            let wrong = Wrong::new("is not a schedule", expected);
+            let wrong = Wrong::new(WRONG, expected).tolerated(Severity::Warning);
             match meant(text) {
                 Some(meant) => wrong.value(format!("\"{meant}\"")),
                 None => wrong.advice("write `etcd-snapshot-schedule-cron: \"0 */12 * * *\"` for every noon and midnight"),
@@ -150,12 +153,12 @@ fn parse(text: &str) -> Result<Schedule, String> {
     Ok(Schedule(Kind::At(fields, zone)))
 }
 
-/// What somebody wrote who knows another kind of schedule.
+/// What is meant by a schedule of another kind, or by one whose stars a shell script has escaped.
 fn meant(text: &str) -> Option<String> {
     let lower = text.trim().to_ascii_lowercase();
     let fields: Vec<&str> = lower.split_whitespace().collect();
     let every = lower.strip_prefix("every").unwrap_or(&lower).trim().replace(' ', "");
-    let mut ways = vec![format!("@{lower}"), format!("@every {every}")];
+    let mut ways = vec![format!("@{lower}"), format!("@every {every}"), text.replace('\\', "")];
     if let [seconds, rest @ ..] = fields.as_slice()
         && rest.len() == 5
         && !seconds.contains('=')
@@ -340,6 +343,7 @@ mod tests {
             ("*/0 * * * *", "a minute", None),
             ("0 0 * * 7", "a day of the week from 0 (Sunday)", Some("\"0 0 * * 0\"")),
             ("0 0 */12 * * *", "minute, hour", Some("\"0 */12 * * *\"")),
+            ("0 \\*/6 \\* \\* \\*", "an hour", Some("\"0 */6 * * *\"")),
             ("daily", "minute, hour", Some("\"@daily\"")),
             ("every 12h", "minute, hour", Some("\"@every 12h\"")),
             ("@dayly", "@yearly", None),
@@ -348,7 +352,11 @@ mod tests {
         ] {
             let wrong = Schedule::parse(text).unwrap_err();
             assert!(wrong.expected.contains(expected), "{text}: {wrong:?}");
-            assert_eq!(wrong.value.as_deref(), meant, "{text}");
+            assert_eq!(
+                (wrong.value.as_deref(), wrong.severity),
+                (meant, Severity::Warning),
+                "{text}"
+            );
         }
     }
 }
