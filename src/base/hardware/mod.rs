@@ -12,12 +12,14 @@
 mod card;
 mod mount;
 mod prerequisites;
+mod sensors;
 
 use std::path::{Path, PathBuf};
 
 pub use card::{Card, Medium};
 pub use mount::Mount;
 pub use prerequisites::{Missing, Weight};
+pub use sensors::{THROTTLING_CELSIUS, VoltageAlarm, temperature};
 
 /// What was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +41,7 @@ pub fn look(root: &Path, directory: &Path) -> Board {
     let missing = prerequisites::missing(&prerequisites::Facts {
         memory_controller: prerequisites::memory_controller(root),
         command_line: prerequisites::command_line(root),
+        awaits_reboot: prerequisites::awaits_reboot(root),
         mount: mount.as_ref(),
         medium: card.as_ref().map(|card| card.medium),
         worn: card.as_ref().and_then(Card::warning),
@@ -145,6 +148,11 @@ mod tests {
         assert_eq!(memory.weight, Weight::Needed);
         assert!(memory.fix.contains("/boot/firmware/cmdline.txt"), "{}", memory.fix);
         assert!(memory.fix.contains("cgroup_enable=memory"), "{}", memory.fix);
+
+        let line = "console=tty1 root=PARTUUID=1 cgroup_enable=memory\n";
+        fs::write(root.path().join("boot/firmware/cmdline.txt"), line).unwrap();
+        let memory = &look(root.path(), Path::new("/")).missing[0];
+        assert!(memory.is_memory_controller() && memory.fix.starts_with("reboot"), "{memory:?}");
     }
 
     #[test]

@@ -11,6 +11,9 @@ use super::mount::Mount;
 const COMMIT_SECONDS_DEFAULT: u64 = 5;
 const COMMIT_SECONDS_WANTED: u64 = 30;
 
+const NO_MEMORY_CONTROLLER: &str =
+    "the kernel's memory controller is off, and K3s does not start without it";
+
 /// How much it matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weight {
@@ -31,11 +34,19 @@ pub struct Missing {
     pub fix: String,
 }
 
+impl Missing {
+    /// Whether this is the memory controller, without which K3s does not start.
+    pub fn is_memory_controller(&self) -> bool {
+        self.what == NO_MEMORY_CONTROLLER
+    }
+}
+
 /// What is looked at.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Facts<'a> {
     pub(super) memory_controller: Option<bool>,
     pub(super) command_line: Option<PathBuf>,
+    pub(super) awaits_reboot: bool,
     pub(super) mount: Option<&'a Mount>,
     pub(super) medium: Option<Medium>,
     pub(super) worn: Option<String>,
@@ -64,11 +75,28 @@ pub(super) fn command_line(root: &Path) -> Option<PathBuf> {
     first_existing(root, &["boot/firmware/cmdline.txt", "boot/cmdline.txt"])
 }
 
+/// Whether that file switches the memory controller on, and the running kernel was not told so.
+pub(super) fn awaits_reboot(root: &Path) -> bool {
+    let enables = |file: &Path| {
+        let line = fs::read_to_string(root.join(file.strip_prefix("/").unwrap_or(file)));
+        let line = line.unwrap_or_default();
+        // The firmware reads the first line only.
+        line.lines()
+            .take(1)
+            .flat_map(str::split_whitespace)
+            .any(|word| word == "cgroup_enable=memory")
+    };
+    command_line(root).is_some_and(|file| enables(&file)) && !enables(Path::new("/proc/cmdline"))
+}
+
 /// Decides.
 pub(super) fn missing(facts: &Facts<'_>) -> Vec<Missing> {
     let mut missing = Vec::new();
     if facts.memory_controller == Some(false) {
         let fix = match &facts.command_line {
+            Some(file) if facts.awaits_reboot => {
+                format!("reboot: {} switches it on already", file.display())
+            }
             Some(file) => format!(
                 "add ` cgroup_enable=memory` at the end of the one line in {}, and reboot",
                 file.display()
@@ -77,8 +105,11 @@ pub(super) fn missing(facts: &Facts<'_>) -> Vec<Missing> {
                 "add `cgroup_enable=memory` to the kernel's command line, and reboot".to_owned()
             }
         };
-        let what = "the kernel's memory controller is off, and K3s does not start without it";
-        missing.push(Missing { weight: Weight::Needed, what: what.to_owned(), fix });
+        missing.push(Missing {
+            weight: Weight::Needed,
+            what: NO_MEMORY_CONTROLLER.to_owned(),
+            fix,
+        });
     }
     if let Some(worn) = &facts.worn {
         let fix =
