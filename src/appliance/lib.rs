@@ -5,6 +5,7 @@
 pub mod data_dir;
 pub mod dbus;
 pub mod etcd_file;
+pub mod supply;
 pub mod telemetry;
 
 pub mod healing;
@@ -12,3 +13,5 @@ pub mod import;
 pub mod k3s;
 
 pub mod backup;
+pub mod doctor;
+pub mod installer;

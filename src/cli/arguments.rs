@@ -13,7 +13,8 @@ use super::options::{
     with_keys,
 };
 use super::{
-    Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, k3s, snapshot,
+    Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
+    k3s_install, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -70,9 +71,9 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         Some(("flags", matches)) => flags_command(matches),
         Some(("member", matches)) => member_command(matches),
         Some(("join", matches)) => Command::Join(given(matches), matches.get_flag("yes")),
-        Some(("k3s", matches)) => {
-            let (given, action) = k3s::of_group(matches);
-            Command::K3s(given, action)
+        Some(("k3s", matches)) => k3s_command(matches),
+        Some(("doctor", matches)) => {
+            Command::Doctor(given(matches), doctor::length(matches), format(matches))
         }
         Some(("kubeconfig", matches)) => {
             let (given, action) = k3s::of_kubeconfig(matches);
@@ -97,6 +98,14 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         Some(("version", _)) => Command::Version,
         _ => unreachable!("clap asks for a subcommand"),
     })
+}
+
+fn k3s_command(matches: &ArgMatches) -> Command {
+    if let Some(matches) = matches.subcommand_matches("install") {
+        return Command::K3sInstall(k3s_install::order(matches));
+    }
+    let (given, action) = k3s::of_group(matches);
+    Command::K3s(given, action)
 }
 
 fn snapshot_command(matches: &ArgMatches) -> Command {
@@ -213,6 +222,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             check_parser(),
             config_parser(),
             status_parser(),
+            doctor::parser(),
             health_parser(),
             wal_parser(),
             import_parser(),
@@ -234,7 +244,11 @@ pub fn parser(width: Option<usize>) -> clap::Command {
                 Arg::new("shell").required(true).value_name("SHELL").value_parser(["bash", "zsh", "fish"]),
             ),
         ])
-        .subcommands(k3s::parsers());
+        .subcommands(k3s::parsers())
+        .mut_subcommand("k3s", |group| {
+            let about = "Install K3s, let k3s-server configure it, or give it its own configuration back";
+            group.about(about).subcommand(k3s_install::parser())
+        });
     match width {
         Some(width) => parser.term_width(width),
         None => parser,

@@ -16,7 +16,10 @@
 //! What values mean (`config`), what the daemon does (`server`).
 
 pub mod arguments;
+mod doctor;
 pub mod k3s;
+pub mod k3s_install;
+mod k3s_worker;
 pub mod man;
 mod options;
 mod report;
@@ -65,6 +68,10 @@ pub enum Command {
     Token(Vec<Given>, bool),
     /// Around K3s.
     K3s(Vec<Given>, k3s::Action),
+    /// Install K3s. It needs no configuration.
+    K3sInstall(k3s_install::Order),
+    /// Test the board, and the card and the supply for so long.
+    Doctor(Vec<Given>, Duration, Format),
     /// Print the configuration with origins.
     ConfigShow(Vec<Given>, Show),
     /// Look for damage in a log.
@@ -299,7 +306,15 @@ fn carry_out(
         Command::Man(directory) => Ok(man::write(&directory)?),
         Command::Join(given, yes) => programs.join(&load(given, world)?.config, yes, out),
         Command::Token(given, show) => token(&load(given, world)?.config, show, out),
+        Command::K3s(given, k3s::Action::Prepare { start }) => prepare(given, start, world, out),
         Command::K3s(given, action) => k3s::run(&load(given, world)?.config, &action, world, out),
+        Command::K3sInstall(order) => {
+            k3s_install::run(&order, first_steps(&world.paths).is_ok(), out)
+        }
+        Command::Doctor(given, length, format) => {
+            let db_dir = load(given, world).ok().map(|loaded| loaded.config.db_dir.clone());
+            doctor::run(db_dir.as_deref(), length, format, out)
+        }
         Command::ConfigShow(given, show) => {
             Ok(report::config(&load(given, world)?.config, show, out)?)
         }
@@ -368,6 +383,22 @@ fn check(
         Some(verdict) if !verdict.is_configuration() => Err(Failure::failed("")),
         Some(_) | None => Err(Failure::configuration("")),
     }
+}
+
+/// A worker's K3s may get an address in place of its server's name.
+fn prepare(
+    mut given: Vec<Given>,
+    start: bool,
+    world: &World,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    k3s_worker::prepare(&load(given.clone(), world)?.config, start, out, |url, out| {
+        if let Some((key, url)) = config::keys::find("server").zip(url) {
+            given.retain(|given| given.key.name != key.name);
+            given.push(Given::new(key, &url));
+        }
+        k3s::run(&load(given, world)?.config, &k3s::Action::Prepare { start }, world, out)
+    })
 }
 
 /// Where to ask, and with which files. A configuration that is wrong is no obstacle if everything

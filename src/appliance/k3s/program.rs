@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -17,7 +18,13 @@ const ROLE: &str = "node-role.kubernetes.io/etcd=true";
 
 /// The release, such as `v1.36.3+k3s1`; `None` where there is no K3s.
 pub fn version() -> Option<String> {
-    let output = Command::new(PROGRAM).arg("--version").stdin(Stdio::null()).output().ok()?;
+    version_of(Path::new(PROGRAM))
+}
+
+/// The same of any file. K3s goes by the name that it is called with.
+pub(crate) fn version_of(program: &Path) -> Option<String> {
+    let mut command = Command::new(program);
+    let output = command.arg0("k3s").arg("--version").stdin(Stdio::null()).output().ok()?;
     version_in(&String::from_utf8_lossy(&output.stdout))
 }
 

@@ -1,14 +1,20 @@
-//! What the daemon does on a board with `agent: true`: nothing, in an orderly way.
+//! What the daemon does on a board with `agent: true`: it follows the address of its server
+//! ([`mdns`]) and counts under-voltage.
 //!
 //! A worker holds no datastore. The unit is active all the same, so that `systemctl start`, `stop`
 //! and `status k3s-server` mean on every board of a cluster what they mean on the others.
 
+pub mod mdns;
+
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join3;
 use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phase, Phases, Shutdown};
-use k3s_server_cluster::client::block_on;
+
+use crate::supply;
+use crate::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::{Config, Problem};
 
 /// Far below the unit's `WatchdogSec`. There is no work that could hang, so time is all that has to
@@ -42,24 +48,34 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
 pub fn run(config: &Config, clock: &dyn Clock) -> io::Result<()> {
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     let text = format!("worker of {}, no datastore here", config.text("server"));
-    block_on(async {
+    let filter = std::env::var("K3S_SERVER_LOG").ok();
+    let _logs =
+        logging::init(&Logging { debug: config.debug, filter }).map_err(io::Error::other)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(async {
         let shutdown = Shutdown::new();
         let signals = shutdown.on_signals()?;
         phases.set(Phase::Ready, text.as_str());
         notifier.status(&text);
         notifier.ready();
-        while !shutdown.has_begun() {
-            notifier.watchdog();
-            tokio::select! {
-                _ = shutdown.begun() => {}
-                () = clock.sleep(ALIVE_INTERVAL) => {}
+        let alive = async {
+            loop {
+                notifier.watchdog();
+                clock.sleep(ALIVE_INTERVAL).await;
             }
+        };
+        tokio::select! {
+            _ = shutdown.begun() => {}
+            _ = join3(alive, mdns::follow(config, clock), supply::count(clock)) => {}
         }
         notifier.stopping();
         phases.set(Phase::Stopping, "stopped");
         signals.abort();
         Ok(())
-    })?
+    });
+    // A lookup cannot be cancelled, and waits long for a DNS server that is dead.
+    runtime.shutdown_background();
+    ended
 }
 
 #[cfg(test)]

@@ -1,0 +1,182 @@
+//! Measures how long the card takes for a block and its fsync, beside the cards that the
+//! benchmarks emulate.
+//!
+//! Blocks in order are what the log writes, and even a bad card is quick at them. Scattered blocks
+//! are what the file system and containerd add, and tell cards apart. The file has no name, so
+//! nothing is left of it, even after a power cut.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use k3s_server_base::env::Env;
+use nix::fcntl::{FallocateFlags, OFlag, fallocate};
+
+use super::finding::{Finding, Verdict};
+
+const BLOCK_BYTES: usize = 4096;
+
+/// A card's erase unit. No card keeps as many of them open as the test goes through.
+const UNIT_BYTES: u64 = 4 << 20;
+const UNITS: u64 = 32;
+
+/// Of each kind: with the zeros before, the test writes 12 MiB.
+const WRITES_MAX: u64 = UNIT_BYTES / BLOCK_BYTES as u64;
+
+/// The test must not be what fills the card of a running server.
+const FREE_BYTES_MIN: u64 = 4 * UNITS * UNIT_BYTES;
+
+/// Only the worst cards pause so long in so short a test.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A card of `bench/profiles`: its name, and the median microseconds in order and scattered.
+type Profile = (&'static str, u64, u64);
+
+const PROFILES: [Profile; 4] = [
+    ("good-a2", 1_208, 1_438),
+    ("typical-a1", 946, 1_696),
+    ("bad-old", 1_755, 17_255),
+    ("worn", 5_685, 45_685),
+];
+
+/// Times of one kind of write.
+#[derive(Clone, Copy, Debug)]
+struct Times {
+    count: usize,
+    median: Duration,
+    p99: Duration,
+    slowest: Duration,
+}
+
+impl Times {
+    fn of(mut times: Vec<Duration>) -> Self {
+        times.sort_unstable();
+        let at =
+            |percent: usize| times.get((times.len() * percent).div_ceil(100).saturating_sub(1));
+        let at = |percent| at(percent).copied().unwrap_or_default();
+        Self { count: times.len(), median: at(50), p99: at(99), slowest: at(100) }
+    }
+}
+
+/// Tests the file system that holds `directory`, or will hold it, for at most about `length`.
+pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Finding {
+    let untested = |why: &str| Finding::new("fsync", Verdict::Untested, why);
+    let directory = directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."));
+    if env.disk.free_bytes(directory).is_ok_and(|free| free < FREE_BYTES_MIN) {
+        return untested(&format!("needs {} MiB of free space", FREE_BYTES_MIN >> 20));
+    }
+    match measure(env, directory, length) {
+        Ok((in_order, scattered)) => judge(in_order, scattered),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => untested("needs root"),
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+            untested("the file system cannot make or reserve a file without a name")
+        }
+        Err(error) => Finding::new("fsync", Verdict::Failed, format!("a write failed: {error}")),
+    }
+}
+
+fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<(Times, Times)> {
+    let mut options = OpenOptions::new();
+    let file =
+        options.write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits()).open(directory)?;
+    let bytes = (UNITS * UNIT_BYTES).try_into().map_err(io::Error::other)?;
+    fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+    // As in the log, each block was written before: a first write also commits ext4's journal.
+    for offset in (0..UNIT_BYTES).step_by(BLOCK_BYTES).chain((1..UNITS).map(|at| at * UNIT_BYTES)) {
+        file.write_all_at(&[0; BLOCK_BYTES], offset)?;
+    }
+    sync(&file)?;
+    let series = |offset: &dyn Fn(u64) -> u64| {
+        let (end, mut times, mut block) =
+            (env.clock.now() + length / 2, Vec::new(), [0; BLOCK_BYTES]);
+        for number in (0..WRITES_MAX).take_while(|number| *number == 0 || env.clock.now() < end) {
+            env.entropy.fill(&mut block);
+            let began = env.clock.now();
+            file.write_all_at(&block, offset(number))?;
+            sync(&file)?;
+            times.push(env.clock.now() - began);
+        }
+        io::Result::Ok(Times::of(times))
+    };
+    Ok((series(&|at| at * BLOCK_BYTES as u64)?, series(&|at| at % UNITS * UNIT_BYTES)?))
+}
+
+#[allow(clippy::disallowed_methods, reason = "env::Disk has no file without a name")]
+fn sync(file: &File) -> io::Result<()> {
+    file.sync_data()
+}
+
+fn judge(in_order: Times, scattered: Times) -> Finding {
+    let ms = |time: Duration| format!("{:.1}", time.as_secs_f64() * 1e3);
+    let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
+    let own = |name, of: fn(Times) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
+    let mut table = row("ms for 4 KiB", "in order", "scattered")
+        + &own("here, median", |times| times.median)
+        + &own("here, 99 %", |times| times.p99)
+        + &own("here, slowest", |times| times.slowest);
+    for (name, left, right) in PROFILES {
+        table += &row(name, &ms(Duration::from_micros(left)), &ms(Duration::from_micros(right)));
+    }
+    // Half of the time of the bad card is still five times that of the typical one.
+    let [.., (_, _, bad_scattered), (_, worn_in_order, _)] = PROFILES;
+    let is_slow = Duration::from_micros(bad_scattered / 2) < scattered.median
+        || Duration::from_micros(worn_in_order) < in_order.median;
+    let slowest = in_order.slowest.max(scattered.slowest);
+    let trouble = if is_slow {
+        "as slow as an old or worn card".to_owned()
+    } else if PAUSE_MAX < slowest {
+        format!("the card paused for {} ms", ms(slowest))
+    } else {
+        let found = format!("quick enough in {} writes{table}", in_order.count + scattered.count);
+        return Finding::new("fsync", Verdict::Ok, found);
+    };
+    Finding::new("fsync", Verdict::Warning, trouble + &table)
+        .fix("repeat the test while the board is idle; if it stays so, use an A1 or A2 card")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn steady(micros: u64) -> Times {
+        Times::of(vec![Duration::from_micros(micros); 10])
+    }
+
+    /// As `bench/src/card/latency.rs` charges a block and a flush.
+    #[test]
+    fn profiles_are_those_of_the_benchmarks() {
+        for (name, in_order, scattered) in PROFILES {
+            let path = format!("{}/../../bench/profiles/{name}.json", env!("CARGO_MANIFEST_DIR"));
+            let text = std::fs::read_to_string(path).unwrap();
+            let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let of = |key: &str| json[key].as_u64().unwrap();
+            let block = of("cmd_us") + 4096 / of("bw_write_mb");
+            assert_eq!(in_order, block + of("flush_us") + of("flush_page_us"), "{name}");
+            assert_eq!(scattered, in_order + of("switch_us") + of("rmw_us"), "{name}");
+            assert!(of("open_units") < UNITS && of("unit_kib") << 10 == UNIT_BYTES, "{name}");
+        }
+    }
+
+    #[test]
+    fn old_and_worn_cards_and_long_pauses_get_a_warning() {
+        let verdicts = PROFILES.map(|(_, left, right)| judge(steady(left), steady(right)).verdict);
+        assert_eq!(verdicts, [Verdict::Ok, Verdict::Ok, Verdict::Warning, Verdict::Warning]);
+
+        let mut times: Vec<_> = (1..200).rev().map(|at| Duration::from_micros(at * 10)).collect();
+        times.insert(7, Duration::from_secs(3));
+        let found = judge(Times::of(times), steady(1_700));
+        expect_test::expect![[r#"
+            the card paused for 3000.0 ms
+              ms for 4 KiB       in order  scattered
+              here, median            1.0        1.7
+              here, 99 %              2.0        1.7
+              here, slowest        3000.0        1.7
+              good-a2                 1.2        1.4
+              typical-a1              0.9        1.7
+              bad-old                 1.8       17.3
+              worn                    5.7       45.7"#]]
+        .assert_eq(&found.found);
+    }
+}

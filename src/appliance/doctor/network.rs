@@ -1,0 +1,120 @@
+//! Whether pods can have a network: a packet between two of them, and the veths of those that run.
+//!
+//! The test's namespaces have no name and no link to the board's network. The kernel removes them
+//! with their last descriptor, however this process ends.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::UdpSocket;
+use std::os::fd::AsRawFd as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns, unshare};
+
+use super::finding::{Finding, Verdict};
+
+/// Reserved for documentation.
+const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
+
+/// A bridge forwards some moments after its port has come up.
+const TRIES: u32 = 50;
+const TRY: Duration = Duration::from_millis(100);
+
+/// Moves the calling thread into another network namespace for good.
+pub(super) fn bridged_veth() -> Finding {
+    let finding = |verdict, found: String| Finding::new("pod network", verdict, found);
+    let Err(error) = send_through_a_bridge() else {
+        return finding(Verdict::Ok, "a packet passed two veths and a bridge".to_owned());
+    };
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        finding(Verdict::Untested, "a network namespace needs root".to_owned())
+    } else if error.kind() == io::ErrorKind::NotFound {
+        finding(Verdict::Untested, "needs the program `ip` of the package iproute2".to_owned())
+    } else {
+        finding(Verdict::Failed, error.to_string())
+    }
+}
+
+fn send_through_a_bridge() -> io::Result<()> {
+    let node = enter_new_namespace()?;
+    ip("link add cni0 type bridge")?;
+    ip("link set cni0 up")?;
+    let (sender, receiver) = (pod(&node, 0)?, pod(&node, 1)?);
+    receiver.set_read_timeout(Some(TRY))?;
+    let arrives = |_| {
+        let sent = receiver.local_addr().and_then(|to| sender.send_to(b"doctor", to));
+        sent.and_then(|_| receiver.recv(&mut [0; 8])).is_ok()
+    };
+    if (0..TRIES).any(arrives) {
+        return Ok(());
+    }
+    Err(io::Error::other("no packet passed from one veth through a bridge to another"))
+}
+
+/// A socket in a new namespace, whose veth is in the node's bridge.
+fn pod(node: &File, number: usize) -> io::Result<UdpSocket> {
+    let (own, address) = (enter_new_namespace()?, ADDRESSES[number]);
+    let of_node = format!("/proc/{}/fd/{}", std::process::id(), node.as_raw_fd());
+    ip(&format!("link add eth0 type veth peer name veth{number} netns {of_node}"))?;
+    setns(node, CloneFlags::CLONE_NEWNET)?;
+    ip(&format!("link set veth{number} master cni0 up"))?;
+    setns(own, CloneFlags::CLONE_NEWNET)?;
+    ip(&format!("address add {address}/24 dev eth0"))?;
+    ip("link set eth0 up")?;
+    UdpSocket::bind((address, 0))
+}
+
+fn enter_new_namespace() -> io::Result<File> {
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    File::open("/proc/thread-self/ns/net")
+}
+
+/// Runs in the namespace of the calling thread.
+fn ip(line: &str) -> io::Result<()> {
+    let output = Command::new("ip").args(line.split(' ')).stdin(Stdio::null()).output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("`ip {line}`: {}", said.trim())))
+}
+
+/// A network manager sees the board's own namespace only, so its claim on a veth shows only on
+/// those of real pods. `None` where flannel has no bridge yet.
+pub(super) fn running_pods(root: &Path) -> Option<Finding> {
+    let interfaces = root.join("sys/class/net");
+    interfaces.join("cni0").exists().then_some(())?;
+    let all = fs::read_dir(interfaces).ok()?.flatten();
+    let veths: Vec<_> =
+        all.filter(|one| one.file_name().as_encoded_bytes().starts_with(b"veth")).collect();
+    let bridged = veths.iter().filter(|veth| veth.path().join("master").exists()).count();
+    let found = format!("{bridged} of {} veths of this board are in a bridge", veths.len());
+    Some(if bridged == veths.len() {
+        Finding::new("pods", Verdict::Ok, found)
+    } else {
+        Finding::new("pods", Verdict::Warning, found).fix(
+            "install k3s-server-board, which keeps NetworkManager and networkd off them, and reboot",
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::Tree;
+    use super::*;
+
+    #[test]
+    fn a_veth_that_has_left_the_bridge_is_noticed() {
+        let tree = Tree::new();
+        tree.write("sys/class/net/eth0/mtu", "1500");
+        tree.write("sys/class/net/veth1a/master/mtu", "1450");
+        assert_eq!(running_pods(tree.root()), None);
+        tree.write("sys/class/net/cni0/mtu", "1450");
+        assert_eq!(running_pods(tree.root()).unwrap().verdict, Verdict::Ok);
+        tree.write("sys/class/net/veth2b/mtu", "1450");
+        let found = running_pods(tree.root()).unwrap();
+        assert_eq!((found.verdict, &found.found[..6]), (Verdict::Warning, "1 of 2"));
+    }
+}

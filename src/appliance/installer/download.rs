@@ -1,0 +1,77 @@
+//! Fetches the files of a release over HTTP, through the proxy that the environment names.
+
+use std::io::Read;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::{Agent, Body};
+
+use super::error::InstallError;
+use super::release::{self, Architecture, Checksum, Version};
+
+/// For a connection, and for each piece of an answer. A slow line may take as long as it needs.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Far above a list of checksums.
+const LIST_BYTES_MAX: u64 = 64 << 10;
+
+/// One release on one server.
+pub(super) struct Download {
+    agent: Agent,
+    directory: String,
+    architecture: Architecture,
+}
+
+impl Download {
+    pub(super) fn new(releases: &str, version: Version, architecture: Architecture) -> Self {
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .root_certs(RootCerts::PlatformVerifier);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            // A redirection must not leave TLS.
+            .https_only(releases.starts_with("https:"))
+            .timeout_resolve(Some(PATIENCE))
+            .timeout_connect(Some(PATIENCE))
+            .timeout_per_read(Some(PATIENCE));
+        let version = version.to_string().replace('+', "%2B");
+        let directory = format!("{}/{version}", releases.trim_end_matches('/'));
+        Self { agent: config.build().new_agent(), directory, architecture }
+    }
+
+    /// The program's URL, for messages.
+    pub(super) fn origin(&self) -> String {
+        self.shown(self.architecture.file)
+    }
+
+    /// The program's checksum, by the release's own list.
+    pub(super) fn checksum(&self) -> Result<Checksum, InstallError> {
+        let name = format!("sha256sum-{}.txt", self.architecture.name);
+        let list = self.open(&name)?.into_with_config().limit(LIST_BYTES_MAX).read_to_string();
+        let list = list.map_err(|error| self.failed(&name, error))?;
+        let file = self.architecture.file;
+        let listed = release::listed(&list, file).pop();
+        listed.ok_or_else(|| self.failed(&name, format!("the answer has no line for {file}")))
+    }
+
+    /// The program's bytes.
+    pub(super) fn program(&self) -> Result<impl Read + use<>, InstallError> {
+        Ok(self.open(self.architecture.file)?.into_reader())
+    }
+
+    fn open(&self, name: &str) -> Result<Body, InstallError> {
+        let answer = self.agent.get(format!("{}/{name}", self.directory)).call();
+        Ok(answer.map_err(|error| self.failed(name, error))?.into_body())
+    }
+
+    fn failed(&self, name: &str, why: impl ToString) -> InstallError {
+        InstallError::Download { url: self.shown(name), why: why.to_string() }
+    }
+
+    /// Without the user and password that a mirror's URL may have.
+    fn shown(&self, name: &str) -> String {
+        let (scheme, rest) = self.directory.split_once("://").unwrap_or(("", &self.directory));
+        format!("{scheme}://{}/{name}", rest.rsplit('@').next().unwrap_or(rest))
+    }
+}

@@ -1,0 +1,82 @@
+//! Starts a K3s that was just installed, with its datastore, and waits for it.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use k3s_server_base::env::Clock;
+
+use crate::dbus::units::OWN;
+use crate::k3s::units::{self, SERVER, WORKER};
+use crate::k3s::worker::mdns::HANDOVER_DIRECTORY;
+
+/// The unit that configures and starts K3s.
+const HANDOVER: &str = "k3s-server-handover.service";
+
+const POLL: Duration = Duration::from_secs(1);
+
+/// How a start has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// K3s is ready, in this unit.
+    Runs(&'static str),
+    /// Not yet: a server may wait for others.
+    Pending,
+    /// This unit has given up.
+    Failed(&'static str),
+}
+
+/// Starts whatever does not run; does not wait. With `restart`, a K3s that runs is stopped first.
+pub fn begin(restart: bool) -> io::Result<()> {
+    let mut start = vec!["--no-block", "start", OWN, HANDOVER];
+    for unit in [SERVER, WORKER].into_iter().filter(|unit| restart && units::runs(unit)) {
+        systemctl(&["stop", unit])?;
+        // The handover does not start a K3s that has its owner's configuration.
+        start.push(unit);
+    }
+    // An earlier failure must not pass for that of this start.
+    for unit in [OWN, HANDOVER] {
+        if is(unit, "failed")? {
+            systemctl(&["reset-failed", unit])?;
+        }
+    }
+    fs::create_dir_all(HANDOVER_DIRECTORY)?;
+    units::start_next(Path::new(HANDOVER_DIRECTORY))?;
+    systemctl(&start).map(drop)
+}
+
+/// Waits for what [`begin`] has begun.
+pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<Start> {
+    let end = clock.now() + patience;
+    loop {
+        for unit in [OWN, HANDOVER] {
+            if is(unit, "failed")? {
+                return Ok(Start::Failed(unit));
+            }
+        }
+        for unit in [SERVER, WORKER] {
+            if is(unit, "active")? {
+                return Ok(Start::Runs(unit));
+            }
+        }
+        if end <= clock.now() {
+            return Ok(Start::Pending);
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+fn is(unit: &str, state: &str) -> io::Result<bool> {
+    Ok(systemctl(&["show", "--value", "--property=ActiveState", unit])?.trim() == state)
+}
+
+fn systemctl(arguments: &[&str]) -> io::Result<String> {
+    let output = Command::new("systemctl").args(arguments).output()?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("systemctl {}: {}", arguments.join(" "), said.trim())))
+}

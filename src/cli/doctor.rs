@@ -1,0 +1,75 @@
+//! `doctor`: its arguments, and its report as text or JSON.
+
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches};
+use k3s_server_appliance::doctor::{self, LENGTH_MAX, Verdict};
+use k3s_server_base::env::host;
+use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
+
+use super::options::{output, with_keys};
+use super::{Failure, Format};
+
+/// The parser of the command.
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("doctor"), false)
+        .about("Test this board, and print a report without secrets")
+        .long_about(
+            "Test this board within two minutes: the kernel's features for K3s, a packet through a \
+             bridged veth, the clock, the card's fsync times, and the supply with all cores busy. \
+             Run it as root, with or without a running server. It writes 12 MiB and leaves nothing \
+             behind. The report holds no token, name, address or serial number.",
+        )
+        .mut_arg("db-dir", |flag| flag.hide(false))
+        .arg(output())
+        .arg(
+            Arg::new("seconds")
+                .long("seconds")
+                .value_name("SECONDS")
+                .value_parser(clap::value_parser!(u64).range(1..=LENGTH_MAX.as_secs()))
+                .help("Longest time for the card's test, and for the load [default: 20]"),
+        )
+        .after_help("Exit status: 0 no test failed, 1 a test failed, 64 wrong usage.")
+}
+
+/// How long the card and the supply are tested.
+pub(super) fn length(matches: &ArgMatches) -> Duration {
+    matches.get_one::<u64>("seconds").map_or(LENGTH_MAX, |seconds| Duration::from_secs(*seconds))
+}
+
+/// Text is printed test by test, so that a board that dies under one has shown the others.
+/// `db_dir` is `None` where the configuration cannot be used.
+pub(super) fn run(
+    db_dir: Option<&Path>,
+    length: Duration,
+    format: Format,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let (mut findings, mut printed) = (Vec::new(), Ok(()));
+    let mut tell = |finding: doctor::Finding| {
+        if format == Format::Text && printed.is_ok() {
+            printed = write!(out, "{finding}").and_then(|()| out.flush());
+        }
+        findings.push(finding);
+    };
+    doctor::run(&host::env(), db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR)), length, &mut tell);
+    if db_dir.is_none() {
+        // The errors themselves quote the file.
+        tell(doctor::Finding {
+            test: "settings",
+            verdict: Verdict::Warning,
+            found: "they cannot be read or have errors, so the default db-dir was tested"
+                .to_owned(),
+            fix: Some("run `k3s-server check` as root".to_owned()),
+        });
+    }
+    printed?;
+    match format {
+        Format::Text => writeln!(out, "{}", doctor::summary(&findings))?,
+        Format::Json => writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?,
+    }
+    let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Failed);
+    if has_failed { Err(Failure::failed("")) } else { Ok(()) }
+}

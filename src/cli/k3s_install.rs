@@ -1,0 +1,132 @@
+//! `k3s install`: its arguments, and what follows the installation until `kubectl` works.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use k3s_server_appliance::dbus::units::OWN;
+use k3s_server_appliance::installer::release::{Checksum, PINNED, RELEASES, Version};
+use k3s_server_appliance::installer::start::{self, Start};
+use k3s_server_appliance::installer::{self, Change, Request};
+use k3s_server_appliance::k3s::units::WORKER;
+use k3s_server_base::env::host;
+use k3s_server_base::hardware;
+use k3s_server_base::systemd::phase::{self, Report};
+use k3s_server_base::wrap::hanging;
+use k3s_server_cluster::client;
+use k3s_server_settings::config::FIRST_STEPS;
+
+use super::Failure;
+
+/// What is asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Order {
+    request: Request,
+    /// How long K3s' start is waited for; `None`: it is not started.
+    wait: Option<Duration>,
+}
+
+/// The parser of the command.
+pub(super) fn parser() -> clap::Command {
+    let value =
+        |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
+    clap::Command::new("install")
+        .about("Install K3s with kubectl, and start it")
+        .long_about(
+            "Install K3s as /usr/local/bin/k3s, with kubectl, crictl and ctr, and start it if this \
+             board is configured. Run it as root. A download must match its checksum. After a power \
+             cut the board has the old program or the new one; run the command again to finish. \
+             With a newer version it upgrades and restarts K3s: do that on one board at a time, \
+             servers first.",
+        )
+        .args([
+            value("file", "PATH")
+                .value_parser(value_parser!(PathBuf))
+                .help("K3s' program, in place of a download"),
+            value("version", "VERSION")
+                .value_parser(value_parser!(Version))
+                .help(format!("Release of K3s [default: {PINNED}, unless a newer one is installed]")),
+            value("sha256", "HEX")
+                .value_parser(value_parser!(Checksum))
+                .help("Checksum that the program must have [default for a download: built in, else the release's own]"),
+            value("mirror", "URL")
+                .value_parser(mirror)
+                .conflicts_with("file")
+                .help(format!("Server that has VERSION/FILE [default: {RELEASES}]")),
+            switch("replace")
+                .help("Overwrite a K3s that this command did not install, go back, or skip a minor version"),
+            value("wait", "SECONDS")
+                .value_parser(value_parser!(u64).range(0..=86_400))
+                .default_value("180")
+                .help("How long to wait for K3s to start"),
+            switch("no-start").conflicts_with("wait").help("Neither start nor restart K3s"),
+        ])
+}
+
+fn mirror(text: &str) -> Result<String, &'static str> {
+    let url = text.parse::<http::Uri>().ok().filter(|url| url.query().is_none());
+    let is_one = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    is_one.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
+}
+
+/// Reads its arguments.
+pub(super) fn order(matches: &ArgMatches) -> Order {
+    let request = Request {
+        file: matches.get_one("file").cloned(),
+        version: matches.get_one("version").copied(),
+        checksum: matches.get_one("sha256").cloned(),
+        releases: matches.get_one("mirror").cloned().unwrap_or_else(|| RELEASES.to_owned()),
+        replace: matches.get_flag("replace"),
+    };
+    let wait = matches.get_one("wait").copied().map(Duration::from_secs);
+    Order { request, wait: wait.filter(|_| !matches.get_flag("no-start")) }
+}
+
+/// Does it.
+pub(super) fn run(order: &Order, is_configured: bool, out: &mut dyn Write) -> Result<(), Failure> {
+    // A terminal that is gone must not stop an installation half way.
+    let mut say = |text: String| drop(writeln!(out, "{text}").and_then(|()| out.flush()));
+    let change = client::block_on(installer::install(&host::env(), &order.request, &mut say))?;
+    let change =
+        change.map_err(|error| Failure::failed(error.to_string()).remedied(error.remedy()))?;
+    let Some(wait) = order.wait else { return Ok(()) };
+    let board = hardware::look(Path::new("/"), Path::new("/"));
+    let memory = board.missing.iter().find(|missing| missing.is_memory_controller());
+    if !is_configured {
+        say(hanging("next: ", FIRST_STEPS));
+    }
+    if let Some(memory) = memory {
+        say(hanging("next: ", &format!("{}: {}", memory.what, memory.fix)));
+    }
+    if !is_configured || memory.is_some() {
+        return Ok(());
+    }
+    if !Path::new("/run/systemd/system").is_dir() {
+        say("systemd does not run here; K3s starts when this system boots".to_owned());
+        return Ok(());
+    }
+    start(change, wait, &mut say)
+}
+
+fn start(change: Change, wait: Duration, say: &mut dyn FnMut(String)) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::failed(format!("K3s is installed, but {error}"));
+    start::begin(change == Change::Replaced).map_err(failed)?;
+    say(format!("waiting up to {} s for K3s", wait.as_secs()));
+    let of_store = || {
+        let report = Report::read(Path::new(phase::DIRECTORY));
+        report.map_or(String::new(), |report| format!("; k3s-server says: {}", report.detail))
+    };
+    match start::wait(&*host::env().clock, wait).map_err(failed)? {
+        Start::Runs(WORKER) => say("K3s runs as a worker".to_owned()),
+        Start::Runs(_) => say("K3s runs; see `sudo kubectl get nodes`".to_owned()),
+        Start::Pending => say(format!("K3s is not ready yet, and goes on starting{}", of_store())),
+        Start::Failed(unit) => {
+            let said = if unit == OWN { of_store() } else { String::new() };
+            return Err(Failure::failed(format!("K3s is installed, but {unit} has failed{said}"))
+                .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
+        }
+    }
+    Ok(())
+}
