@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2015,SC2016 # `|| fail` is meant for every test before it; apt expands $(NAME)
 # Sourced by the scripts of packaging/, image/ and tests/system/: what is built, where Debian comes
 # from, and who may make trees of it.
 
@@ -8,6 +9,16 @@ fail() {
 }
 
 version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1; }
+maintainer() { sed -n 's/^maintainer = "\(.*\)"/\1/p' Cargo.toml; }
+
+# The same sources give the same package.
+source_date() { git log -1 --format=%ct 2>/dev/null || date +%s; }
+
+debian_changelog() {
+    printf 'k3s-server (%s-1) unstable; urgency=medium\n\n' "$(version)"
+    printf '  * Release %s. What changed is in CHANGELOG.md of the sources.\n\n' "$(version)"
+    printf ' -- %s  %s\n' "$(maintainer)" "$(date -u -R -d "@$(source_date)")"
+}
 
 triple() { # Debian's name of an architecture
     case $1 in
@@ -16,6 +27,37 @@ triple() { # Debian's name of an architecture
     *) fail "which architecture? arm64 or amd64" ;;
     esac
 }
+
+image_name() { # BASE, architecture
+    case $1 in
+    debian) echo "k3s-server-$(version)-stand-in-$2" ;;
+    *) echo "k3s-server-$(version)-rpi-$2" ;;
+    esac
+}
+
+need_program_for() { # architecture, file
+    [ -f "$2" ] || fail "$2 is not there"
+    # Bytes 18 and 19 of a program name its processor.
+    case $1:$(od -An -tu2 -j18 -N2 "$2" 2>/dev/null | tr -d ' ') in
+    arm64:183 | amd64:62) ;;
+    *) fail "$2 is no program for $1" ;;
+    esac
+}
+
+# Downloads a file unless it is there, and keeps it only with the right checksum.
+download() { # address, file, SHA-256, what to do without it
+    if [ ! -e "$2" ]; then
+        need_programs curl:curl
+        say "downloading $1"
+        mkdir -p "${2%/*}"
+        curl --fail --silent --show-error --location --output "$2.new" "$1" || fail "$1 cannot be downloaded; $4"
+        mv "$2.new" "$2"
+    fi
+    found=$(sha256 "$2")
+    [ "$found" = "$3" ] || { rm "$2" && fail "$1 has the SHA-256 $found, expected $3; try again, or $4"; }
+}
+
+sha256() { sha256sum <"$1" | cut -d ' ' -f 1; }
 
 # Trees and images are made as root: their files belong to many users.
 need_root() {

@@ -1,53 +1,20 @@
 //! The file on the boot partition: checked, taken over whole, or refused with its line numbers and the old one kept.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-use tempfile::TempDir;
-
-/// A board: its boot partition and its root file system.
-struct Board {
-    dir: TempDir,
-}
+use crate::files::Board;
 
 impl Board {
-    fn new() -> Self {
-        let board = Self { dir: tempfile::tempdir().unwrap() };
-        for dir in ["boot/firmware", "etc", "proc/device-tree", "root"] {
-            fs::create_dir_all(board.path(dir)).unwrap();
-        }
-        board
-    }
-
-    fn path(&self, below: &str) -> PathBuf {
-        self.dir.path().join(below)
-    }
-
     /// Writes the file with a PC.
     fn write(&self, text: &str) {
-        fs::write(self.path("boot/firmware/k3s-server.yaml"), text).unwrap();
+        self.put("boot/firmware/k3s-server.yaml", text);
     }
 
     /// A start of the board. What the journal gets.
     fn start(&self) -> String {
-        let script =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("image/rootfs/usr/libexec/k3s-server-adopt");
-        let output = Command::new(script)
-            .env_clear()
-            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
-            .env("ADOPT_ROOT", self.dir.path())
-            .env("ADOPT_GROUP", "nogroup")
-            .env("ADOPT_PROGRAM", env!("CARGO_BIN_EXE_k3s-server"))
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "a board must boot: {output:?}");
-        assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    fn read(&self, below: &str) -> String {
-        fs::read_to_string(self.path(below)).unwrap_or_default()
+        self.run("adopt", &[])
     }
 
     fn config(&self) -> String {
@@ -258,10 +225,74 @@ fn configuration_partition_of_raspberry_pis_own_image_tool_is_found() {
 }
 
 #[test]
-fn name_comes_from_the_serial_number_if_nobody_gave_one() {
+fn name_comes_from_the_serial_number_if_none_was_given() {
     let board = Board::new();
     fs::write(board.path("proc/device-tree/serial-number"), "10000000abcdef12\0").unwrap();
     board.write("cluster-init: true\n");
     board.start();
     assert_eq!(board.read("etc/hostname"), "k3s-cdef12\n");
+}
+
+#[test]
+fn name_that_every_new_card_has_is_replaced_and_the_owners_hosts_stay() {
+    let board = Board::new();
+    board.put("proc/device-tree/serial-number", "10000000abcdef12\0");
+    board.put("etc/hostname", "raspberrypi\n");
+    board.put("etc/hosts", "127.0.0.1\tlocalhost\n127.0.1.1\traspberrypi\n10.0.0.9 nas\n");
+    board.start();
+    assert_eq!(board.read("etc/hostname"), "k3s-cdef12\n");
+    assert_eq!(
+        board.read("etc/hosts"),
+        "127.0.0.1\tlocalhost\n127.0.1.1 k3s-cdef12\n10.0.0.9 nas\n"
+    );
+}
+
+#[test]
+fn board_that_is_in_a_cluster_keeps_even_the_name_of_a_new_card() {
+    for proof in ["var/lib/k3s-server/node.json", "etc/rancher/node/password"] {
+        let board = Board::new();
+        board.put("etc/hostname", "raspberrypi\n");
+        board.put(proof, "");
+        board.start();
+        assert_eq!(board.read("etc/hostname"), "raspberrypi\n", "{proof}");
+    }
+}
+
+#[test]
+fn node_name_wins_over_the_name_from_imager_and_only_then() {
+    let cloud = "etc/cloud/cloud.cfg.d/90-k3s-server-board.cfg";
+    let board = Board::new();
+    board.put("etc/cloud/cloud.cfg.d/README", "");
+    board.write("cluster-init: true\nnode-name: \"pi-1\"\n");
+    board.start();
+    assert!(board.read(cloud).contains("preserve_hostname: true\n"));
+    // As cloud-init does at every boot.
+    board.put("etc/hosts", "127.0.1.1 typed typed\n");
+    board.run("adopt", &["name"]);
+    assert_eq!(board.read("etc/hosts"), "127.0.1.1 pi-1\n");
+
+    board.write("cluster-init: true\n");
+    board.start();
+    assert!(!board.path(cloud).exists());
+}
+
+#[test]
+fn node_name_of_a_drop_in_counts_and_one_that_is_no_host_name_does_not() {
+    let board = Board::new();
+    board.put("etc/k3s/config.yaml", "node-name: pi-1");
+    board.put("etc/k3s/config.yaml.d/name.yaml", "node-name: 'pi-2' # moved\n");
+    board.start();
+    assert_eq!(board.read("etc/hostname"), "pi-2\n");
+    board.put("etc/k3s/config.yaml.d/name.yaml", "node-name: --file /x\n");
+    assert!(board.start().contains("`--file /x` is no host name"));
+    assert_eq!(board.read("etc/hostname"), "pi-2\n");
+}
+
+#[test]
+fn file_with_the_ending_that_notepad_adds_is_named_on_the_boot_partition() {
+    let board = Board::new();
+    board.put("boot/firmware/k3s-server.yaml.txt", "cluster-init: true\n");
+    board.start();
+    assert!(board.status().contains("k3s-server.yaml.txt was NOT adopted: rename it"));
+    assert_eq!(board.config(), "");
 }

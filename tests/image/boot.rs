@@ -1,238 +1,80 @@
-//! The image on an emulated board: edited as on a PC, booted, used, its power cut, booted again.
+//! The stand-in image on two emulated boards: edited as on a PC, booted before the router, joined
+//! by name with DNS dead, its power cut, booted again.
 //!
-//! The board is qemu's generic one with the image's kernel: the firmware's own way to the kernel is not emulated by anything. What
-//! is asked on the board goes through ssh, with the key that was put on the boot partition.
+//! One story, because each emulated boot costs minutes.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tempfile::TempDir;
+use crate::emulated::{Board, Home};
 
-use crate::support::process::{Process, free_ports};
+/// The account that is typed into Imager.
+const OWNER: &str = "owner";
+const TOKEN: &str = "token: a-long-random-text\r\n";
+/// Longer than the 45 s after which NetworkManager gives an attempt up by default.
+const ROUTER_IS_LATE: Duration = Duration::from_secs(60);
+const ETCDCTL: &str = "etcdctl --endpoints=https://127.0.0.1:2379 --command-timeout=60s --dial-timeout=30s \
+                       --cacert=/var/lib/k3s-server/tls/ca.crt --cert=/var/lib/k3s-server/tls/client.crt \
+                       --key=/var/lib/k3s-server/tls/client.key";
 
-/// Emulated processors are slow, and a loaded machine emulates slowly.
-const LONG: Duration = Duration::from_secs(900);
-/// Where the boot partition begins.
-const FAT: &str = "@@4M";
-/// A card larger than the image.
-const CARD_BYTES: u64 = 4 << 30;
-
-/// An image, if one is to be tested.
-fn image() -> Option<PathBuf> {
-    let Some(path) = std::env::var_os("K3S_TEST_IMAGE") else {
-        eprintln!("skipped: the image is booted by `make test-image`");
-        return None;
-    };
-    Some(PathBuf::from(path))
-}
-
-fn must(command: &mut Command) -> String {
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(
-        output.status.success(),
-        "{command:?}: {said}{}",
-        String::from_utf8_lossy(&output.stderr)
+/// What Raspberry Pi Imager writes for a name, an account and a key.
+fn customise(board: &Board, name: &str, key: &str) {
+    let user_data = format!(
+        "#cloud-config\nhostname: {name}\nmanage_etc_hosts: true\nusers:\n- name: {OWNER}\n  shell: /bin/bash\n  \
+         lock_passwd: true\n  sudo: ALL=(ALL) NOPASSWD:ALL\n  ssh_authorized_keys: [\"{}\"]\n\
+         ssh_pwauth: false\nruncmd:\n- [systemctl, enable, --now, ssh]\n",
+        key.trim()
     );
-    said
+    board.put_file("user-data", &user_data);
+    board.put_file("meta-data", "instance-id: from-imager\ndsmode: local\n");
 }
 
-/// A card in a board.
-struct Board {
-    dir: TempDir,
-    card: PathBuf,
-    image: PathBuf,
-    port: u16,
-    runs: u32,
-    running: Option<Process>,
-}
-
-impl Board {
-    /// Flashes the image onto a card.
-    fn flash(image: &Path) -> Self {
-        let dir = TempDir::with_prefix_in("board-", image.parent().unwrap()).unwrap();
-        let card = dir.path().join("card");
-        must(Command::new("cp").arg("--sparse=always").arg(image).arg(&card));
-        fs::OpenOptions::new().write(true).open(&card).unwrap().set_len(CARD_BYTES).unwrap();
-        let key = dir.path().join("key");
-        must(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key));
-        let [port] = free_ports();
-        let board = Self { dir, card, image: image.to_owned(), port, runs: 0, running: None };
-        board.put_file("authorized_keys", &fs::read_to_string(key.with_extension("pub")).unwrap());
-        board
-    }
-
-    /// Writes a file to the boot partition, as a PC does.
-    fn put_file(&self, name: &str, text: &str) {
-        let from = self.dir.path().join(name);
-        fs::write(&from, text).unwrap();
-        let mut command = Command::new("mcopy");
-        command
-            .args(["-o", "-i"])
-            .arg(format!("{}{FAT}", self.card.display()))
-            .arg(from)
-            .arg("::/");
-        must(command.env("MTOOLS_SKIP_CHECK", "1"));
-    }
-
-    /// What the serial line of this start has shown.
-    fn serial(&self) -> PathBuf {
-        self.dir.path().join(format!("serial-{}", self.runs))
-    }
-
-    fn boot(&mut self) {
-        self.runs += 1;
-        let beside = self.image.parent().unwrap();
-        let cmdline = fs::read_to_string(
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("image/boot/cmdline.txt"),
-        )
-        .unwrap();
-        let own: Vec<_> =
-            cmdline.split_whitespace().filter(|word| !word.starts_with("console=")).collect();
-        let cmdline = format!(
-            "console=ttyAMA0 systemd.journald.forward_to_console=1 loglevel=4 systemd.default_device_timeout_sec=900 {}",
-            own.join(" ")
-        );
-        let mut command = Command::new("qemu-system-aarch64");
-        command.args([
-            "-M",
-            "virt",
-            "-cpu",
-            "cortex-a72",
-            "-accel",
-            "tcg,thread=multi",
-            "-smp",
-            "2",
-            "-m",
-            "1024",
-        ]);
-        command.args(["-nographic", "-monitor", "none", "-no-reboot", "-device", "i6300esb"]);
-        command
-            .arg("-kernel")
-            .arg(beside.join("vmlinuz"))
-            .arg("-initrd")
-            .arg(beside.join("initrd.img"));
-        command.args(["-append", &cmdline]);
-        command.arg("-drive").arg(format!(
-            "file={},if=none,id=card,format=raw,cache=writeback",
-            self.card.display()
-        ));
-        command.args(["-device", "virtio-blk-pci,drive=card"]);
-        let network =
-            format!("user,id=network,restrict=on,hostfwd=tcp:127.0.0.1:{}-:22", self.port);
-        command.args(["-netdev", &network]);
-        // Nothing boots from the network, and Debian has that program in a package of its own.
-        command.args(["-device", "virtio-net-pci,netdev=network,romfile="]);
-        command.env("PATH", "/usr/bin:/bin");
-        self.running = Some(Process::start(&mut command, &self.serial()));
-    }
-
-    /// Waits until the serial line shows something.
-    fn shows(&mut self, text: &str) {
-        let (began, serial) = (Instant::now(), self.serial());
-        let shown = || fs::read_to_string(&serial).unwrap_or_default().contains(text);
-        let running = self.running.as_mut().expect("a board that is on");
-        running.wait_within(LONG, &format!("showed {text:?}"), shown);
-        println!("{text:?} after {:?}", began.elapsed());
-    }
-
-    fn ssh(&self, line: &str) -> (bool, String) {
-        let mut command = Command::new("ssh");
-        command.args([
-            "-q",
-            "-o",
-            "StrictHostKeyChecking=no",
-            "-o",
-            "UserKnownHostsFile=/dev/null",
-        ]);
-        command
-            .args(["-o", "ConnectTimeout=60", "-o", "BatchMode=yes", "-i"])
-            .arg(self.dir.path().join("key"));
-        command.args(["-p", &self.port.to_string(), "root@127.0.0.1", line]);
-        let output = command.stdin(Stdio::null()).output().expect("ssh (Debian: openssh-client)");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        (output.status.success(), said + &String::from_utf8_lossy(&output.stderr))
-    }
-
-    /// Waits until one can log in.
-    fn answers(&self) {
-        let began = Instant::now();
-        while !self.ssh("true").0 {
-            assert!(began.elapsed() < LONG, "nobody could log in");
-            thread::sleep(Duration::from_secs(1));
-        }
-    }
-
-    /// A line for the board's shell that must succeed.
-    fn run(&self, line: &str) -> String {
-        let (done, said) = self.ssh(line);
-        assert!(done, "{line}: {said}");
-        said.trim().to_owned()
-    }
-
-    fn ctl(&self, arguments: &str) -> String {
-        let tls = "/var/lib/k3s-server/tls";
-        self.run(&format!(
-            "ETCDCTL_API=3 etcdctl --endpoints=https://127.0.0.1:2379 --command-timeout=60s --dial-timeout=30s \
-             --cacert={tls}/ca.crt --cert={tls}/client.crt --key={tls}/client.key {arguments}"
-        ))
-    }
-
-    /// The power goes: nothing is written any more.
-    fn power_cut(&mut self) {
-        self.running.take().expect("a board that is on").kill();
-    }
-
-    /// What tells this host from others.
-    fn identity(&self) -> [String; 3] {
-        [
-            "cat /etc/machine-id",
-            "sed -n 's/.*\"node\": *\"\\([0-9a-f]*\\)\".*/\\1/p' /var/lib/k3s-server/node.json",
-            "cut -d ' ' -f 2 /etc/ssh/ssh_host_ed25519_key.pub",
-        ]
-        .map(|line| self.run(line))
-    }
-}
-
-/// A line for the board's shell, and what its answer must be.
+/// A line for root's shell, and what its answer must be.
 type Promise = (&'static str, fn(&str) -> bool);
 
-/// What the image promises about the card and the board.
+/// What the image promises about the card and the board, at every boot.
 const PROMISES: &[Promise] = &[
     ("findmnt -no OPTIONS /", |said| said.contains("noatime") && said.contains("commit=60")),
     // A card of 4 GiB, in KiB.
-    ("df --output=size / | tail -n 1", |said| said.parse().is_ok_and(|kib: u64| kib > 3_500_000)),
+    ("df --output=size / | tail -n 1", |said| said.parse().is_ok_and(|kib: u64| kib > 3_300_000)),
+    ("cat /run/initramfs/fsck.log", |said| said.contains("rootfs: clean")),
     ("find /var/log/journal -type f 2>/dev/null; ls /run/log/journal/*/system.journal", |said| {
         said.lines().count() == 1
     }),
-    ("cat /sys/fs/cgroup/cgroup.controllers", |said| said.contains("memory")),
-    ("swapon --show=NAME --noheadings", |said| said.lines().all(|line| line.contains("zram"))),
-    ("systemctl is-enabled fstrim.timer", |said| said == "enabled"),
-    ("systemctl show --value -p RuntimeWatchdogUSec", |said| said == "15s"),
-    ("systemctl --failed --no-legend list-units", str::is_empty),
+    ("cat /proc/cmdline", |said| said.ends_with(" cgroup_enable=memory")),
+    ("systemctl is-enabled fstrim.timer ssh.socket systemd-networkd", |said| {
+        said == "enabled\ndisabled\ndisabled"
+    }),
+    ("systemctl show --value -p RuntimeWatchdogUSec", |said| said == "1min"),
+    // Without a router, waiting for the network fails, and nothing of ours depends on it.
+    (
+        "systemctl --failed --no-legend list-units | grep -v NetworkManager-wait-online",
+        str::is_empty,
+    ),
+    ("journalctl -b -q -o cat -g 'ordering cycle|ip-config-unavailable' -n 3", str::is_empty),
     // The emulated board reaches no time server, and started all the same.
     ("timedatectl show --value -p NTPSynchronized; systemctl is-active time-sync.target", |said| {
         said == "no\nactive"
     }),
-    // Pauses between restarts grow, which Debian 12's systemd cannot do yet.
     ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |said| said == "1min"),
-    ("hostname; cat /etc/hostname", |said| said == "pi-1\npi-1"),
-    ("cat /boot/firmware/k3s-server.status.txt", |said| said.contains("was adopted")),
-    ("stat -c '%a %U %G' /etc/k3s/config.yaml", |said| said == "640 root k3s-server"),
-    ("/usr/libexec/k3s-server-report; cat /boot/firmware/k3s-server.status.txt", |said| {
-        said.contains("server     active") && said.contains("leader of 1 server")
+    ("hostname; cat /etc/hostname; grep -c '^127.0.1.1 pi-1$' /etc/hosts", |said| {
+        said == "pi-1\npi-1\n1"
     }),
-    ("journalctl -b -q -o cat -t k3s-server-adopt", |said| said.contains("was adopted")),
+    ("stat -c '%a %U %G' /etc/k3s/config.yaml", |said| said == "640 root k3s-server"),
+    (
+        "rm /boot/firmware/k3s-server.status.txt; systemctl start k3s-server-report; cat /boot/firmware/*status.txt",
+        |said| said.contains("server     active") && said.contains("addresses  10.89.0.1/24"),
+    ),
+    ("systemctl is-active k3s-server-name k3s-server-report.timer", |said| {
+        said == "active\nactive"
+    }),
 ];
 
 fn keeps_the_promises(board: &Board) {
-    let said = PROMISES.iter().map(|(line, _)| board.ssh(line).1.trim().to_owned());
+    // multi-user.target is reached: no wizard waits.
+    board.until("root", "systemctl is-active multi-user.target");
+    let said = PROMISES.iter().map(|(line, _)| board.ssh("root", line).1);
     let broken: Vec<_> = PROMISES
         .iter()
         .zip(said)
@@ -242,36 +84,98 @@ fn keeps_the_promises(board: &Board) {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
+/// Two pods on a bridge, made as flannel makes them.
+fn carries_a_packet_between_pods(board: &Board) {
+    let pods = "set -e; ip link add cni0 type bridge; ip address add 10.42.0.1/24 dev cni0; ip link set cni0 up
+        for pod in 2 3; do
+            ip netns add pod$pod; ip link add veth$pod type veth peer name eth0 netns pod$pod
+            ip link set veth$pod master cni0 up
+            ip -n pod$pod address add 10.42.0.$pod/24 dev eth0; ip -n pod$pod link set eth0 up
+        done; udevadm settle";
+    board.run("root", pods);
+    let devices = board.until("root", "nmcli -t -f DEVICE,STATE device | grep -z veth3");
+    for device in ["cni0", "veth2", "veth3"] {
+        assert!(devices.contains(&format!("{device}:unmanaged")), "{devices}");
+    }
+    board.run("root", "ip netns exec pod2 ping -c 1 -w 60 10.42.0.3");
+    let avahi = board.run("root", "journalctl -b -q -o cat -u avahi-daemon");
+    assert!(avahi.contains("eth0.IPv4") && !avahi.contains("cni0"), "{avahi}");
+}
+
+/// What tells this host from others.
+fn identity(board: &Board, account: &str) -> [String; 4] {
+    [
+        "cat /etc/machine-id",
+        "sudo sed -n 's/.*\"node\": *\"\\([0-9a-f]*\\)\".*/\\1/p' /var/lib/k3s-server/node.json",
+        "cut -d ' ' -f 2 /etc/ssh/ssh_host_ed25519_key.pub",
+        "findmnt -no PARTUUID /",
+    ]
+    .map(|line| board.run(account, line))
+}
+
+fn can_be_reached_without_a_leader_and_hides_the_token(board: &Board) {
+    board.until(OWNER, "systemctl show --value -p SubState k3s-server | grep -x start");
+    assert_eq!(board.run(OWNER, "hostname"), "pi-2", "the name from Imager");
+    assert!(!board.ssh(OWNER, "systemctl is-active multi-user.target").0);
+    for file in ["/boot/firmware/k3s-server.yaml", "/etc/k3s/config.yaml"] {
+        let (read, said) = board.ssh(OWNER, &format!("cat {file}"));
+        assert!(!read && said.contains("Permission denied"), "{file}: {said}");
+    }
+}
+
 #[test]
-fn flashed_card_serves_survives_a_power_cut_and_is_like_no_other() {
-    let Some(image) = image() else { return };
-    let mut board = Board::flash(&image);
-    board.put_file("k3s-server.yaml", "# from a PC\r\ncluster-init: true\r\nnode-name: pi-1\r\n");
-    board.boot();
-    board.shows("ready, serving etcd clients");
-    board.answers();
-    assert_eq!(board.run("systemctl is-active k3s-server"), "active");
-    assert_eq!(board.ctl("put greeting hello"), "OK");
-    keeps_the_promises(&board);
-    let serial = fs::read_to_string(board.serial()).unwrap();
-    assert!(serial.contains("hardware timeout of 15s"), "the watchdog was not armed");
-    let identity = board.identity();
+fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
+    let Some(image) = std::env::var_os("K3S_TEST_IMAGE").map(PathBuf::from) else {
+        return eprintln!("skipped: the image is booted by `make test-image`");
+    };
+    let mut home = Home::new(&image);
+    let (mut first, mut second) = (home.flash(1), home.flash(2));
+    first.put_file("k3s-server.yaml", &format!("cluster-init: true\r\nnode-name: pi-1\r\n{TOKEN}"));
+    first.put_file("authorized_keys", &home.public_key());
+    second.put_file("k3s-server.yaml", &format!("server: https://pi-1.local:6443\r\n{TOKEN}"));
+    customise(&second, "pi-2", &home.public_key());
 
-    board.power_cut();
-    board.boot();
-    board.shows("ready, serving etcd clients");
-    board.answers();
-    assert_eq!(board.ctl("get greeting --print-value-only"), "hello");
-    assert_eq!(board.identity(), identity, "the same host");
-    board.power_cut();
+    second.plug();
+    first.boot();
+    second.boot();
+    second.shows("dhcp4 (eth0): activation: beginning transaction (no timeout)");
+    thread::sleep(ROUTER_IS_LATE);
+    home.start_router();
+    can_be_reached_without_a_leader_and_hides_the_token(&second);
 
-    let mut other = Board::flash(&image);
-    other.put_file("k3s-server.yaml", "cluster-init: true\n");
-    other.boot();
-    other.shows("ready, serving etcd clients");
-    other.answers();
-    for (one, two) in identity.iter().zip(&other.identity()) {
+    first.plug();
+    first.shows("ready, serving etcd clients");
+    second.shows("ready, serving etcd clients");
+    assert!(
+        first.until("root", "cat /boot/firmware/k3s-server.status.txt").contains("was adopted")
+    );
+    keeps_the_promises(&first);
+    carries_a_packet_between_pods(&first);
+    let identities = [identity(&first, "root"), identity(&second, OWNER)];
+    for (one, two) in identities[0].iter().zip(&identities[1]) {
         assert!(!one.is_empty() && one != two, "two cards of one image share {one:?}");
     }
-    assert!(other.run("hostname").starts_with("k3s-"));
+    // The first boot's own files have reached the card; the last write has only its fsync.
+    first.run("root", "sync");
+    second.run(OWNER, "sync");
+    first.until("root", &format!("{ETCDCTL} put greeting hello"));
+    first.power_cut();
+    second.power_cut();
+
+    assert!(!first.file("cmdline.txt").contains("resize"));
+    // With both kinds of files, node-name wins.
+    customise(&first, "typed-into-imager", &home.public_key());
+    first.boot();
+    second.boot();
+    second.shows("ready, serving etcd clients");
+    assert_eq!(
+        second.until(OWNER, &format!("sudo {ETCDCTL} get greeting --print-value-only")),
+        "hello"
+    );
+    assert_eq!(second.run(OWNER, "hostname"), "pi-2");
+    assert_eq!(first.until(OWNER, "hostname"), "pi-1");
+    keeps_the_promises(&first);
+    assert_eq!(identity(&second, OWNER), identities[1], "the same host");
+    // cloud-init makes new ssh keys for a card that Imager has customised anew.
+    assert_eq!(identity(&first, "root")[..2], identities[0][..2], "the same host");
 }

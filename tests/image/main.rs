@@ -1,9 +1,12 @@
-//! The image: what it does with the file on its boot partition, what its recipes declare, and that it boots.
+//! The board: what the package k3s-server-board does on it, how an image is baked, and that the
+//! image boots.
 //!
 //! # Shape
 //!
-//! [`adopt`] and [`names`] run scripts of the image on directories of their own. [`recipes`] reads what cannot be built everywhere. [`boot`]
-//! starts the image that `K3S_TEST_IMAGE` names on an emulated board; `make test-image` does that.
+//! [`adopt`], [`names`] and [`settings`] run the package's scripts on directories that stand for a
+//! board ([`files`]). [`bake`] bakes a small base. [`recipes`] reads what cannot be built
+//! everywhere. [`boot`] starts the image that `K3S_TEST_IMAGE` names on [`emulated`] boards;
+//! `make test-image` does that. tests/system installs the package on a running host.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
 #![allow(clippy::let_underscore_must_use, reason = "dropping what is gone")]
@@ -11,7 +14,12 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod emulated;
+mod files;
+
 mod adopt;
+mod bake;
 mod boot;
 mod names;
 mod recipes;
+mod settings;

@@ -1,32 +1,37 @@
-//! The board's name on the network, when systemd-resolved takes the board for another host.
+//! The board's name on the network, when avahi or systemd-resolved takes the board for another host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use tempfile::TempDir;
 
+use crate::files::script;
 use crate::support::HANGS;
 
-/// The script, between programs that answer as systemd's would.
+/// The script, between programs that answer as the system's would.
 struct Watch {
     dir: TempDir,
     script: Child,
 }
 
 impl Watch {
-    /// `shown`: the name that is said on the network. `answer`: who answers by the board's own.
-    fn new(shown: &str, answer: &str) -> Self {
+    /// `responder`: the one that runs. `shown`: the name that it announces for the board `pi-1`.
+    /// `answer`: what it gets when it asks for `pi-1.local`.
+    fn new(responder: &str, shown: &str, answer: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().display();
-        let own = "$(cat /proc/sys/kernel/hostname)";
+        let busctl = format!(
+            "echo >>{at}/asked; case $* in *{responder}*ResolveHostName*) cat {at}/answer ;; \
+             *{responder}*) echo \"s \\\"$(cat {at}/shown)\\\"\" ;; *) exit 1 ;; esac"
+        );
         for (name, line) in [
-            ("busctl", format!("echo \"s \\\"$(cat {at}/shown)\\\"\"")),
+            ("hostname", "echo pi-1".to_owned()),
+            ("busctl", busctl),
             ("resolvectl", format!("cat {at}/answer")),
-            ("systemctl", format!("echo \"$*\" >>{at}/restarts; echo \"{own}\" >{at}/shown")),
+            ("systemctl", format!("echo \"$*\" >>{at}/restarts; echo pi-1 >{at}/shown")),
         ] {
             let path = dir.path().join(name);
             fs::write(&path, format!("#!/bin/sh\n{line}\n")).unwrap();
@@ -36,8 +41,7 @@ impl Watch {
         if !answer.is_empty() {
             fs::write(dir.path().join("answer"), answer).unwrap();
         }
-        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let script = Command::new(root.join("image/rootfs/usr/libexec/k3s-server-keep-name"))
+        let script = Command::new(script("keep-name"))
             .arg("0.1")
             .env_clear()
             .env("PATH", format!("{at}:/usr/bin:/bin"))
@@ -50,6 +54,11 @@ impl Watch {
 
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
+    }
+
+    /// Waits until the script has looked several times.
+    fn looked_again(&self) {
+        self.until("asked", &"\n".repeat(self.read("asked").len() + 6));
     }
 
     fn until(&self, name: &str, text: &str) {
@@ -71,16 +80,32 @@ impl Drop for Watch {
 
 #[test]
 fn board_that_was_renamed_for_nothing_takes_its_name_again() {
-    let watch = Watch::new("pi-5", "");
-    watch.until("restarts", "restart systemd-resolved.service");
-    watch.until("said", "taking the name again");
+    for (responder, shown, unit) in
+        [("resolve1", "pi-5", "systemd-resolved"), ("Avahi", "pi-2", "avahi-daemon")]
+    {
+        let watch = Watch::new(responder, shown, "");
+        watch.until("restarts", &format!("restart {unit}.service"));
+        watch.until("said", "taking the name again");
+    }
 }
 
 #[test]
 fn name_of_another_host_is_left_to_it_and_said_once() {
-    let watch = Watch::new("pi-5", "pi-1.local: 10.0.0.7\n");
-    watch.until("said", "another host has this board's name: pi-1.local: 10.0.0.7");
-    thread::sleep(Duration::from_millis(500));
-    assert_eq!(watch.read("said").lines().count(), 1);
+    for (responder, answer) in [
+        ("resolve1", "pi-1.local: 10.0.0.7\n"),
+        ("Avahi", "iisisu 2 0 \"pi-1.local\" 0 \"10.0.0.7\" 5\n"),
+    ] {
+        let watch = Watch::new(responder, "pi-1-2", answer);
+        watch.until("said", "another host has this board's name: pi-1.local: 10.0.0.7");
+        watch.looked_again();
+        assert_eq!(watch.read("said").lines().count(), 1);
+        assert_eq!(watch.read("restarts"), "");
+    }
+}
+
+#[test]
+fn name_that_the_owner_gave_avahi_stays() {
+    let watch = Watch::new("Avahi", "kitchen", "");
+    watch.looked_again();
     assert_eq!(watch.read("restarts"), "");
 }

@@ -123,54 +123,11 @@ fn parse(text: &str) -> serde_json::Value {
     serde_yaml::from_str(body).unwrap_or_else(|error| panic!("{error}: {body}"))
 }
 
+/// The card may be edited on any system.
 #[test]
-fn image_says_what_a_card_needs() {
-    for (file, line) in [
-        ("rootfs/etc/fstab", "rw,noatime,commit=60,errors=remount-ro"),
-        (
-            "rootfs/etc/systemd/journald.conf.d/10-card.conf",
-            "Storage=volatile\nRuntimeMaxUse=32M\n",
-        ),
-        ("rootfs/etc/systemd/system.conf.d/10-watchdog.conf", "RuntimeWatchdogSec=15s\n"),
-        ("rootfs/etc/systemd/zram-generator.conf", "[zram0]\n"),
-        ("boot/cmdline.txt", " cgroup_enable=memory "),
-        ("boot/config.txt", "arm_64bit=1\n"),
-    ] {
-        assert!(read(file).contains(line), "{file}: {line:?}");
-    }
-    let preset = read("rootfs/usr/lib/systemd/system-preset/10-k3s-server-image.preset");
-    for unit in [
-        "k3s-server.service",
-        "k3s-server-adopt.service",
-        "k3s-server-grow.service",
-        "k3s-server-name.service",
-        "fstrim.timer",
-    ] {
-        assert!(preset.contains(&format!("enable {unit}\n")), "{unit}");
-    }
-    assert_eq!(read("boot/cmdline.txt").lines().count(), 1, "the firmware reads one line");
-    // The card may be flashed and edited on any system; what we ship has no marks of one.
-    for file in ["boot/k3s-server.yaml.head", "boot/README.txt", "boot/config.txt"] {
+fn files_for_the_boot_partition_have_no_marks_of_one_system() {
+    for file in ["boot/k3s-server.yaml.head", "boot/README.txt"] {
         assert!(read(file).is_ascii() && !read(file).contains('\r'), "{file}");
-    }
-}
-
-#[test]
-fn no_identity_is_in_what_the_image_adds() {
-    let mut all = Vec::new();
-    files(&image("rootfs"), &mut all);
-    for path in &all {
-        let name = path.to_string_lossy();
-        for identity in ["machine-id", "hostname", "ssh_host_", "random-seed", "etc/k3s", "var/lib"]
-        {
-            assert!(!name.contains(identity), "{name}");
-        }
-    }
-    let build = read("build");
-    for identity in
-        ["etc/ssh/ssh_host_*", "etc/hostname", "dbus/machine-id", "random-seed", "etc/machine-id"]
-    {
-        assert!(build.contains(identity), "{identity} is not taken out");
     }
 }
 
@@ -195,18 +152,21 @@ fn shell_scripts_of_image_and_packaging_are_well_formed() {
 }
 
 #[test]
-fn units_of_the_image_are_understood_by_systemd() {
+fn units_of_the_board_are_understood_by_systemd() {
     let dir = tempfile::tempdir().unwrap();
-    let units = image("rootfs/usr/lib/systemd/system");
+    let units = crate::files::project("packaging/board/files/usr/lib/systemd/system");
     let mut names = Vec::new();
     for entry in fs::read_dir(units).unwrap() {
         let path = entry.unwrap().path();
+        if path.is_dir() {
+            continue;
+        }
         let text = fs::read_to_string(&path).unwrap();
         let text: String = text
             .lines()
             .map(|line| {
-                if line.starts_with("ExecStart=") {
-                    "ExecStart=/bin/true\n".to_owned()
+                if let Some((key @ ("ExecStart" | "ExecStartPre"), _)) = line.split_once('=') {
+                    format!("{key}=/bin/true\n")
                 } else {
                     format!("{line}\n")
                 }

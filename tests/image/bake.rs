@@ -1,0 +1,117 @@
+//! Baking: what goes into the image, what stays the vendor's, which bases are refused, and what
+//! Imager is told.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::files::{attempt, must, project};
+use crate::support::skip;
+
+/// A line for the shell in a directory, with the project as `$PROJECT`.
+fn shell(dir: &Path, line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-ec", line]).current_dir(dir);
+    command.env("PROJECT", project("")).env("MTOOLS_SKIP_CHECK", "1");
+    command
+}
+
+/// A directory with what tests/image/small-base makes; `None` with a line that says why not.
+fn small_base() -> Option<TempDir> {
+    let able = "[ $(id -u) = 0 ] && unshare --mount --net true && [ -b \"$(losetup --find)\" ]";
+    if !attempt(&mut shell(&project(""), able)).0 {
+        eprintln!("skipped: baking needs root, namespaces and a loop device");
+        return None;
+    }
+    let tools = "command -v mcopy && command -v sfdisk && [ -e target/trees/host.complete ]";
+    if !attempt(&mut shell(&project(""), tools)).0 {
+        skip("baking needs mtools, fdisk and the tree of tests/system; .ci/setup brings them");
+        return None;
+    }
+    let dir = TempDir::with_prefix_in("bake-", project("target")).unwrap();
+    let mut command = Command::new(project("tests/image/small-base"));
+    must(command.arg(project("target/trees/host")).arg(dir.path()));
+    Some(dir)
+}
+
+/// Bakes `card`, a copy of the base that `change` has changed.
+fn bake(dir: &Path, change: &str, package: &str) -> (bool, String) {
+    let line = format!(
+        "cp --sparse=always base.img card; {change}
+         K3S=/bin/true K3S_IMAGES=$PWD/board.deb \"$PROJECT/image/bake\" \"$PWD/card\" \
+             $(dpkg --print-architecture) \"$PWD/{package}.deb\" \"$PWD/board.deb\""
+    );
+    attempt(&mut shell(dir, &line))
+}
+
+#[test]
+fn bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_breaks_a_fact() {
+    let Some(dir) = small_base() else { return };
+    let dir = dir.path();
+    let (done, said) = bake(dir, "", "server");
+    assert!(done, "{said}");
+    let boot =
+        |image: &str, file: &str| must(&mut shell(dir, &format!("mtype -i {image}@@8M ::{file}")));
+    let root = |request: &str| {
+        must(&mut shell(dir, &format!("debugfs -R '{request}' card?offset=50331648")))
+    };
+    assert_eq!(
+        boot("card", "cmdline.txt"),
+        boot("base.img", "cmdline.txt").replace('\n', " cgroup_enable=memory\n")
+    );
+    assert!(boot("card", "k3s-server.yaml").contains("#cluster-init: true"));
+    must(&mut shell(dir, "cmp -n 462 base.img card; grep -q /kernel8.img card.boot-chain.txt"));
+    assert!(root("cat /etc/fstab").contains("commit=60"));
+    assert!(root("stat /etc/systemd/system/userconfig.service").contains("/dev/null"));
+    assert!(root("ls /usr/local/bin").contains("kubectl"));
+    assert!(root("ls /var/lib/rancher/k3s/agent/images").contains("board.deb"));
+
+    let (done, said) = bake(dir, "", "intruder");
+    assert!(!done && said.contains("the boot chain has changed"), "{said}");
+
+    let cmdline = |edit: &str| {
+        format!(
+            "mtype -i card@@8M ::cmdline.txt | sed '{edit}' >line; mcopy -o -i card@@8M line ::cmdline.txt"
+        )
+    };
+    for (change, fact) in [
+        ("echo text >card".to_owned(), "an MBR"),
+        ("truncate -s 100M card".to_owned(), "as long as its partitions"),
+        (cmdline("s/ resize//"), "has `resize`"),
+        (cmdline("s/$/ rw/"), "lacks `rw`"),
+        (cmdline("s|PARTUUID=[^ ]*|/dev/mmcblk0p2|"), "by PARTUUID"),
+        ("debugfs -w -R 'rm /etc/machine-id' card?offset=50331648".to_owned(), "machine id"),
+    ] {
+        let (done, said) = bake(dir, &change, "server");
+        assert!(!done && said.contains("not so: ") && said.contains(fact), "{change}: {said}");
+    }
+}
+
+#[test]
+fn manifest_gives_imager_the_sizes_and_checksums_and_the_way_to_customise() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("card.img"), "abc").unwrap();
+    fs::write(dir.path().join("card.img.zst"), "").unwrap();
+    let manifest = |url: &str| {
+        attempt(Command::new(project("image/manifest")).arg(dir.path().join("card.img")).arg(url))
+    };
+    let list: serde_json::Value =
+        serde_json::from_str(&manifest("https://files.invalid/v1/").1).unwrap();
+    let entry = &list["os_list"][0];
+    assert_eq!(entry["url"], "https://files.invalid/v1/card.img.zst");
+    assert_eq!(entry["init_format"], "cloudinit-rpi");
+    assert_eq!((&entry["extract_size"], &entry["image_download_size"]), (&3.into(), &0.into()));
+    assert_eq!(
+        entry["extract_sha256"],
+        "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+    );
+    for board in list["imager"]["devices"].as_array().unwrap() {
+        assert!(entry["devices"].as_array().unwrap().contains(&board["tags"][0]), "{board}");
+    }
+    for wrong in ["files.invalid", "https://a\"b"] {
+        let (done, said) = manifest(wrong);
+        assert!(!done && said.contains(wrong), "{said}");
+    }
+}

@@ -1,0 +1,207 @@
+//! Emulated boards on a switch, in a network namespace that has no way out.
+//!
+//! A board is qemu's generic one. In the firmware's place, each boot takes kernel, initramfs and
+//! command line from the card. What is asked on a board goes through ssh.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use crate::files::{PATH, attempt, must};
+use crate::support::process::Process;
+
+/// Emulated processors are slow, and a loaded machine emulates slowly.
+const LONG: Duration = Duration::from_secs(1500);
+/// A card larger than the image.
+const CARD_BYTES: u64 = 4 << 30;
+
+/// A program in the network namespace of a process.
+fn within(network: u32, program: &str) -> Command {
+    let mut command = Command::new("nsenter");
+    command.env("PATH", PATH).arg(format!("--net=/proc/{network}/ns/net")).arg(program);
+    command
+}
+
+/// The switch, the router behind it, and the owner's PC with its ssh key.
+pub struct Home {
+    image: PathBuf,
+    network: Process,
+    dhcp: Option<Process>,
+    dir: TempDir,
+}
+
+impl Home {
+    /// The router is off.
+    pub fn new(image: &Path) -> Self {
+        let dir = TempDir::with_prefix_in("home-", image.parent().unwrap()).unwrap();
+        let line = "ip link add switch type bridge; ip address add 10.89.0.254/24 dev switch; \
+                    ip link set switch up; echo ready; exec sleep infinity";
+        let mut command = Command::new("unshare");
+        command.env("PATH", PATH).args(["--net", "sh", "-ec", line]);
+        let mut network = Process::start(&mut command, &dir.path().join("switch"));
+        network.wait_until_printed("ready");
+        let key = dir.path().join("key");
+        must(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(key));
+        Self { image: image.to_owned(), network, dhcp: None, dir }
+    }
+
+    pub fn public_key(&self) -> String {
+        fs::read_to_string(self.dir.path().join("key.pub")).unwrap()
+    }
+
+    /// Starts a DHCP server. The DNS server that it names does not exist.
+    pub fn start_router(&mut self) {
+        let mut command = within(self.network.pid(), "dnsmasq");
+        command.args(["--no-daemon", "--conf-file=/dev/null", "--port=0", "--leasefile-ro"]);
+        command
+            .args(["--dhcp-range=10.89.0.0,static", "--dhcp-option=option:dns-server,10.89.0.53"]);
+        command.args([1, 2].map(|number| format!("--dhcp-host={},10.89.0.{number}", mac(number))));
+        self.dhcp = Some(Process::start(&mut command, &self.dir.path().join("router")));
+    }
+
+    /// Flashes a card for board 1 or 2. Its link is up, and leads nowhere until [`Board::plug`].
+    pub fn flash(&self, number: u8) -> Board {
+        let dir = self.dir.path().join(format!("board-{number}"));
+        fs::create_dir(&dir).unwrap();
+        let card = dir.join("card");
+        must(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&card));
+        fs::OpenOptions::new().write(true).open(&card).unwrap().set_len(CARD_BYTES).unwrap();
+        let line = format!("ip tuntap add tap{number} mode tap; ip link set tap{number} up");
+        must(within(self.network.pid(), "sh").args(["-ec", &line]));
+        let is_arm = self.image.to_string_lossy().ends_with("-arm64.img");
+        Board { number, is_arm, dir, network: self.network.pid(), boots: 0, running: None }
+    }
+}
+
+fn mac(number: u8) -> String {
+    format!("52:54:00:00:00:0{number}")
+}
+
+/// A card in a board.
+pub struct Board {
+    number: u8,
+    is_arm: bool,
+    dir: PathBuf,
+    network: u32,
+    boots: u32,
+    running: Option<Process>,
+}
+
+impl Board {
+    fn mcopy(&self, from: &str, to: &str) {
+        let mut command = Command::new("mcopy");
+        command.current_dir(&self.dir).env("MTOOLS_SKIP_CHECK", "1");
+        must(command.args(["-o", "-n", "-i", "card@@8M", from, to]));
+    }
+
+    /// Writes a file to the boot partition, as a PC does.
+    pub fn put_file(&self, name: &str, text: &str) {
+        fs::write(self.dir.join(name), text).unwrap();
+        self.mcopy(name, "::/");
+    }
+
+    /// Reads one.
+    pub fn file(&self, name: &str) -> String {
+        self.mcopy(&format!("::{name}"), name);
+        fs::read_to_string(self.dir.join(name)).unwrap()
+    }
+
+    pub fn plug(&self) {
+        let tap = format!("tap{}", self.number);
+        must(within(self.network, "ip").args(["link", "set", &tap, "master", "switch"]));
+    }
+
+    /// What the serial line of this boot has shown.
+    fn serial(&self) -> PathBuf {
+        self.dir.join(format!("serial-{}", self.boots))
+    }
+
+    pub fn boot(&mut self) {
+        self.boots += 1;
+        self.mcopy("::kernel8.img", "kernel");
+        self.mcopy("::initramfs8", "initramfs");
+        let (qemu, machine, console) = if self.is_arm {
+            ("qemu-system-aarch64", "-M virt -cpu cortex-a72", "ttyAMA0")
+        } else {
+            ("qemu-system-x86_64", "-M q35", "ttyS0")
+        };
+        let cmdline = self.file("cmdline.txt");
+        let own: Vec<_> =
+            cmdline.split_whitespace().filter(|word| !word.starts_with("console=")).collect();
+        let cmdline = format!(
+            "console={console} loglevel=4 net.ifnames=0 systemd.journald.forward_to_console=1 systemd.show_status=0 \
+             systemd.default_device_timeout_sec=900 systemd.default_timeout_start_sec=900 {}",
+            own.join(" ")
+        );
+        // `romfile=`: nothing boots from the network, and Debian has that program in a package of its own.
+        let devices = format!(
+            "{machine} -accel tcg -m 1024 -nodefaults -display none -serial stdio -no-reboot -device virtio-rng-pci \
+             -device virtio-blk-pci,drive=card -device virtio-net-pci,netdev=cable,romfile=,mac={} \
+             -netdev tap,id=cable,ifname=tap{},script=no,downscript=no",
+            mac(self.number),
+            self.number
+        );
+        let mut command = within(self.network, qemu);
+        command.args(devices.split_whitespace()).args(["-append", &cmdline]);
+        command.arg("-kernel").arg(self.dir.join("kernel"));
+        command.arg("-initrd").arg(self.dir.join("initramfs"));
+        let card = self.dir.join("card");
+        command.arg("-drive").arg(format!("file={},if=none,id=card,format=raw", card.display()));
+        self.running = Some(Process::start(&mut command, &self.serial()));
+    }
+
+    /// Waits until the serial line shows something.
+    pub fn shows(&mut self, text: &str) {
+        let (began, serial) = (Instant::now(), self.serial());
+        let shown = || {
+            thread::sleep(Duration::from_millis(500));
+            String::from_utf8_lossy(&fs::read(&serial).unwrap_or_default()).contains(text)
+        };
+        let running = self.running.as_mut().expect("a board that is on");
+        running.wait_within(LONG, &format!("showed {text:?}"), shown);
+        println!("board {}: {text:?} after {:.0?}", self.number, began.elapsed());
+    }
+
+    /// A line for an account's shell: whether it succeeded, and what it printed.
+    pub fn ssh(&self, account: &str, line: &str) -> (bool, String) {
+        let options = "-q -F /dev/null -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
+                       -o ConnectTimeout=120 -o BatchMode=yes -o ControlMaster=auto -o ControlPersist=60 -i ../key";
+        let mut command = within(self.network, "ssh");
+        // One login for many lines: each costs an emulated board seconds.
+        command.current_dir(&self.dir).args(options.split_whitespace());
+        command.args(["-S", &format!("{account}-{}", self.boots)]);
+        let (done, said) =
+            attempt(command.args([&format!("{account}@10.89.0.{}", self.number), line]));
+        (done, said.trim().to_owned())
+    }
+
+    /// Waits until a line succeeds.
+    pub fn until(&self, account: &str, line: &str) -> String {
+        let began = Instant::now();
+        loop {
+            let (done, said) = self.ssh(account, line);
+            if done {
+                println!("board {}: `{line}` after {:.0?}", self.number, began.elapsed());
+                return said;
+            }
+            assert!(began.elapsed() < LONG, "never: {line}: {said}");
+            thread::sleep(Duration::from_secs(5));
+        }
+    }
+
+    /// A line that must succeed.
+    pub fn run(&self, account: &str, line: &str) -> String {
+        let (done, said) = self.ssh(account, line);
+        assert!(done, "{line}: {said}");
+        said
+    }
+
+    /// The power goes: nothing is written any more.
+    pub fn power_cut(&mut self) {
+        self.running.take().expect("a board that is on").kill();
+    }
+}

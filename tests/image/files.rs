@@ -1,0 +1,77 @@
+//! A directory that stands for a board, and the package's scripts run on it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use tempfile::TempDir;
+
+pub const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// A path in the project.
+pub fn project(below: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(below)
+}
+
+/// A script of the package.
+pub fn script(name: &str) -> PathBuf {
+    project(&format!("packaging/board/files/usr/libexec/k3s-server-{name}"))
+}
+
+/// Whether a command succeeded, and all that it printed.
+pub fn attempt(command: &mut Command) -> (bool, String) {
+    let output = command.env("PATH", PATH).stdin(Stdio::null()).output();
+    let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    (output.status.success(), said.into_owned())
+}
+
+/// What a command printed that must succeed.
+pub fn must(command: &mut Command) -> String {
+    let (done, said) = attempt(command);
+    assert!(done, "{command:?}: {said}");
+    said
+}
+
+/// A board: its boot partition and its root file system.
+pub struct Board {
+    dir: TempDir,
+}
+
+impl Board {
+    pub fn new() -> Self {
+        let board = Self { dir: tempfile::tempdir().unwrap() };
+        for dir in ["boot/firmware", "etc", "proc/device-tree", "root"] {
+            fs::create_dir_all(board.path(dir)).unwrap();
+        }
+        board
+    }
+
+    pub fn path(&self, below: &str) -> PathBuf {
+        self.dir.path().join(below)
+    }
+
+    pub fn put(&self, below: &str, text: &str) {
+        fs::create_dir_all(self.path(below).parent().unwrap()).unwrap();
+        fs::write(self.path(below), text).unwrap();
+    }
+
+    pub fn read(&self, below: &str) -> String {
+        fs::read_to_string(self.path(below)).unwrap_or_default()
+    }
+
+    /// Runs a script of the package, which must succeed without a complaint. What it printed.
+    pub fn run(&self, name: &str, arguments: &[&str]) -> String {
+        let output = Command::new(script(name))
+            .args(arguments)
+            .env_clear()
+            .env("PATH", PATH)
+            .env("BOARD_ROOT", self.dir.path())
+            .env("ADOPT_GROUP", "nogroup")
+            .env("ADOPT_PROGRAM", env!("CARGO_BIN_EXE_k3s-server"))
+            .output()
+            .unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{name}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
