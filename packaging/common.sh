@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2015,SC2016 # `|| fail` is meant for every test before it; apt expands $(NAME)
-# Sourced by the scripts of packaging/, image/ and tests/system/: what is built, where Debian comes
+# Sourced by the scripts of packaging/, image/ and tests/servers/system/: what is built, where Debian comes
 # from, and who may make trees of it.
 
 say() { printf '%s\n' "${SAY:-packaging}: $*"; }

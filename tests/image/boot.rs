@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::emulated::{Board, Home};
+use crate::files::project;
 
 /// The account that is typed into Imager.
 const OWNER: &str = "owner";
@@ -26,7 +27,7 @@ fn customise(board: &Board, name: &str, key: &str) {
          ssh_pwauth: false\nruncmd:\n- [systemctl, enable, --now, ssh]\n",
         key.trim()
     );
-    board.put_file("user-data", &user_data);
+    board.put_file("user-data", user_data);
     board.put_file("meta-data", "instance-id: from-imager\ndsmode: local\n");
 }
 
@@ -102,6 +103,19 @@ fn carries_a_packet_between_pods(board: &Board) {
     assert!(avahi.contains("eth0.IPv4") && !avahi.contains("cni0"), "{avahi}");
 }
 
+/// The main way, from where a stock card stands.
+fn takes_the_package_while_it_runs(board: &Board) {
+    let read = "runuser -u pi -- cat /boot/firmware/k3s-server.yaml";
+    board.run("root", "dpkg --remove k3s-server-board && umount /boot/firmware && mount /boot/firmware");
+    assert!(board.run("root", read).contains("token"), "as on a stock card");
+    assert!(!board.run("root", "cat /boot/firmware/cmdline.txt").contains("cgroup"));
+    let said = board.run("root", "dpkg --install /boot/firmware/board.deb");
+    assert!(said.contains("Reboot this board"), "{said}");
+    assert!(board.ssh("root", read).1.contains("Permission denied"), "at once");
+    assert!(board.run("root", "cat /boot/firmware/cmdline.txt").ends_with(" cgroup_enable=memory"));
+    board.run("root", "systemctl is-active k3s-server");
+}
+
 /// What tells this host from others.
 fn identity(board: &Board, account: &str) -> [String; 4] {
     [
@@ -130,9 +144,9 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     };
     let mut home = Home::new(&image);
     let (mut first, mut second) = (home.flash(1), home.flash(2));
-    first.put_file("k3s-server.yaml", &format!("cluster-init: true\r\nnode-name: pi-1\r\n{TOKEN}"));
-    first.put_file("authorized_keys", &home.public_key());
-    second.put_file("k3s-server.yaml", &format!("server: https://pi-1.local:6443\r\n{TOKEN}"));
+    first.put_file("k3s-server.yaml", format!("cluster-init: true\r\nnode-name: pi-1\r\n{TOKEN}"));
+    first.put_file("authorized_keys", home.public_key());
+    second.put_file("k3s-server.yaml", format!("server: https://pi-1.local:6443\r\n{TOKEN}"));
     customise(&second, "pi-2", &home.public_key());
 
     second.plug();
@@ -165,6 +179,8 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     assert!(!first.file("cmdline.txt").contains("resize"));
     // With both kinds of files, node-name wins.
     customise(&first, "typed-into-imager", &home.public_key());
+    let package = format!("target/deb/k3s-server-board_{}-1_all.deb", env!("CARGO_PKG_VERSION"));
+    first.put_file("board.deb", std::fs::read(project(&package)).unwrap());
     first.boot();
     second.boot();
     second.shows("ready, serving etcd clients");
@@ -178,4 +194,5 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     assert_eq!(identity(&second, OWNER), identities[1], "the same host");
     // cloud-init makes new ssh keys for a card that Imager has customised anew.
     assert_eq!(identity(&first, "root")[..2], identities[0][..2], "the same host");
+    takes_the_package_while_it_runs(&first);
 }

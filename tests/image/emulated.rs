@@ -99,8 +99,8 @@ impl Board {
     }
 
     /// Writes a file to the boot partition, as a PC does.
-    pub fn put_file(&self, name: &str, text: &str) {
-        fs::write(self.dir.join(name), text).unwrap();
+    pub fn put_file(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.dir.join(name), content).unwrap();
         self.mcopy(name, "::/");
     }
 

@@ -6,7 +6,7 @@
 //! [`adopt`], [`names`] and [`settings`] run the package's scripts on directories that stand for a
 //! board ([`files`]). [`bake`] bakes a small base. [`recipes`] reads what cannot be built
 //! everywhere. [`boot`] starts the image that `K3S_TEST_IMAGE` names on [`emulated`] boards;
-//! `make test-image` does that. tests/system installs the package on a running host.
+//! `make test-image` does that. tests/servers/system installs the package on a running host.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
 #![allow(clippy::let_underscore_must_use, reason = "dropping what is gone")]
