@@ -42,7 +42,7 @@ fn right_file_is_adopted_with_its_name_and_said_so() {
     assert_eq!(mode & 0o777, 0o640, "it may hold the token");
 }
 
-/// The check asks whether the account that owns the data can read the file, and it lies elsewhere
+/// The check asks whether the account that owns the data can read the file, and it is elsewhere
 /// while it is checked.
 #[test]
 fn changed_file_is_adopted_on_a_board_that_has_data() {

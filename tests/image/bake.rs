@@ -27,7 +27,9 @@ fn small_base() -> Option<TempDir> {
     }
     let tools = "command -v mcopy && command -v sfdisk && [ -e target/trees/host.complete ]";
     if !attempt(&mut shell(&project(""), tools)).0 {
-        skip("baking needs mtools, fdisk and the tree of tests/servers/system; .ci/setup brings them");
+        skip(
+            "baking needs mtools, fdisk and the tree of tests/servers/system; .ci/setup brings them",
+        );
         return None;
     }
     let dir = TempDir::with_prefix_in("bake-", project("target")).unwrap();

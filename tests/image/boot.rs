@@ -72,7 +72,8 @@ const PROMISES: &[Promise] = &[
     }),
 ];
 
-fn keeps_the_promises(board: &Board) {
+/// They fail the test at its end: a second run takes long.
+fn broken_promises(board: &Board) -> Vec<String> {
     // multi-user.target is reached: no wizard waits.
     board.until("root", "systemctl is-active multi-user.target");
     let said = PROMISES.iter().map(|(line, _)| board.ssh("root", line).1);
@@ -82,7 +83,8 @@ fn keeps_the_promises(board: &Board) {
         .filter(|((_, holds), said)| !holds(said))
         .map(|((line, _), said)| format!("{line}: {said:?}"))
         .collect();
-    assert!(broken.is_empty(), "{broken:#?}");
+    println!("broken promises: {broken:#?}");
+    broken
 }
 
 /// Two pods on a bridge, made as flannel makes them.
@@ -106,7 +108,10 @@ fn carries_a_packet_between_pods(board: &Board) {
 /// The main way, from where a stock card stands.
 fn takes_the_package_while_it_runs(board: &Board) {
     let read = "runuser -u pi -- cat /boot/firmware/k3s-server.yaml";
-    board.run("root", "dpkg --remove k3s-server-board && umount /boot/firmware && mount /boot/firmware");
+    board.run(
+        "root",
+        "dpkg --remove k3s-server-board && umount /boot/firmware && mount /boot/firmware",
+    );
     assert!(board.run("root", read).contains("token"), "as on a stock card");
     assert!(!board.run("root", "cat /boot/firmware/cmdline.txt").contains("cgroup"));
     let said = board.run("root", "dpkg --install /boot/firmware/board.deb");
@@ -163,7 +168,7 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     assert!(
         first.until("root", "cat /boot/firmware/k3s-server.status.txt").contains("was adopted")
     );
-    keeps_the_promises(&first);
+    let mut broken = broken_promises(&first);
     carries_a_packet_between_pods(&first);
     let identities = [identity(&first, "root"), identity(&second, OWNER)];
     for (one, two) in identities[0].iter().zip(&identities[1]) {
@@ -190,9 +195,10 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     );
     assert_eq!(second.run(OWNER, "hostname"), "pi-2");
     assert_eq!(first.until(OWNER, "hostname"), "pi-1");
-    keeps_the_promises(&first);
+    broken.extend(broken_promises(&first));
     assert_eq!(identity(&second, OWNER), identities[1], "the same host");
-    // cloud-init makes new ssh keys for a card that Imager has customised anew.
+    // cloud-init makes new ssh keys for a card that Imager has customised again.
     assert_eq!(identity(&first, "root")[..2], identities[0][..2], "the same host");
     takes_the_package_while_it_runs(&first);
+    assert!(broken.is_empty(), "{broken:#?}");
 }

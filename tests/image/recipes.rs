@@ -138,7 +138,9 @@ fn shell_scripts_of_image_and_packaging_are_well_formed() {
     for dir in ["image", "packaging", ".ci"] {
         files(&root.join(dir), &mut all);
     }
-    all.extend(["tests/servers/system/boot", "tests/servers/system/tree"].map(|name| root.join(name)));
+    all.extend(
+        ["tests/servers/system/boot", "tests/servers/system/tree"].map(|name| root.join(name)),
+    );
     let is_script = |path: &PathBuf| {
         let text = fs::read(path).unwrap_or_default();
         text.starts_with(b"#!/bin/sh") || path.extension().is_some_and(|end| end == "sh")
