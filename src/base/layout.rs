@@ -15,8 +15,10 @@
 //!          joining           the certificates are taken, the identity is not
 //!          leaving           the next start leaves this cluster
 //!          import.json       how far an import is; import-*: what it has made so far
+//!          restoring/        what a restore has made so far
 //!          reset-flag        `cluster-reset` was done
 //!
+//!          resets            the resets and restores that the data has gone through
 //!          scrubbed          when the card was last checked
 //!          refilled          when the others last filled this server again
 //!          flags             the critical flags as seen last; a hint
@@ -53,6 +55,9 @@ pub const BALLAST: &str = "ballast";
 
 /// The directory of backups.
 pub const BACKUPS: &str = "backups";
+
+/// What a restore writes before it is sure to succeed.
+pub const RESTORING: &str = "restoring";
 
 /// Begins the name of a quarantine.
 pub const QUARANTINE: &str = "quarantine-";

@@ -202,9 +202,7 @@ impl RunError {
                 "write `server` and `token` into the configuration file; or, to go on with the old data, remove {}",
                 request.display()
             )),
-            Self::ResetRefused(ResetRefused::Needless { .. }) => Some(
-                "start k3s-server without cluster-reset, and it joins them again; if this server's data shall count, stop k3s-server on the others first".to_owned(),
-            ),
+            Self::ResetRefused(refused) => refused.remedy().map(str::to_owned),
             Self::Incompatible(_) => {
                 Some("install a release on this server that the others' can work with; upgrade one server at a time".to_owned())
             }
@@ -219,7 +217,6 @@ impl RunError {
             | Self::CompareFlags(_)
             | Self::Hello(_)
             | Self::Reset(_)
-            | Self::ResetRefused(_)
             | Self::S3(_)
             | Self::Peers(_)
             | Self::Failed(_)

@@ -461,7 +461,7 @@ impl Machine {
         tokio::select! {
             biased;
             outdated = outdated => {
-                lock(&self.state).out = true;
+                self.give_up();
                 Err(format!("{outdated:?}"))
             }
             failure = &mut store_failed => Err(failure.to_string()),
@@ -519,8 +519,9 @@ impl Machine {
         trace!(self.around.world, "hello {}: {verdict:?}", self.id);
         match verdict {
             Verdict::Welcome | Verdict::Wait { .. } => Ok(Some(own)),
-            verdict @ (Verdict::Amnesia { .. } | Verdict::Retired { .. }) => {
-                lock(&self.state).out = true;
+            verdict
+            @ (Verdict::Amnesia { .. } | Verdict::Retired { .. } | Verdict::Restored(_)) => {
+                self.give_up();
                 Err(format!("{verdict:?}"))
             }
             verdict @ (Verdict::Duplicate { .. }
@@ -569,6 +570,11 @@ impl Machine {
         if self.is_current(who) {
             lock(&self.state).known = who.number;
         }
+    }
+
+    /// Its data is of the past. The real server would join again with a new id.
+    fn give_up(&self) {
+        lock(&self.state).out = true;
     }
 
     fn started(&self, who: Incarnation, node: &Node) -> bool {

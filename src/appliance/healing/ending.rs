@@ -1,4 +1,4 @@
-//! How an instance of a node ends: what its tasks hear of it, and what comes after.
+//! How an instance of a node ends: the stop signal for its tasks, and what the process does next.
 
 use std::net::IpAddr;
 

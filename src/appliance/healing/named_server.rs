@@ -1,5 +1,5 @@
-//! Watches whether this server belongs where its configuration file says: a copied card leaves, a
-//! lone cluster says so.
+//! Checks that this server is in the cluster that `server:` names: a cloned card leaves, a separate
+//! cluster logs a warning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use k3s_server_cluster::raft::{Node, Status};
 use k3s_server_cluster::recovery::configured_server::{Named, Question};
 use k3s_server_cluster::recovery::depart;
 use k3s_server_settings::config::Config;
+use k3s_server_store::apply;
 
 /// Between two questions to a server that does not answer.
 const PAUSE_FIRST: Duration = Duration::from_secs(2);
@@ -78,6 +79,9 @@ impl Placed {
     pub fn of(config: &Config, env: &Env, dir: &DataDir, alone: bool) -> Option<Self> {
         let Identity { cluster, node, phase, .. } = dir.identity;
         let question = Question::of(config, Owner { cluster, node }).filter(|_| !phase.joins())?;
+        // The named server follows a restore on this one, also if it is off now.
+        let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
+        let alone = alone && resets.last().is_none_or(|last| !last.followed);
         let (env, path, has_token) = (env.clone(), dir.path.clone(), config.token.is_some());
         Some(Self { env, path, question, alone, has_token })
     }

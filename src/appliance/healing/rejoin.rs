@@ -18,8 +18,8 @@ use k3s_server_store::wal::Wal;
 /// Gives a node a new id, under which it comes back.
 #[derive(Clone)]
 pub struct Rejoin {
-    env: Env,
-    path: PathBuf,
+    pub(super) env: Env,
+    pub(super) path: PathBuf,
     identity: Identity,
     store: Store,
     wal: Wal,

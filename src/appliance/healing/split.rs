@@ -1,5 +1,5 @@
-//! Tells the operator that this server and another one are on different sides of a reset, and both
-//! go on.
+//! Reports a split brain: this server and another one are on different sides of a reset, and both
+//! still run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -12,12 +12,13 @@ use tokio::sync::watch;
 use super::ending::HealError;
 use super::ending::{Next, stopped};
 use super::rejoin::Rejoin;
+use super::restored;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::recovery::diverged_writes;
-use k3s_server_cluster::start_check::Inquirer;
+use k3s_server_cluster::start_check::{Finding, Inquirer, Outdated};
 use k3s_server_store::mvcc::Store;
 
 /// Keys that a message names.
@@ -33,24 +34,27 @@ pub struct StaleImageCheck {
     pub rejoin: Rejoin,
 }
 
-/// Ends this instance when another server shows that the card is an old image; the next one begins
-/// without its data.
+/// Ends this instance when another server shows that the card is an old image, or that a backup
+/// was restored; the next one begins without its data.
 pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,
     stopping: watch::Receiver<bool>,
 ) -> Result<Next, HealError> {
     let StaleImageCheck { node, inquirer, rejoin } = stale_image_check;
-    tokio::select! {
-        outdated = inquirer.run(&node) => {
-            let (what, who) = (outdated.what, outdated.who);
+    let finding = tokio::select! {
+        finding = inquirer.run(&node) => finding,
+        () = stopped(stopping) => return Ok(Next::Stop),
+    };
+    match finding {
+        Finding::Restored(restored) => restored::follow(&rejoin, restored).await,
+        Finding::Outdated(Outdated { what, who, membership }) => {
             announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
                 "this server's card is an old image: {what}, as node {who} shows. It stops serving, sets its data aside, and is resynchronised"
             );
-            rejoin.begin_among(outdated.membership).await
+            rejoin.begin_among(membership).await
         }
-        () = stopped(stopping) => Ok(Next::Stop),
     }
 }
 

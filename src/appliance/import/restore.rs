@@ -159,7 +159,15 @@ pub async fn prepare(
     let succession = Succession {
         term: if goes_on { former.term } else { Term::default() },
         revision: former.revision,
-        left: left.iter().map(|one| reset::retire(one.id, former.member)).collect(),
+        left: left
+            .iter()
+            .map(|one| {
+                reset::retire(
+                    one.id,
+                    reset::reason(&reset::on(former.member, &[], wire::Reset::default())),
+                )
+            })
+            .collect(),
     };
     let (to, name) = (stage::new_state(dir), &former.member.name);
     let heir = Heir { identity, name, succession: Some(&succession) };

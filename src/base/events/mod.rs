@@ -221,6 +221,8 @@ events! {
     /// one name.
     SplitCluster = 0x2f6d1c0b97e84f0aa45be3d8716c90f2, ERROR,
         "decide whose data counts; then, on each server of the other side, write `server:` with the address of a server that stays into /etc/k3s/config.yaml and run `k3s-server join`";
+    /// A backup was restored on another server, and this one takes that data.
+    RestoreFollowed = 0x6e41b7d2a90c4f35b8d7c1e05a3f9264, INFO;
     /// This server is a cluster of its own, and its configuration file names another one.
     LoneCluster = 0x8a17c5e09b3d4c62b0fd24e7a6915c3b, WARN,
         "if it shall join the server that its file names, run `k3s-server join`, which keeps the old data beside the new; if not, remove `server` from the file";

@@ -329,6 +329,11 @@ impl Transport for Peers {
         })
     }
 
+    fn strangers(&self) -> Vec<NodeId> {
+        let sighted = lock(&self.0.dialer.sightings);
+        sighted.keys().copied().filter(|node| *node != self.0.node).collect()
+    }
+
     fn hang_up(&self, node: NodeId) {
         if let Some(peer) = self.0.peer(node) {
             peer.hang_up();

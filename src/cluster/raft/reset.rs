@@ -16,13 +16,14 @@
 
 use std::collections::BTreeMap;
 
+use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use super::storage::stored;
 use super::types::{self, Contact, Membership, Payload};
 use super::{Leaving, Member};
 use k3s_server_base::proto::node::cluster_change::Change;
-use k3s_server_base::proto::node::{ClusterChange, Retire};
+use k3s_server_base::proto::node::{ClusterChange, Reset, Retire};
 use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
@@ -64,8 +65,8 @@ pub async fn only_member(
     member: &Member,
 ) -> Result<Vec<Member>, ResetError> {
     let view = store.read()?;
-    let membership = stored::tail(&view, wal).map_err(ResetError::Unreadable)?.membership;
-    let membership = types::membership_from_wire(membership.membership.unwrap_or_default())
+    let tail = stored::tail(&view, wal).map_err(ResetError::Unreadable)?;
+    let membership = types::membership_from_wire(tail.membership.membership.unwrap_or_default())
         .map_err(ResetError::Unreadable)?;
     let members = types::members(&membership);
     if members.is_empty() {
@@ -77,10 +78,27 @@ pub async fn only_member(
         return Err(ResetError::NotAVoter { found: format!("voting: {}", names.join(", ")) });
     }
     let left: Vec<Member> = members.into_iter().filter(|one| one.id != member.id).collect();
+    let left = with_those_not_back(left, tail.resets.last(), member);
     let records = records(wal, view.applied(), member, &left)?;
     wal.append(records, Urgency::Urgent, |_| {})?;
     let _durable = wal.flush().await?;
     Ok(left)
+}
+
+/// Servers that the reset before has left behind, and that have not joined again, still are.
+fn with_those_not_back(mut left: Vec<Member>, before: Option<&Reset>, own: &Member) -> Vec<Member> {
+    for earlier in before.into_iter().flat_map(|reset| reset.left.clone()) {
+        if left.iter().chain([own]).all(|known| known.name != earlier.name) {
+            left.push(types::member_from_wire(earlier));
+        }
+    }
+    left
+}
+
+/// Tells a reset from every other one: a node writes into a term at one place only.
+fn number(node: NodeId, term: Term, after: LogId) -> u64 {
+    let parts = [node.get(), term.get(), after.index.get()].map(u64::to_be_bytes);
+    Sha256::digest(parts.concat()).first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 fn records(
@@ -113,17 +131,48 @@ fn records(
     let alone = Membership::new(vec![[id].into()], BTreeMap::from([(id, Contact::of(member))]))
         .map_err(|error| ResetError::Unreadable(error.to_string()))?;
     records.push(entry(&Payload::Membership(alone)));
+    let reset = on(member, left, Reset { id: number(member.id, term, last), ..Reset::default() });
     for one in left {
-        records.push(entry(&Payload::Normal(retire(one.id, member).encode())));
+        records.push(entry(&Payload::Normal(retire(one.id, reason(&reset)).encode())));
     }
+    records.push(entry(&Payload::Normal(record(reset).encode())));
     Ok(records)
 }
 
-/// Leaves a node behind. What is done with a backup is a reset to those who are not in it.
-pub fn retire(node: NodeId, by: &Member) -> Command {
-    let reason = Leaving::by_reset(by);
+/// Ends the reason of a retirement by a restore that the retired node is to follow.
+const FOLLOWED: &str = ", by a restore for all servers";
+
+/// The record of a reset on `server`. `reset` has its number and its kind.
+pub fn on(server: &Member, left: &[Member], reset: Reset) -> Reset {
+    let left = left.iter().map(types::wire_member).collect();
+    Reset { node: server.id.get(), name: server.name.clone(), left, ..reset }
+}
+
+/// What happened, for people.
+pub fn words(reset: &Reset) -> String {
+    let (id, name) = (NodeId::new(reset.node), reset.name.clone());
+    Leaving::by_reset(&Member { id, name, ..Member::default() })
+}
+
+/// The reason with which it retires the other nodes.
+pub fn reason(reset: &Reset) -> String {
+    format!("{}{}", words(reset), if reset.followed { FOLLOWED } else { "" })
+}
+
+/// Whether a node that is retired for this reason is to join again by itself.
+pub fn is_followed(reason: &str) -> bool {
+    reason.ends_with(FOLLOWED)
+}
+
+/// Leaves a node behind.
+pub fn retire(node: NodeId, reason: String) -> Command {
     let change = Change::Retire(Retire { node: node.get(), reason });
     Command::Cluster(ClusterChange { change: Some(change) })
+}
+
+/// Puts a reset on record.
+pub fn record(reset: Reset) -> Command {
+    Command::Cluster(ClusterChange { change: Some(Change::RecordReset(reset)) })
 }
 
 #[cfg(test)]
@@ -219,6 +268,9 @@ mod tests {
             let record = apply::node(&view, NodeId::new(id)).unwrap().unwrap();
             assert!(record.retired && record.retired_reason.contains("pi-1"), "{record:?}");
         }
+        let resets = apply::resets(&view).unwrap();
+        let left: Vec<_> = resets.iter().map(|reset| reset.left.len()).collect();
+        assert!(left == [2, 2] && resets[0].id != resets[1].id, "{resets:?}");
         drop(view);
         node.stop().await.unwrap();
     }

@@ -199,6 +199,12 @@ pub trait Transport: Send + Sync + 'static {
     /// Ends the connections to that node: calls that wait for its answers hear at once that there
     /// will be none.
     fn hang_up(&self, _node: NodeId) {}
+
+    /// Nodes of this cluster that have answered where another one was expected. [`Self::call`]
+    /// reaches them by their ids.
+    fn strangers(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
 }
 
 /// Answers other nodes. [`super::Node`] answers its own methods; the assembly adds the rest.

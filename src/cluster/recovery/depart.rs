@@ -23,20 +23,32 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::quarantine::move_files;
+use super::{known_resets, reset_flag};
 use crate::identity;
 use crate::identity::Identity;
 use crate::join::adopt::AdoptError;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
-use k3s_server_base::layout::{
-    BACKUPS, BALLAST, DAMAGED_LOG, FORMER, FORMER_TOKENS, GIVEN_UP, LOCK, LOG, QUARANTINE, TLS,
-};
+use k3s_server_base::layout::{FORMER, FORMER_TOKENS, LOG, STATE, TLS, TOKEN};
 
 /// The request, in the data directory.
 pub const REQUEST: &str = "leaving";
 
-/// What stays: the lock of the process that moves the rest, room for a full card, and backups.
-const STAYS: [&str; 4] = [REQUEST, LOCK, BALLAST, BACKUPS];
+/// The small files of a cluster: see `layout`. Everything else stays where it is, such as backups,
+/// data that was set aside before, and what the owner has put there.
+const FILES: [&str; 11] = [
+    identity::FILE,
+    TOKEN,
+    FORMER_TOKENS,
+    reset_flag::FILE,
+    known_resets::FILE,
+    "contacts",
+    "joining",
+    "scrubbed",
+    "refilled",
+    "flags",
+    "bearer",
+];
 
 /// What comes in the place of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +58,6 @@ pub enum Successor {
     /// A backup. The configuration may still have a token from before a rotation.
     Backup,
 }
-
-/// What was set aside before stays where it is.
-const ASIDE: [&str; 4] = [FORMER, QUARANTINE, GIVEN_UP, DAMAGED_LOG];
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     let path = path.to_owned();
@@ -70,6 +79,13 @@ pub fn is_asked(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
     env.disk.exists(&path).map_err(failed(&path))
 }
 
+/// Whether some of the data may have been moved already.
+pub fn has_begun(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
+    let path = dir.join(REQUEST);
+    let named = small_file::read(&*env.disk, &path).map_err(failed(&path))?;
+    Ok(named.is_some_and(|name| !name.is_empty()))
+}
+
 /// Sets everything aside. Returns where it is.
 pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBuf, AdoptError> {
     let (disk, request) = (&*env.disk, dir.join(REQUEST));
@@ -81,6 +97,7 @@ pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBu
             || format!("{FORMER}unknown"),
             |former| format!("{FORMER}{}-{}", former.node, former.epoch),
         );
+        let name = unused(env, dir, &name)?;
         small_file::replace(env, &request, name.as_bytes()).await.map_err(failed(&request))?;
         name
     } else {
@@ -103,12 +120,24 @@ pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBu
     Ok(aside)
 }
 
+/// The same image may be put back and leave twice.
+fn unused(env: &Env, dir: &Path, name: &str) -> Result<String, AdoptError> {
+    let mut unused = name.to_owned();
+    for number in 2.. {
+        let path = dir.join(&unused);
+        if !env.disk.exists(&path).map_err(failed(&path))? {
+            break;
+        }
+        unused = format!("{name}-{number}");
+    }
+    Ok(unused)
+}
+
 /// Whether an entry of the data directory is a file of the old cluster.
 fn belongs(name: &OsStr) -> bool {
-    let Some(name) = name.to_str() else { return true };
-    let is_directory = [LOG, TLS].contains(&name) || ASIDE.iter().any(|old| name.starts_with(old));
-    // What takes the old data's place (`import::restore`).
-    !is_directory && !STAYS.contains(&name) && !name.starts_with("import")
+    let name = name.to_str().unwrap_or_default();
+    let finished = [".new", ".spare"].iter().find_map(|end| name.strip_suffix(end));
+    name.starts_with(STATE) || FILES.contains(&finished.unwrap_or(name))
 }
 
 #[cfg(test)]
@@ -125,7 +154,7 @@ mod tests {
     const DIR: &str = "db";
     const OLD: [&str; 6] =
         ["wal/0.wal", "state.redb", "tls/ca.key", "tls/peer.crt", "token", "flags"];
-    const STAYING: [&str; 2] = ["ballast", "quarantine-b-3/state.redb"];
+    const STAYING: [&str; 3] = ["ballast", "token-and-backup.tar", "quarantine-b-3/state.redb"];
 
     fn world(seed: u64) -> (FaultDisk, Env) {
         let (disk, dir) = (FaultDisk::with_dir(Path::new(DIR)), Path::new(DIR));
@@ -160,6 +189,21 @@ mod tests {
         }
         assert!(files.contains_key(Path::new("db/former-a-7/node.json")));
         assert_eq!(files.len(), OLD.len() + STAYING.len() + 1, "{files:?}");
+    }
+
+    #[test]
+    fn same_image_that_leaves_twice_keeps_both() {
+        let (disk, env) = world(1);
+        let dir = Path::new(DIR);
+        let identity = Identity::load(&env, dir).unwrap().unwrap();
+        testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+        testkit::wait(identity.store(&env, dir)).unwrap();
+        testkit::wait(small_file::replace(&env, &dir.join(STATE), b"second")).unwrap();
+
+        let aside = testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+
+        assert_eq!(disk.content(&aside.join(STATE)).unwrap(), b"second");
+        assert_eq!(disk.content(&dir.join("former-a-7").join(STATE)).unwrap(), STATE.as_bytes());
     }
 
     #[test]

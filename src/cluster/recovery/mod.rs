@@ -4,7 +4,8 @@
 //! what only its data had. [`configured_server`] tells how the server in the configuration relates
 //! to this one; [`depart`] leaves the cluster for that one's, which [`command`] asks for.
 //! [`former_cluster`] lets a first server with a new card find the cluster that it had.
-//! [`reset_flag`] keeps `cluster-reset` from running twice.
+//! [`reset_flag`] keeps `cluster-reset` from running twice, and [`known_resets`] has the resets
+//! that the data has gone through.
 //!
 //! # Invariants
 //!
@@ -16,5 +17,6 @@ pub mod configured_server;
 pub mod depart;
 pub mod diverged_writes;
 pub mod former_cluster;
+pub mod known_resets;
 pub mod quarantine;
 pub mod reset_flag;

@@ -51,6 +51,18 @@ pub enum ResetRefused {
     },
 }
 
+impl ResetRefused {
+    /// What the operator can do, where the text does not say it.
+    pub const fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::Needless { .. } => Some(
+                "start k3s-server without cluster-reset, and it joins them again; if this server's data shall count, stop k3s-server on the others first",
+            ),
+            Self::Done { .. } | Self::Io { .. } => None,
+        }
+    }
+}
+
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> ResetRefused {
     let path = path.to_owned();
     move |source| ResetRefused::Io { path, source }

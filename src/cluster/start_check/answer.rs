@@ -25,7 +25,7 @@ use k3s_server_base::env::{BoxFuture, Clock};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{
-    self, FollowingRequest, HelloReply, HelloRequest, StoredMembership,
+    self, FollowingRequest, HelloReply, HelloRequest, Reset, Resets, StoredMembership,
 };
 use k3s_server_base::types::{ClusterId, NodeId, Vote};
 use k3s_server_base::versions;
@@ -49,6 +49,8 @@ pub struct Answerer {
     membership: StoredMembership,
     /// Starts that the log knew of when this node started, and its store did not.
     epochs: BTreeMap<NodeId, u64>,
+    /// The resets in log and state when this node started.
+    resets: Vec<Reset>,
     book: Arc<HelloBook>,
     transport: Arc<dyn Transport>,
     clock: Arc<dyn Clock>,
@@ -83,7 +85,8 @@ impl Answerer {
     /// Reads what the log holds beyond the state, once.
     pub fn new(parts: Parts) -> Result<Self, String> {
         let view = parts.store.read().map_err(|error| error.to_string())?;
-        let stored::Tail { epochs, committed: membership, .. } = stored::tail(&view, &parts.wal)?;
+        let stored::Tail { epochs, committed: membership, resets, .. } =
+            stored::tail(&view, &parts.wal)?;
         let Parts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
         let Parts { book, transport, clock, leader_silent_max, .. } = parts;
         Ok(Self {
@@ -95,6 +98,7 @@ impl Answerer {
             wal,
             membership,
             epochs,
+            resets,
             book,
             transport,
             clock,
@@ -119,7 +123,8 @@ impl Answerer {
         Ok(())
     }
 
-    /// Refuses a node that this one has never heard of, and has it asked who it is: see `inquire`.
+    /// Refuses a node that this one has never heard of, and has it asked for its membership: see
+    /// `inquire`.
     pub fn has_met(&self, from: NodeId) -> Result<(), Refused> {
         if self.book.has_met(from) || is_planted(Mutant::StrangerHeard) {
             return Ok(());
@@ -160,7 +165,10 @@ impl Answerer {
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
         let reply = reply.map_err(Refused::NotReady)?;
         say_if_older(&caller, request, &reply);
-        if !request.probe {
+        if request.ask_back {
+            self.book.note_place(wire::member(&caller, false));
+        }
+        if !request.probe || request.ask_back {
             self.book.note_caller(from);
         }
         // A refused copy must not take the place of the original.
@@ -206,6 +214,11 @@ impl Answerer {
         if at(&membership) < at(&self.membership) {
             membership = self.membership.clone();
         }
+        self.add_own_addresses(&mut membership);
+        let mut all = apply::resets(&view).map_err(|error| error.to_string())?;
+        if all.len() < self.resets.len() {
+            all.clone_from(&self.resets);
+        }
         Ok(HelloReply {
             incarnation: self.incarnation,
             wire_version_min: *versions::own().wire.start(),
@@ -226,7 +239,19 @@ impl Answerer {
             leader: state.vote.and_then(|vote| self.leader(vote)).map_or(0, NodeId::get),
             epoch: self.epoch,
             has_met: self.book.has_met(from),
+            resets: Some(Resets { all }),
+            serves: self.book.serves(),
+            revision: view.revision().get(),
         })
+    }
+
+    /// Restored data has the server's name only, until the server has run for a moment.
+    fn add_own_addresses(&self, stored: &mut StoredMembership) {
+        let mut members = stored.membership.iter_mut().flat_map(|known| &mut known.members);
+        let lacking = members.find(|one| one.id == self.node.get() && one.peer_urls.is_empty());
+        if let (Some(lacking), Some(own)) = (lacking, self.book.own()) {
+            lacking.peer_urls.clone_from(&own.peer_urls);
+        }
     }
 
     /// The leader that this node follows by its vote, if it is not silent for so long that this

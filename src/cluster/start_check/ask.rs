@@ -19,12 +19,13 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
 use super::book::{HelloBook, Incarnation};
+use super::sides::{Past, Side};
 use super::verdict::{Own, Said, Verdict, decide};
 use super::wire;
 use crate::identity::Identity;
 use crate::raft::storage::stored;
 use crate::raft::transport::{CallError, Method, Refused, Transport};
-use crate::raft::{self, Member};
+use crate::raft::{self, Leaving, Member};
 use crate::start_check::lost_quorum::stranded;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
@@ -98,7 +99,12 @@ impl Hello {
             (_, _) => tail.membership,
         };
         let mut known = tail.epochs;
-        for (node, record) in apply::nodes(&view).map_err(|error| error.to_string())? {
+        let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
+        let mut past = Past::new(tail.resets, &nodes);
+        // A reset stands in the log until this start applies it.
+        let left = tail.retired.iter().filter(|(_, reason)| Leaving::was_reset(reason));
+        past.left_behind.extend(left.map(|(node, _)| *node));
+        for (node, record) in nodes {
             let epoch = known.entry(node).or_default();
             *epoch = record.epoch.max(*epoch);
         }
@@ -109,6 +115,7 @@ impl Hello {
             last: stored::end(&view, wal),
             voters: wire::voters(&membership),
             known,
+            past,
             joining: identity.phase.joins(),
             wire_versions: versions::own().wire.clone(),
             format: versions::own().format,
@@ -124,11 +131,14 @@ impl Hello {
             vote: own.vote.map(wire::wire_vote),
             last: own.last.map(wire::wire_log_id),
             probe: false,
+            ask_back: false,
             format: versions::own().format,
         };
         if !own.joining {
-            book.meet(own.voters.members.iter().chain(own.known.keys()).copied());
+            let known = own.known.keys().filter(|node| !own.past.left_behind.contains(node));
+            book.meet(own.voters.members.iter().chain(known).copied());
         }
+        book.note_own(member);
         let others = wire::others(&membership, identity.node);
         let (env, request) = (env.clone(), request.encode_to_vec().into());
         let (compare, said) = (asked.compare, BTreeMap::new());
@@ -266,6 +276,12 @@ impl Hello {
                 reachable.push(other.clone());
             }
         }
+        // A restored server on a new card answers where its old card did.
+        for id in self.transport.strangers() {
+            if reachable.iter().all(|known| known.id != id) {
+                reachable.push(Member { id, ..Member::default() });
+            }
+        }
         reachable
     }
 
@@ -287,21 +303,43 @@ impl Hello {
         }
     }
 
+    /// What an answer says of this node. Across a reset that is only whether this one is out.
+    fn read(&mut self, other: &Member, reply: HelloReply) -> Option<Said> {
+        let said = wire::said(&reply, None);
+        let out = |words| {
+            let retired = said.retired.clone().or(Some(words));
+            Said { retired, wire_versions: said.wire_versions.clone(), ..Said::default() }
+        };
+        let is_known = self.others.iter().any(|known| known.id == other.id);
+        let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);
+        match wire::side(&self.own, self.own.joining, other.id, &reply) {
+            Side::Same if is_known || has_called() => Some(self.take(other, &reply)),
+            Side::Restored(on) => {
+                let restored = Some(wire::restored(on, other.id, reply));
+                Some(Said { restored, ..Said::default() })
+            }
+            Side::Ahead(words) => Some(out(words)),
+            Side::Apart(words) if is_known => Some(out(words)),
+            Side::Same | Side::Apart(_) | Side::LeftBehind { .. } => None,
+        }
+    }
+
+    fn take(&mut self, other: &Member, reply: &HelloReply) -> Said {
+        let incarnation = Incarnation { number: reply.incarnation, member: other.clone() };
+        self.book.note_incarnation(other.id, 0, incarnation);
+        self.learn(reply);
+        let last = reply.last.as_ref().map(wire::log_id);
+        if let Some(last) = last.filter(|last| last.leader == self.own.node) {
+            self.book.note_led_to(last);
+        }
+        let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
+        wire::said(reply, recorded.and_then(|flags| (self.compare)(flags)))
+    }
+
     fn note(&mut self, other: &Member, result: Result<Bytes, CallError>) {
         let said = match result {
             Ok(reply) => match HelloReply::decode(reply) {
-                Ok(reply) => {
-                    let number = reply.incarnation;
-                    let incarnation = Incarnation { number, member: other.clone() };
-                    self.book.note_incarnation(other.id, 0, incarnation);
-                    self.learn(&reply);
-                    let last = reply.last.as_ref().map(wire::log_id);
-                    if let Some(last) = last.filter(|last| last.leader == self.own.node) {
-                        self.book.note_led_to(last);
-                    }
-                    let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
-                    Some(wire::said(&reply, recorded.and_then(|flags| (self.compare)(flags))))
-                }
+                Ok(reply) => self.read(other, reply),
                 Err(error) => Some(Said { release: error.to_string(), ..Said::default() }),
             },
             Err(CallError::Refused(refused)) => refusal(refused),

@@ -5,14 +5,15 @@
 //! starts are recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
 use tokio::sync::watch;
 
 use super::verdict::later;
 use super::wire;
-use crate::raft::Member;
+use crate::raft::{Member, reset};
 use crate::start_check::seeker::Former;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::types::{LogId, NodeId, Vote};
@@ -62,6 +63,10 @@ pub struct HelloBook {
     /// Nodes to ask what they know of this one: those that it has not met, that start, or that
     /// refuse it.
     callers: watch::Sender<BTreeSet<NodeId>>,
+    /// This node's name, and its addresses in this run.
+    own: OnceLock<Member>,
+    /// Whether this node is a voter and has a leader.
+    serves: AtomicBool,
 }
 
 impl HelloBook {
@@ -151,14 +156,35 @@ impl HelloBook {
         });
     }
 
-    /// Who looks for this server.
+    /// The node that looks for this server.
     pub fn former(&self) -> watch::Receiver<Option<Former>> {
         self.former.subscribe()
     }
 
     /// This node and that one belong to different sides of a reset, and both go on.
     pub fn note_split(&self, node: NodeId, reason: String) {
+        if reset::is_followed(&reason) {
+            // One of the two is about to give way. If not, asking shows it.
+            return self.note_caller(node);
+        }
         self.splits.send_if_modified(|splits| splits.insert(node, reason.clone()) != Some(reason));
+    }
+
+    /// Where this node is in this run.
+    pub(super) fn note_own(&self, member: &Member) {
+        self.own.get_or_init(|| member.clone());
+    }
+
+    pub(super) fn own(&self) -> Option<&Member> {
+        self.own.get()
+    }
+
+    pub(super) fn note_serves(&self, serves: bool) {
+        self.serves.store(serves, Ordering::Relaxed);
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        self.serves.load(Ordering::Relaxed)
     }
 
     /// The other sides.
@@ -192,12 +218,12 @@ impl HelloBook {
         self.callers.send_if_modified(|callers| callers.insert(node));
     }
 
-    /// Who is to be asked.
+    /// The nodes that are to be asked.
     pub fn callers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.callers.subscribe()
     }
 
-    /// Who is to be asked, each once.
+    /// The nodes that are to be asked, each once.
     pub fn take_callers(&self) -> BTreeSet<NodeId> {
         self.callers.send_replace(BTreeSet::new())
     }

@@ -39,12 +39,16 @@ impl Finder {
         seen.iter().map(|member| wire::member(member, false)).collect()
     }
 
-    /// Which of these answer as who they are.
+    /// Which of these answer under their own identity.
     pub async fn answering(&self, members: &[Member]) -> BTreeSet<NodeId> {
+        self.answers(members).await.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// What those of them say.
+    pub async fn answers(&self, members: &[Member]) -> Vec<(NodeId, HelloReply)> {
         let asked = members.iter().filter(|member| member.id != self.node);
-        let asked = asked.map(|member| async { (member.id, self.probe(member).await.is_some()) });
-        let answers = futures_util::future::join_all(asked).await;
-        answers.into_iter().filter(|(_, answered)| *answered).map(|(id, _)| id).collect()
+        let asked = asked.map(|member| async { Some((member.id, self.probe(member).await?)) });
+        futures_util::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
     async fn probe(&self, to: &Member) -> Option<HelloReply> {

@@ -2,11 +2,11 @@
 //! older.
 //!
 //! Terms and positions in the log cannot tell: a card image that is put back and serves alone
-//! counts them on, as the cluster that it came from did. What tells is whom a node has heard of. A
-//! node that is admitted is in a membership first and on record for ever, so a node that continues
-//! another one's history knows every node that that one knows. And a membership changes only with a
-//! majority of the one before: if no quorum was possible without this node, and it does not know
-//! the change, it has forgotten it.
+//! counts them on, as the cluster that it came from did. What tells is which nodes it has heard of.
+//! A node that is admitted is in a membership first and on record for ever, so a node that
+//! continues another one's history knows every node that that one knows. And a membership changes
+//! only with a majority of the one before: if no quorum was possible without this node, and it does
+//! not know the change, it has forgotten it.
 //!
 //! | a committed membership shown by another node | this node | it means |
 //! |---|---|---|

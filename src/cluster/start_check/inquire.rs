@@ -8,26 +8,32 @@
 //! After a change of the leader, and now and then, it also asks every member whether that was reset
 //! to a cluster of its own. Only a leader calls all others anyway.
 //!
+//! After a reset the two sides may not know each other's ids. So the leader calls the servers that
+//! were left behind until they have joined again, and every node asks a stranger that answers at a
+//! member's address.
+//!
 //! # Invariants
 //!
 //! - A node that is not known is not heard (votes, entries, proposals) before it has shown a
 //!   committed membership that contains this node and continues its history.
-//! - Nothing is decided here: see `verdict` and `history`.
+//! - Nothing is decided here: see `verdict`, `history` and `sides`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
 use super::book::HelloBook;
 use super::history::{self, Shown};
-use super::verdict::{Forgotten, Own};
+use super::sides::{Past, Side};
+use super::verdict::{Forgotten, Own, Restored};
 use super::wire;
 use crate::raft::storage::stored;
 use crate::raft::transport::{Method, Transport};
-use crate::raft::{Leaving, Member, Node};
+use crate::raft::{self, Leaving, Member, Node, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
@@ -46,6 +52,10 @@ const ANSWERS_AGAIN: Duration = Duration::from_secs(10);
 /// Until all members are asked again. A reset on the other side needs no new leader on this one.
 const ALL_AGAIN: Duration = Duration::from_secs(30);
 
+/// Between two calls to servers that a reset has left behind: a tenth of the time since the start,
+/// within these bounds. Until they are called, a quorum of them takes writes.
+const CALLS_AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+
 /// A running node's questions. See the module documentation.
 pub struct Inquirer {
     /// The cluster.
@@ -54,7 +64,7 @@ pub struct Inquirer {
     pub incarnation: u64,
     /// What this node had when it started.
     pub own: Own,
-    /// Who calls, and who is known.
+    /// The callers, and the known nodes.
     pub book: Arc<HelloBook>,
     /// How others are reached.
     pub transport: Arc<dyn Transport>,
@@ -65,53 +75,134 @@ pub struct Inquirer {
 pub struct Outdated {
     /// What shows it.
     pub what: Forgotten,
-    /// Who remembers.
+    /// The node that remembers.
     pub who: NodeId,
     /// The members, by which the others are found.
     pub membership: StoredMembership,
 }
 
+/// Why a node cannot go on with its data.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Finding {
+    /// It has forgotten something.
+    Outdated(Outdated),
+    /// It is from before a restore.
+    Restored(Restored),
+}
+
+/// When the nodes across a reset were spoken to.
+struct Across {
+    began: Instant,
+    /// Of the next call to those that were left behind.
+    next_call: Instant,
+    /// When a stranger may be asked again.
+    strangers: BTreeMap<NodeId, Instant>,
+    /// Nodes that were made to ask this one while it served.
+    prompted: BTreeSet<NodeId>,
+}
+
 impl Inquirer {
-    /// Completes when another node shows that this one has forgotten something.
-    pub async fn run(mut self, node: &Node) -> Outdated {
+    /// Completes when another node shows that this one's data is of the past.
+    pub async fn run(mut self, node: &Node) -> Finding {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
         let (mut callers, mut status) = (self.book.callers(), node.watch_status());
-        let (mut leader, mut unasked) = (None, BTreeSet::new());
-        let (mut next, mut all_again) = (clock.now(), clock.now());
+        let (mut leader, mut unasked, began) = (None, BTreeSet::new(), clock.now());
+        let (mut next, mut all_again) = (began, began);
+        let (strangers, prompted) = Default::default();
+        let mut across = Across { began, next_call: began, strangers, prompted };
+        let timings = Timings::of_process();
         loop {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
+            let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
+            self.book.note_serves(votes && now.leader.is_some());
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
+                self.refresh_past(node);
                 unasked = members.iter().copied().filter(|id| *id != self.own.node).collect();
                 next = clock.now();
-                all_again = next + Timings::of_process().pause(ALL_AGAIN);
+                all_again = next + timings.pause(ALL_AGAIN);
             }
-            // A new server goes through memberships from before its time. It hears every node until
-            // it reads its own name, because its leader may have come later than those.
+            // A new server goes through memberships from before its time. It hears every node
+            // until it reads its own name, because its leader may have come later than those.
             if members.contains(&self.own.node) {
                 self.book.meet(members);
             }
-            for caller in self.book.take_callers() {
-                if let Some(outdated) = self.ask(node, caller).await {
-                    return outdated;
+            let strangers = self.due_strangers(&now, &mut across, clock.now());
+            let callers_now = self.book.take_callers();
+            for who in callers_now.union(&strangers) {
+                let has_called = callers_now.contains(who);
+                if let Some(finding) = self.ask(node, (*who, has_called), &mut across).await {
+                    return finding;
                 }
             }
             // The status changes with every write, and a board that is off answers none of these.
             if !unasked.is_empty() && next <= clock.now() {
                 self.find_splits(&now.members, &mut unasked).await;
-                next = clock.now() + Timings::of_process().pause(ANSWERS_AGAIN);
+                next = clock.now() + timings.pause(ANSWERS_AGAIN);
             }
+            let calls_again = self.call_left_behind(&now, &mut across, &*clock).await;
+            let idle = timings.pause(ANSWERS_AGAIN);
             clock.sleep(PAUSE).await;
             let is_open = tokio::select! {
                 called = callers.wait_for(|callers| !callers.is_empty()) => called.is_ok(),
                 changed = status.changed() => changed.is_ok(),
-                () = clock.sleep(Timings::of_process().pause(ANSWERS_AGAIN)) => true,
+                () = clock.sleep(calls_again.map_or(idle, |again| again.min(idle))) => true,
             };
             if !is_open {
                 // This task ends with the node.
                 return std::future::pending().await;
             }
+        }
+    }
+
+    /// Nodes that answer in a member's place and were not asked lately.
+    fn due_strangers(
+        &self,
+        status: &Status,
+        across: &mut Across,
+        now: Instant,
+    ) -> BTreeSet<NodeId> {
+        across.strangers.retain(|_, again| now < *again);
+        let is_due =
+            |id: &NodeId| status.member(*id).is_none() && !across.strangers.contains_key(id);
+        let due: BTreeSet<NodeId> = self.transport.strangers().into_iter().filter(is_due).collect();
+        let again = now + Timings::of_process().pause(ANSWERS_AGAIN);
+        across.strangers.extend(due.iter().map(|id| (*id, again)));
+        due
+    }
+
+    /// As the leader, has the servers ask this one that the last reset has left behind. Returns how
+    /// soon that is due again, if any of them is still missing.
+    async fn call_left_behind(
+        &self,
+        status: &Status,
+        across: &mut Across,
+        clock: &dyn Clock,
+    ) -> Option<Duration> {
+        let left = self.own.past.resets.last().filter(|_| status.leader == Some(status.node))?;
+        let mut left: Vec<Member> = left.left.iter().cloned().map(raft::member_from_wire).collect();
+        left.retain(|one| status.members.iter().all(|member| member.name != one.name));
+        if left.is_empty() {
+            return None;
+        }
+        if across.next_call <= clock.now() {
+            let answers = left.iter().map(|one| async { Some((one.id, self.prompt(one).await?)) });
+            for (who, reply) in join_all(answers).await.into_iter().flatten() {
+                self.note_left_behind(who, &reply);
+            }
+            let pause = clock.now().saturating_duration_since(across.began) / 10;
+            across.next_call = clock.now() + pause.clamp(CALLS_AGAIN.0, CALLS_AGAIN.1);
+        }
+        Some(across.next_call.saturating_duration_since(clock.now()))
+    }
+
+    fn note_left_behind(&self, who: NodeId, reply: &HelloReply) {
+        if let Side::LeftBehind { words, follows: false } | Side::Apart(words) =
+            wire::side(&self.own, false, who, reply)
+            && reply.serves
+        {
+            self.book.note_split(who, words);
         }
     }
 
@@ -124,24 +215,67 @@ impl Inquirer {
             unasked.remove(&member);
             if reply.retired && Leaving::was_reset(&reply.retired_reason) {
                 self.book.note_split(member, reply.retired_reason);
+            } else if wire::side(&self.own, self.own.joining, member, &reply) != Side::Same {
+                self.book.note_caller(member);
             }
         }
         unasked.retain(|id| members.iter().any(|member| member.id == *id));
     }
 
     async fn hello(&self, to: &Member) -> Option<HelloReply> {
-        let probe = wire::probe(self.cluster, self.own.node, self.incarnation);
-        let answer = self.transport.call(to, Method::Hello, probe, ANSWER_TIMEOUT).await;
+        self.call(to, wire::probe(self.cluster, self.own.node, self.incarnation)).await
+    }
+
+    /// A hello that makes the other node ask this one in turn.
+    async fn prompt(&self, to: &Member) -> Option<HelloReply> {
+        self.call(to, wire::ask_back(self.cluster, self.book.own()?, self.incarnation)).await
+    }
+
+    async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {
+        let answer = self.transport.call(to, Method::Hello, hello, ANSWER_TIMEOUT).await;
         HelloReply::decode(answer.ok()?).ok()
     }
 
-    async fn ask(&mut self, node: &Node, caller: NodeId) -> Option<Outdated> {
-        let known = self.book.known(caller);
+    async fn ask(
+        &mut self,
+        node: &Node,
+        (who, has_called): (NodeId, bool),
+        across: &mut Across,
+    ) -> Option<Finding> {
+        let known = self.book.known(who);
         let place = known.place.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
-        let place = place.unwrap_or_else(|| Member { id: caller, ..Member::default() });
+        let place = place.unwrap_or_else(|| Member { id: who, ..Member::default() });
         let reply = self.hello(&place).await?;
-        let said = wire::said(&reply, None);
         self.refresh(node);
+        self.refresh_past(node);
+        let joining = self.own.joining && node.status().member(self.own.node).is_none();
+        match wire::side(&self.own, joining, who, &reply) {
+            Side::Same if has_called => {
+                return self.compare(node, who, reply).await.map(Finding::Outdated);
+            }
+            Side::Same => return None,
+            Side::Restored(on) => return Some(Finding::Restored(wire::restored(on, who, reply))),
+            Side::LeftBehind { .. } => self.note_left_behind(who, &reply),
+            Side::Ahead(words) | Side::Apart(words) if reply.serves => {
+                self.book.note_split(who, words);
+            }
+            Side::Ahead(_) | Side::Apart(_) => {}
+        }
+        // Once, or the two would ask each other for ever.
+        if self.book.serves() && reply.serves && across.prompted.insert(who) {
+            self.prompt(&place).await;
+        }
+        None
+    }
+
+    /// With a node of the same side: one of the two may have been away, or be an old image.
+    async fn compare(
+        &mut self,
+        node: &Node,
+        caller: NodeId,
+        reply: HelloReply,
+    ) -> Option<Outdated> {
+        let said = wire::said(&reply, None);
         let mut forgot = self.own.forgot_while_running(&said);
         if forgot.is_some() {
             // A member may have come just now, and this node's log have it and not yet its status.
@@ -164,6 +298,15 @@ impl Inquirer {
             Shown::Forgotten | Shown::Without => {}
         }
         None
+    }
+
+    /// A node that has joined in this run has got these records from the leader.
+    fn refresh_past(&mut self, node: &Node) {
+        let Ok(view) = node.store().read() else { return };
+        let resets = apply::resets(&view).unwrap_or_default();
+        if self.own.past.resets.len() <= resets.len() {
+            self.own.past = Past::new(resets, &apply::nodes(&view).unwrap_or_default());
+        }
     }
 
     /// Takes up what has been applied since. A store that cannot be read stops the node by its own

@@ -1,5 +1,5 @@
-//! Decides whether a cluster can have a leader at all, when servers have come back without what
-//! they had promised.
+//! Decides whether a cluster can still elect a leader after servers have come back without their
+//! votes and entries.
 //!
 //! A card image that is put back makes its server forget; it comes back under a new id, without a
 //! vote, and is let in by the leader. If so many forget at once that the others are no quorum,

@@ -1,11 +1,12 @@
-//! Asks the others, before a node takes part, whether it still is what they remember; and answers
-//! the same question.
+//! Before a node takes part, asks its peers whether its data is as new as they remember (the
+//! *hello*); and answers that question for them.
 //!
 //! # Shape
 //!
 //! - [`verdict`]: what the answers mean. Pure.
 //! - [`ask`]: gathers answers until there is a verdict.
-//! - [`history`]: whose data is older, by who has heard of whom. Pure.
+//! - [`history`]: whose data is older, by which nodes each has heard of. Pure.
+//! - [`sides`]: on which side of a reset or restore another node is. Pure.
 //! - [`find`]: asks for members that have moved.
 //! - [`inquire`]: asks on behalf of a node that runs.
 //! - [`book`]: what this node remembers of the others. [`witness`] fills it from what they promise.
@@ -25,6 +26,7 @@ pub mod history;
 pub mod inquire;
 pub mod lost_quorum;
 pub mod seeker;
+pub mod sides;
 pub mod verdict;
 pub mod witness;
 
@@ -38,7 +40,7 @@ pub use ask::{Asked, Hello};
 pub use book::HelloBook;
 pub use find::Finder;
 pub use history::Voters;
-pub use inquire::{Inquirer, Outdated};
-pub use verdict::{Forgotten, Own, Verdict};
+pub use inquire::{Finding, Inquirer, Outdated};
+pub use verdict::{Forgotten, Own, Restored, Verdict};
 pub use wire::{members, others};
 pub use witness::Witness;

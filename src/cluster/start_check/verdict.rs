@@ -13,7 +13,7 @@
 //!
 //! - No node is welcome before a quorum, this node included, has answered when asked last: only
 //!   members that are there can tell which node leads them now.
-//! - Nor before the leader that others follow has: it is the one to whom this node last
+//! - Nor before the leader that others follow has: it is the one to which this node last
 //!   acknowledged entries, and may be the only one that remembers. A leader that no follower hears
 //!   any more is not waited for: without this node's vote there might never be another.
 //! - One answer is enough to refuse: what one other has seen has happened.
@@ -32,14 +32,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::history::{self, Shown, Voters};
+use super::sides::Past;
 use crate::raft::Leaving;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::node::{Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_base::versions;
 
 /// What this node has.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Own {
     /// Itself.
     pub node: NodeId,
@@ -53,6 +55,8 @@ pub struct Own {
     pub voters: Voters,
     /// Every node on record here, members or not, and their newest start.
     pub known: BTreeMap<NodeId, u64>,
+    /// Its resets, and the nodes that have left.
+    pub past: Past,
     /// Whether it is still to be admitted: then no member remembers it, and one answer is enough.
     pub joining: bool,
     /// Versions of the messages it reads.
@@ -62,7 +66,7 @@ pub struct Own {
 }
 
 /// What another node says.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Said {
     /// The highest epoch it knows of us; 0 if none.
     pub epoch: u64,
@@ -95,6 +99,21 @@ pub struct Said {
     /// It was asked again since, and has not answered: what it remembers counts, but not that it is
     /// there, nor which leader it hears.
     pub earlier: bool,
+    /// It has the data of a restore that this node is to follow.
+    pub restored: Option<Restored>,
+}
+
+/// A restore on another server, which this node is to follow.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Restored {
+    /// The name of that server.
+    pub on: String,
+    /// The node that shows it.
+    pub who: NodeId,
+    /// The members that have the restored data.
+    pub membership: StoredMembership,
+    /// The resets that they have on record.
+    pub resets: Vec<Reset>,
 }
 
 /// What a node has forgotten.
@@ -157,7 +176,7 @@ impl std::fmt::Display for Forgotten {
 }
 
 /// What becomes of a node that starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     /// It takes part.
     Welcome,
@@ -173,6 +192,8 @@ pub enum Verdict {
         /// The member that remembers.
         who: NodeId,
     },
+    /// Its data is from before a restore, and it joins those that have the restored data.
+    Restored(Restored),
     /// It was removed.
     Retired {
         /// Why.
@@ -211,15 +232,18 @@ impl Verdict {
             // its card is a copy.
             Self::Welcome | Self::Wait { .. } | Self::Amnesia { .. } => true,
             Self::Retired { reason, .. } => Leaving::was_reset(reason),
-            Self::Duplicate { .. } | Self::Incompatible { .. } | Self::FlagsDiffer { .. } => false,
+            Self::Restored(_)
+            | Self::Duplicate { .. }
+            | Self::Incompatible { .. }
+            | Self::FlagsDiffer { .. } => false,
         }
     }
 
     /// Tells the journal why a node does not take part, and what to do. Says nothing of a welcome,
-    /// of waiting, and of flags, which their own module explains better.
+    /// of waiting, and of a restore and of flags, which their own modules explain better.
     pub fn announce(&self) {
         match self {
-            Self::Welcome | Self::Wait { .. } | Self::FlagsDiffer { .. } => {}
+            Self::Welcome | Self::Wait { .. } | Self::Restored(_) | Self::FlagsDiffer { .. } => {}
             Self::Amnesia { what, who } => announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
@@ -256,6 +280,9 @@ pub fn decide(own: &Own, said: &BTreeMap<NodeId, Said>) -> Verdict {
         if let Some(reason) = said.retired.clone().filter(|reason| !Leaving::was_reset(reason)) {
             return Verdict::Retired { reason, who: *who };
         }
+    }
+    if let Some(restored) = said.values().find_map(|said| said.restored.clone()) {
+        return Verdict::Restored(restored);
     }
     for (who, said) in said {
         if let Some(found) = said.duplicate.clone() {

@@ -29,6 +29,7 @@ fn own() -> Own {
         last: Some(id(3, 2, 100)),
         voters: voters(1, &[ME, B, C]),
         known: BTreeMap::from([(ME, 4), (B, 7), (C, 7)]),
+        past: Past::default(),
         joining: false,
         wire_versions: 1..=1,
         format: 1,

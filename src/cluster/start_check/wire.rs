@@ -1,4 +1,4 @@
-//! Between the messages of a hello and what the verdict works with.
+//! Converts between the messages of a hello and the types of the verdict.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::history::Voters;
-use super::verdict::Said;
+use super::sides::{self, Here, Side, There};
+use super::verdict::{Own, Restored, Said};
 use crate::raft::{self, Member};
 use k3s_server_base::proto::node::{self as wire, HelloReply, HelloRequest};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
@@ -70,18 +71,40 @@ pub(super) fn member(one: &wire::Member, learner: bool) -> Member {
 /// A hello that only wants to hear what the other knows.
 pub(super) fn probe(cluster: ClusterId, node: NodeId, incarnation: u64) -> Bytes {
     let member = Member { id: node, ..Member::default() };
+    probe_of(cluster, &member, incarnation).encode_to_vec().into()
+}
+
+/// The same, and the other is to ask back.
+pub(super) fn ask_back(cluster: ClusterId, member: &Member, incarnation: u64) -> Bytes {
+    HelloRequest { ask_back: true, ..probe_of(cluster, member, incarnation) }.encode_to_vec().into()
+}
+
+fn probe_of(cluster: ClusterId, member: &Member, incarnation: u64) -> HelloRequest {
     HelloRequest {
         cluster: cluster.get(),
         incarnation,
         wire_version_min: *versions::own().wire.start(),
         wire_version_max: *versions::own().wire.end(),
         release: versions::own().name.to_owned(),
-        self_: Some(raft::wire_member(&member)),
+        self_: Some(raft::wire_member(member)),
         probe: true,
         ..HelloRequest::default()
     }
-    .encode_to_vec()
-    .into()
+}
+
+/// On which side of a reset the node is that has answered. `joining`: this one is no member yet.
+pub(super) fn side(own: &Own, joining: bool, who: NodeId, reply: &HelloReply) -> Side {
+    let shown = reply.membership.as_ref().map(voters).unwrap_or_default().members;
+    let here = Here { node: own.node, members: &own.voters.members, past: &own.past, joining };
+    let resets = reply.resets.as_ref().map(|resets| &resets.all[..]);
+    let retired = reply.retired.then_some(&*reply.retired_reason);
+    sides::read(&here, &There { node: who, members: &shown, resets, retired })
+}
+
+/// What it takes to follow a restore on the server `on`.
+pub(super) fn restored(on: String, who: NodeId, reply: HelloReply) -> Restored {
+    let (membership, resets) = (reply.membership, reply.resets.unwrap_or_default().all);
+    Restored { on, who, membership: membership.unwrap_or_default(), resets }
 }
 
 /// What a reply says. `flags_differ` tells how its flags differ from this server's, if they do.
@@ -102,5 +125,6 @@ pub(super) fn said(reply: &HelloReply, flags_differ: Option<String>) -> Said {
         has_met: reply.has_met,
         own_epoch: Some(reply.epoch).filter(|epoch| *epoch != 0),
         earlier: false,
+        restored: None,
     }
 }

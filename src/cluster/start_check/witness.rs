@@ -1,5 +1,5 @@
-//! Listens to what other nodes promise this one, on their way through the transport, and writes it
-//! into the book.
+//! Records in the book the votes and acknowledgements of other nodes, as they pass through the
+//! transport.
 //!
 //! # Invariants
 //!
@@ -185,6 +185,10 @@ impl Transport for Witness {
 
     fn runs(&self, member: &Member, incarnation: u64) -> BoxFuture<'static, bool> {
         self.transport.runs(member, incarnation)
+    }
+
+    fn strangers(&self) -> Vec<NodeId> {
+        self.transport.strangers()
     }
 
     fn hang_up(&self, node: NodeId) {

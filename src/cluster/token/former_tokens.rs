@@ -1,10 +1,9 @@
-//! Remembers which passwords the cluster had: a configuration with one of them is known from a
-//! wrong one, and the first server whose card was replaced is called by the one that its file still
-//! has.
+//! Remembers the cluster's former passwords: to tell an outdated token from a wrong one, and to
+//! call a first server whose new card still has an old token in its file.
 //!
 //! In the data directory, mode 0600: for each a line with its hash, which is all that earlier
-//! builds read, and one with itself. It opens nothing any more but backups of its time, and who can
-//! read it can read the CA's key.
+//! builds read, and one with itself. It opens nothing any more but backups of its time, and a
+//! process that can read it can read the CA's key.
 
 use std::io;
 use std::path::Path;

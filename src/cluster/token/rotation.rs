@@ -7,23 +7,30 @@
 //!
 //! # Invariants
 //!
-//! - Who can read the datastore, or a backup of it, does not learn the password.
+//! - A reader of the datastore, or a backup of it, does not learn the password.
 //! - A configuration with a token that was once the cluster's is not refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use ring::{aead, hkdf};
 
 use super::former_tokens;
 use super::{AuthorityHash, ObtainError, Password, Token};
 use crate::pki::Pki;
 use crate::raft::Node;
+use crate::raft::storage::stored::{self, Content};
 use k3s_server_base::env::{Entropy, Env};
 use k3s_server_base::layout::FORMER_TOKENS;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::timings::Timings;
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
+use k3s_server_base::types::LogIndex;
+use k3s_server_store::apply;
+use k3s_server_store::command::Command;
+use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
+use k3s_server_store::wal::Wal;
 
 /// Where the datastore has it.
 pub const KEY: &[u8] = b"/k3s-server/token";
@@ -37,7 +44,10 @@ const SALT_BYTES: usize = 32;
 const PURPOSE: &[u8] = b"k3s-server token";
 
 /// A rotation happens once in a while; this is how soon the other servers know.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Log read at a time.
+const LOG_BYTES: u64 = 1 << 20;
 
 /// The password that lets others in now. Clones share it.
 #[derive(Clone, Debug)]
@@ -98,12 +108,67 @@ pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Opt
     Some(Token::parse(std::str::from_utf8(plain).ok()?).ok()?.password)
 }
 
-/// The password of the last rotation in this state, which a [`Follower`] may not have taken yet.
+/// The password of the last rotation or restore in this state, which a [`Follower`] may not have
+/// taken yet.
 pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreError> {
-    let (Some(found), Ok(Some(key))) = (view.get(KEY, None)?, pki.authority_key_pem()) else {
-        return Ok(None);
-    };
-    Ok(open(&key, AuthorityHash::of(pki.authority_pem().as_bytes()), &found.value))
+    Ok(first_that_opens(&values(view)?, pki))
+}
+
+/// What may hold the password, the newest first. A backup may have no rotation, or one of another
+/// cluster; the record of its restore has the password then.
+fn values(view: &ReadTxn) -> Result<Vec<Bytes>, StoreError> {
+    let rotated = view.get(KEY, None)?.map(|found| found.value);
+    let restored = apply::resets(view)?.into_iter().rfind(|reset| !reset.token.is_empty());
+    Ok(rotated.into_iter().chain(restored.map(|reset| reset.token)).collect())
+}
+
+fn first_that_opens(values: &[Bytes], pki: &Pki) -> Option<Password> {
+    let key = pki.authority_key_pem().ok()??;
+    let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
+    values.iter().find_map(|value| open(&key, authority, value))
+}
+
+/// The value of the last rotation that stands in the log and is not applied yet.
+fn in_log(view: &ReadTxn, wal: &Wal) -> Option<Bytes> {
+    let mut next = view.applied().map_or(LogIndex::new(0), |applied| applied.index.next());
+    let (end, mut newest) = (wal.hard_state().last?.index.next(), None);
+    while next < end {
+        let entries = wal.entries(next..end, LOG_BYTES).ok()?;
+        next = entries.last()?.id.index.next();
+        for entry in entries {
+            let Ok(Content::Command(command)) = stored::content(&entry.payload) else { continue };
+            let Ok(Command::Txn(txn)) = command.decode() else { continue };
+            for request in txn.success.into_iter().filter_map(|one| one.request) {
+                if let Request::RequestPut(put) = request
+                    && put.key == KEY
+                {
+                    newest = Some(put.value);
+                }
+            }
+        }
+    }
+    newest
+}
+
+/// Before a start compares the configured token with the kept one: takes it, if the server has
+/// stopped between the rotation to this token and its own look at it.
+pub async fn catch_up(
+    env: &Env,
+    dir: &Path,
+    (store, wal, pki): (&Store, &Wal, &Pki),
+    configured: &Password,
+) -> Result<(), ObtainError> {
+    let is_other = |kept: &Token| !kept.password.equals(configured);
+    let Some(kept) = super::load(env, dir)?.filter(is_other) else { return Ok(()) };
+    // What cannot be read is reported where the data is opened.
+    let newest = store.read().ok().and_then(|view| {
+        let values = in_log(&view, wal).into_iter().chain(values(&view).ok()?);
+        first_that_opens(&values.collect::<Vec<_>>(), pki)
+    });
+    match newest.filter(|newest| newest.equals(configured)) {
+        Some(password) => replace(env, dir, &kept.password, Token { password, ..kept }).await,
+        None => Ok(()),
+    }
 }
 
 /// What a server needs to follow a rotation.
@@ -119,14 +184,17 @@ pub struct Follower {
 impl Follower {
     /// Looks whenever something was written, for as long as the node runs.
     pub async fn follow(self, node: Node) {
-        let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
-        let (mut looked_at, mut seen) = (None, None);
+        let (mut status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
+        // The last checkpoint may have the token before the one in the log.
+        let end = status.borrow().last_index;
+        drop(status.wait_for(|now| end.min(now.last_index) <= now.applied).await);
+        let (mut looked_at, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
             let applied = status.borrow().applied;
             if looked_at.replace(applied) != Some(applied) {
-                match value(&node) {
+                match node.store().read().and_then(|view| values(&view)) {
                     Ok(found) if found != seen => {
-                        self.take(node.env(), found.as_deref()).await;
+                        self.take(node.env(), &found).await;
                         seen = found;
                     }
                     Ok(_) => {}
@@ -137,10 +205,12 @@ impl Follower {
         }
     }
 
-    async fn take(&self, env: &Env, value: Option<&[u8]>) {
-        let (Some(value), Ok(Some(key))) = (value, self.pki.authority_key_pem()) else { return };
+    async fn take(&self, env: &Env, values: &[Bytes]) {
+        if values.is_empty() || !matches!(self.pki.authority_key_pem(), Ok(Some(_))) {
+            return;
+        }
         let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
-        let Some(password) = open(&key, authority, value) else {
+        let Some(password) = first_that_opens(values, &self.pki) else {
             tracing::warn!("the datastore holds a token that is not this cluster's; it is ignored");
             return;
         };
@@ -156,10 +226,6 @@ impl Follower {
             Err(error) => tracing::error!(%error, "the cluster's new token was not kept"),
         }
     }
-}
-
-fn value(node: &Node) -> Result<Option<Vec<u8>>, StoreError> {
-    Ok(node.store().read()?.get(KEY, None)?.map(|found| found.value.to_vec()))
 }
 
 /// The former one first: a power cut in between leaves a token that is both.

@@ -38,6 +38,7 @@ use k3s_server_appliance::healing::damaged;
 use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_appliance::healing::named_server::{self, Placed};
 use k3s_server_appliance::healing::rejoin::Rejoin;
+use k3s_server_appliance::healing::restored::follow;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
@@ -420,6 +421,10 @@ async fn establish_token(
         (None, _) | (Some(TokenSource::File(_) | TokenSource::Credential(_)), Some(_)) => None,
         (Some(source), _) => Some(token::obtain(env, source).await?),
     };
+    if let Some(configured) = &configured {
+        let data = (&dir.store, &dir.wal, pki);
+        token::rotation::catch_up(env, &dir.path, data, &configured.password).await?;
+    }
     let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
     let token = match token::establish(env, &dir.path, configured.as_ref(), authority).await {
         Err(EstablishError::Differs { path }) if has_others(env, &dir.path, dir.identity.node) => {
@@ -614,6 +619,9 @@ impl Ties {
                     None => rejoin.begin().await,
                 };
                 Ok(ControlFlow::Break(next?))
+            }
+            Verdict::Restored(restored) => {
+                Ok(ControlFlow::Break(follow(&Rejoin::of(env, dir), restored).await?))
             }
             Verdict::Retired { reason, .. } => {
                 Ok(ControlFlow::Break(Rejoin::of(env, dir).retired(reason).await?))

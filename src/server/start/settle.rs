@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::server::error::RunError;
 use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_appliance::healing::rejoin::Rejoin;
-use k3s_server_appliance::healing::{removal, stale_image};
+use k3s_server_appliance::healing::{removal, restored, stale_image};
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::admit_reply::Result as Answer;
@@ -100,6 +100,7 @@ impl Settling {
         if let ControlFlow::Break(next) = self.settle().await? {
             return Ok(next);
         }
+        restored::note(&env, &path, &store).await;
         settled.set();
         let stopped = stopped(stopping);
         tokio::pin!(stopped);

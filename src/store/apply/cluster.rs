@@ -1,4 +1,4 @@
-//! What the cluster knows of itself: its critical flags, and every node that ever started.
+//! What the cluster knows of itself: its critical flags, its resets, and every node that ever started.
 //!
 //! Records beside the keys, replicated and carried by snapshots like them. Changing one costs no
 //! revision: etcd's clients never see it.
@@ -11,14 +11,15 @@
 //! - The format is never lowered, and raised only if every member, as of this entry, has announced
 //!   that it reads it.
 
+use bytes::Bytes;
 use prost::Message;
 
 use crate::mvcc::{ReadTxn, StoreError, WriteTxn};
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::cluster_reply::Result as Answer;
 use k3s_server_base::proto::node::{
-    Boot, ClusterChange, ClusterReply, FormatRecord, NodeRecord, RaiseFormat, Retire,
-    StoredMembership,
+    Boot, ClusterChange, ClusterReply, FormatRecord, NodeRecord, RaiseFormat, Reset, Resets,
+    Retire, StoredMembership,
 };
 use k3s_server_base::types::NodeId;
 use k3s_server_base::versions;
@@ -27,6 +28,7 @@ use super::Step;
 
 const FLAGS: &str = "flags";
 const FORMAT: &str = "format";
+const RESETS: &str = "resets";
 const NODES: &str = "node/";
 
 fn node_name(id: u64) -> String {
@@ -44,6 +46,7 @@ pub(super) fn change(txn: &mut WriteTxn<'_>, change: &ClusterChange) -> Step<Clu
         Some(Change::Boot(boot)) => self::boot(txn, boot)?,
         Some(Change::Retire(retire)) => self::retire(txn, retire)?,
         Some(Change::RaiseFormat(raise)) => raise_format(txn, raise)?,
+        Some(Change::RecordReset(reset)) => record_reset(txn, reset)?,
         // Written by a later release: it knows what it means, we know that we do not.
         None => answer(Answer::Conflict),
     };
@@ -99,6 +102,30 @@ fn retire(txn: &mut WriteTxn<'_>, retire: &Retire) -> Step<ClusterReply> {
     Ok(answer(Answer::Done))
 }
 
+fn record_reset(txn: &mut WriteTxn<'_>, reset: &Reset) -> Step<ClusterReply> {
+    let mut all = decode_resets(txn.record(RESETS)?.as_deref())?;
+    if all.iter().all(|known| known.id != reset.id) {
+        all.push(reset.clone());
+        txn.set_record(RESETS, &Resets { all }.encode_to_vec())?;
+    }
+    Ok(answer(Answer::Done))
+}
+
+fn decode_resets(bytes: Option<&[u8]>) -> Result<Vec<Reset>, StoreError> {
+    let resets = Resets::decode(bytes.unwrap_or_default());
+    Ok(resets.map_err(|error| StoreError::damaged("meta", error.to_string()))?.all)
+}
+
+/// Every reset and restore that the data has gone through, the oldest first.
+pub fn resets(view: &ReadTxn) -> Result<Vec<Reset>, StoreError> {
+    decode_resets(view.record(RESETS)?.as_deref())
+}
+
+/// The same, of the records that a backup carries.
+pub fn resets_in(records: &[(String, Bytes)]) -> Result<Vec<Reset>, StoreError> {
+    decode_resets(records.iter().find(|(name, _)| name == RESETS).map(|(_, bytes)| &bytes[..]))
+}
+
 /// Once raised, the answer to a repeated request is "done".
 fn raise_format(txn: &mut WriteTxn<'_>, raise: &RaiseFormat) -> Step<ClusterReply> {
     let known = decode_format(txn.record(FORMAT)?.as_deref())?;
@@ -140,7 +167,7 @@ fn decode(bytes: Option<&[u8]>) -> Result<NodeRecord, StoreError> {
 }
 
 /// The critical flags as recorded, if they are: `critical_flags::ClusterFlags` reads them.
-pub fn flags(view: &ReadTxn) -> Result<Option<bytes::Bytes>, StoreError> {
+pub fn flags(view: &ReadTxn) -> Result<Option<Bytes>, StoreError> {
     view.record(FLAGS)
 }
 
@@ -151,13 +178,18 @@ pub fn node(view: &ReadTxn, id: NodeId) -> Result<Option<NodeRecord>, StoreError
 
 /// Every node that ever started, by id.
 pub fn nodes(view: &ReadTxn) -> Result<Vec<(NodeId, NodeRecord)>, StoreError> {
+    nodes_in(&view.records(NODES)?)
+}
+
+/// The same, of the records that a backup carries.
+pub fn nodes_in(records: &[(String, Bytes)]) -> Result<Vec<(NodeId, NodeRecord)>, StoreError> {
     let mut nodes = Vec::new();
-    for (name, bytes) in view.records(NODES)? {
+    for (name, bytes) in records.iter().filter(|(name, _)| name.starts_with(NODES)) {
         let id = name.strip_prefix(NODES).and_then(|id| u64::from_str_radix(id, 16).ok());
         let Some(id) = id else {
             return Err(StoreError::damaged("meta", format!("{name} names no node")));
         };
-        nodes.push((NodeId::new(id), decode(Some(&bytes))?));
+        nodes.push((NodeId::new(id), decode(Some(bytes))?));
     }
     Ok(nodes)
 }

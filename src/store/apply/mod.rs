@@ -46,7 +46,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node::ClusterReply;
 use k3s_server_base::types::{LeaseId, LogId, Revision};
 
-pub use cluster::{flags, format, node, nodes};
+pub use cluster::{flags, format, node, nodes, nodes_in, resets, resets_in};
 pub use known_nodes::KnownNodes;
 pub use list::List;
 pub use operations::Operations;

@@ -98,6 +98,10 @@ pub struct Tail {
     /// command in the log, or one that an entry raises it to. And the release that raised it, if
     /// that is known.
     pub format: wire::FormatRecord,
+    /// The resets on record, and one that the next start applies.
+    pub resets: Vec<wire::Reset>,
+    /// Retirements in the log, with their reasons.
+    pub retired: Vec<(NodeId, String)>,
 }
 
 /// Reads the log beyond what the store has applied: after a crash that may be minutes of it.
@@ -106,7 +110,8 @@ pub fn tail(view: &ReadTxn, wal: &Wal) -> Result<Tail, String> {
     let format = apply::format(view).map_err(|error| error.to_string())?;
     let membership = membership(view)?;
     let committed = membership.clone();
-    let mut tail = Tail { membership, committed, epochs: BTreeMap::new(), flags, format };
+    let resets = apply::resets(view).map_err(|error| error.to_string())?;
+    let mut tail = Tail { membership, committed, flags, format, resets, ..Tail::default() };
     let known_as_committed = wal.hard_state().committed;
     let mut next = view.applied().map_or(LogIndex::new(0), |applied| applied.index.next());
     let end = wal.hard_state().last.map_or(LogIndex::new(0), |last| last.index.next());
@@ -151,7 +156,9 @@ impl Tail {
             Some(Change::RaiseFormat(raise)) if self.format.format < raise.format => {
                 self.format = wire::FormatRecord { format: raise.format, release: raise.release };
             }
-            Some(Change::SetFlag(_) | Change::Retire(_) | Change::RaiseFormat(_)) | None => {}
+            Some(Change::RecordReset(reset)) => self.resets.push(reset),
+            Some(Change::Retire(one)) => self.retired.push((NodeId::new(one.node), one.reason)),
+            Some(Change::SetFlag(_) | Change::RaiseFormat(_)) | None => {}
         }
     }
 }
