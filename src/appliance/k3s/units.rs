@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The unit of the store. That of K3s wants it: whatever starts K3s starts the store.
-const STORE: &str = "k3s-server.service";
+pub(crate) const STORE: &str = "k3s-server.service";
 
 /// Units that run K3s, ours or its installer's.
 pub const SERVER: &str = "k3s.service";
@@ -76,7 +76,7 @@ fn is_store_up() -> std::io::Result<bool> {
     Ok(false)
 }
 
-fn systemctl(arguments: &[&str]) -> std::io::Result<()> {
+pub(crate) fn systemctl(arguments: &[&str]) -> std::io::Result<()> {
     let status = Command::new("systemctl").args(arguments).status()?;
     if status.success() {
         return Ok(());
@@ -98,7 +98,7 @@ fn is_set(name: &str, unit: &str) -> std::io::Result<bool> {
     Ok(!matches!(property(name, unit)?.as_str(), "" | "0"))
 }
 
-fn property(name: &str, unit: &str) -> std::io::Result<String> {
+pub(crate) fn property(name: &str, unit: &str) -> std::io::Result<String> {
     let name = format!("--property={name}");
     let output = Command::new("systemctl").args(["show", "--value", &name, unit]).output()?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
