@@ -1,18 +1,17 @@
-//! Founding and joining, cut at every step on the card and at every await: the next start with the
+//! Bootstrap and joining, cut at every step on the card and at every await: the next start with the
 //! same configuration finishes or undoes what was begun.
 //!
-//! The whole server runs, on loopback and a card in memory; a *life* is a runtime of its own, so
-//! cutting it drops every task at the await where it stands, as `kill -9` does. What the card keeps
-//! of it is decided by the power cut.
+//! The whole server runs, on loopback and a card in memory; an *instance* is a runtime of its own,
+//! so cutting it drops every task at the await where it stands, as `kill -9` does. What the card
+//! keeps of it is decided by the power cut.
 //!
-//! Every cut is a founding or a join of its own, and there are hundreds: each run makes every
-//! third, begun by chance, and `make cuts` makes all.
+//! Every cut is a bootstrap or a join of its own, and there are hundreds: each run makes every
+//! third, begun at random, and `make cuts` makes all.
 
 #[path = "cut_owner_tests.rs"]
 mod owners;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -26,12 +25,12 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::*;
 use k3s_server_appliance::telemetry::repeat::Repeats;
-use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Open, host};
+use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::systemd::Phases;
-use k3s_server_base::testkit::disk::{Fate, Fault, Operation, random};
-use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy};
+use k3s_server_base::testkit::disk::{self, Fate, Fault, Operation, changes, random};
+use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, Watched};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
@@ -41,10 +40,10 @@ use k3s_server_store::command::Command;
 
 const DIR: &str = "/db";
 
-/// Longest time that a life may take to settle, on a loaded machine.
+/// Longest time that an instance may take to settle, on a loaded machine.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often a life looks whether the power went.
+/// How often an instance looks whether the power went.
 const LOOK: Duration = Duration::from_millis(1);
 
 // ---- The card: counts the steps that change it, and ends at one of them. ----
@@ -59,8 +58,8 @@ struct Taken {
     cut_at: Option<usize>,
 }
 
-/// A card whose power goes at a certain step, as one life sees it: threads that outlive their life
-/// by a moment reach nothing.
+/// A card whose power goes at a certain step, as one instance sees it: threads that outlive their
+/// instance by a moment reach nothing.
 #[derive(Clone)]
 struct Card {
     disk: FaultDisk,
@@ -76,25 +75,30 @@ impl Card {
         Self { disk, taken: Arc::default(), over: Arc::default() }
     }
 
-    /// For the next life.
-    fn mount(&mut self) -> Self {
+    /// For the next instance.
+    fn mount(&mut self) -> Watched {
         self.over.store(true, Ordering::Relaxed);
         self.over = Arc::default();
-        self.clone()
-    }
-
-    fn is_there(&self) -> io::Result<&FaultDisk> {
-        if self.over.load(Ordering::Relaxed) {
-            return Err(io::Error::other("this life is over"));
-        }
-        Ok(&self.disk)
+        // A real fsync takes time, in which its caller may be cut.
+        self.disk.set_sync_delay(Some(Arc::new(|_| disk::polls(1))));
+        let card = self.clone();
+        let watcher = move |operation, path: &Path| {
+            if card.over.load(Ordering::Relaxed) {
+                return Err(io::Error::other("this instance has ended"));
+            }
+            if changes(operation) {
+                card.step(operation, path);
+            }
+            Ok(())
+        };
+        Watched::new(self.disk.clone(), watcher).with_free_bytes(FREE_BYTES)
     }
 
     fn taken(&self) -> MutexGuard<'_, Taken> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on steps are counted anew; the power goes at this one.
+    /// From now on steps are counted again; the power goes at this one.
     fn arm(&self, cut_at: Option<usize>) {
         *self.taken() = Taken { steps: Vec::new(), cut_at };
     }
@@ -109,111 +113,13 @@ impl Card {
         let aside = name == "ballast" || name.ends_with(".wal") && name != "slot-00.wal";
         let mut taken = self.taken();
         let step = (operation, path.to_owned());
-        let over = self.over.load(Ordering::Relaxed);
-        if aside || over || taken.steps.last() == Some(&step) {
+        if aside || taken.steps.last() == Some(&step) {
             return;
         }
         taken.steps.push(step);
         if taken.cut_at == Some(taken.steps.len()) {
             self.disk.fail(Fault::power_loss(1));
         }
-    }
-}
-
-#[derive(Debug)]
-struct CardFile {
-    file: Arc<dyn DiskFile>,
-    path: PathBuf,
-    card: Card,
-}
-
-impl fmt::Debug for Card {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Card")
-    }
-}
-
-impl Disk for Card {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.is_there()?.open(path, how)?;
-        Ok(Arc::new(CardFile { file, path: path.to_owned(), card: self.clone() }))
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.is_there()?.list(dir)
-    }
-
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.step(Operation::CreateDir, dir);
-        self.is_there()?.create_dir_all(dir)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.step(Operation::Rename, to);
-        self.is_there()?.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.step(Operation::Remove, path);
-        self.is_there()?.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.step(Operation::SyncDir, dir);
-        self.is_there()?.sync_dir(dir)
-    }
-
-    fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.is_there()?.exists(path)
-    }
-
-    fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        self.is_there().map(|_| FREE_BYTES)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        Disk::lock(self.is_there()?, path)
-    }
-}
-
-impl DiskFile for CardFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_at(buffer, offset)
-    }
-
-    fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_uncached_at(buffer, offset)
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.card.step(Operation::Write, &self.path);
-        self.file.write_at(bytes, offset)
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.card.step(Operation::SetLen, &self.path);
-        self.file.set_len(len)
-    }
-
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        self.card.step(Operation::Sync, &self.path);
-        // A real one takes time, so that somebody may be cut while he waits.
-        let mut waited = false;
-        let wait = std::future::poll_fn(move |context| {
-            if std::mem::replace(&mut waited, true) {
-                return Poll::Ready(());
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        });
-        Box::pin(async move {
-            wait.await;
-            self.file.sync().await
-        })
     }
 }
 
@@ -231,7 +137,7 @@ struct Server {
     card: Card,
     loaded: Loaded,
     seed: u64,
-    /// How often the last life was polled.
+    /// How often the last instance was polled.
     polls: Arc<AtomicUsize>,
 }
 
@@ -264,7 +170,7 @@ impl Server {
         Self::new(disk, street, 1, "cluster-init: true\n")
     }
 
-    /// Joins the founder in this street, whose card this is.
+    /// Joins the first server in this street, whose card this is.
     fn joiner(founder: &FaultDisk, street: [u8; 2]) -> Self {
         Self::new(FaultDisk::with_dir(Path::new(DIR)), street, 2, &joining_lines(founder, street))
     }
@@ -275,7 +181,7 @@ impl Server {
         Env { disk: Arc::new(self.card.mount()), clock: host::env().clock, entropy }
     }
 
-    /// Runs until the last step is taken, in lives as many as the server itself asks for.
+    /// Runs until the last step is taken, in as many instances as the server itself asks for.
     async fn settled(&self, env: &Env) -> Result<Running, RunError> {
         loop {
             let (notifier, phases) = (Notifier::silent(), Phases::new(None));
@@ -306,14 +212,14 @@ impl Server {
         }
     }
 
-    /// A life that is cut at a step, or after so many polls. False if it settled before.
+    /// An instance that is cut at a step, or after so many polls. False if it settled before.
     fn cut(&mut self, cut: Cut) -> bool {
         let env = self.env();
         self.card.arm(if let Cut::Step(step) = cut { Some(step) } else { None });
         let runtime = runtime();
         let settled = runtime.block_on(async {
             let mut life: Pin<Box<dyn Future<Output = _>>> = Box::pin(self.settled(&env));
-            // Polled when it was woken, and not when somebody looks at the card.
+            // Polled when it was woken, and not when the test looks at the card.
             let mut lives = FuturesUnordered::new();
             let polls = Arc::clone(&self.polls);
             polls.store(0, Ordering::Relaxed);
@@ -348,8 +254,8 @@ impl Server {
 
     /// What is found after a crash.
     fn crash(&self, fate: u64) {
-        // First: a thread of the life that was cut may still be on its way to the step, and must
-        // not meet it afterwards.
+        // First: a thread of the instance that was cut may still be on its way to the step, and
+        // must not meet it afterwards.
         self.card.arm(None);
         match fate {
             LOST => self.card.disk.power_cut(|_| Fate::LOST),
@@ -361,7 +267,7 @@ impl Server {
     }
 
     fn identity(&self) -> Option<Identity> {
-        let env = Env { disk: Arc::new(self.card.disk.clone()), ..host::env() };
+        let env = self.card.disk.env();
         Identity::load(&env, Path::new(DIR)).unwrap()
     }
 
@@ -373,7 +279,7 @@ impl Server {
 
     /// Nothing of the way here is left, and what is there belongs together.
     fn check_files(&self) {
-        let env = Env { disk: Arc::new(self.card.disk.clone()), ..host::env() };
+        let env = self.card.disk.env();
         for path in self.card.disk.files() {
             let name = path.file_name().unwrap().to_str().unwrap();
             // A server that runs writes the members down, and may be cut off in it.
@@ -389,7 +295,7 @@ impl Server {
     }
 }
 
-/// Where a life is cut.
+/// Where an instance is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cut {
     Step(usize),
@@ -397,7 +303,7 @@ enum Cut {
     Never,
 }
 
-/// What a file says that joins the founder in this street.
+/// What a file says that joins the first server in this street.
 fn joining_lines(founder: &FaultDisk, [high, low]: [u8; 2]) -> String {
     let token = founder.content(&Path::new(DIR).join(TOKEN)).unwrap();
     let token = String::from_utf8(token).unwrap();
@@ -408,8 +314,8 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// One voter for each name, nobody on the way, and a record of nobody else. A node hears of its
-/// members a moment after they are.
+/// One voter for each name, no node joining or leaving, and no record of another node. A node hears
+/// of its members a moment after they are.
 async fn check_cluster(node: &Node, names: &[&str]) {
     let mut status = node.watch_status();
     let all_vote = status.wait_for(|status| {
@@ -444,7 +350,7 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     done
 }
 
-/// A founder that was cut is started again: it is the same one, alone, and serves.
+/// A first server that was cut is started again: it is the same one, alone, and serves.
 fn founded_after(server: &mut Server, cut: Cut) {
     let before = server.identity();
     let env = server.env();
@@ -466,7 +372,7 @@ fn founded_after(server: &mut Server, cut: Cut) {
     }
 }
 
-/// Cuts a founding, and starts it again. False if it had settled before.
+/// Cuts a bootstrap, and starts it again. False if it had settled before.
 fn founding(street: [u8; 2], cut: Cut, fate: u64) -> bool {
     let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street);
     let settled = server.cut(cut);
@@ -475,7 +381,7 @@ fn founding(street: [u8; 2], cut: Cut, fate: u64) -> bool {
     !settled
 }
 
-/// A cluster of one that runs, from a card on which it was founded.
+/// A cluster of one that runs, from a card on which it was bootstrapped.
 struct Founder {
     runtime: Option<Runtime>,
     running: Running,
@@ -527,7 +433,7 @@ fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
     !settled
 }
 
-/// A card on which a cluster was founded, and the steps of founding it.
+/// A card on which a cluster was bootstrapped, and the steps of bootstrapping it.
 fn founded() -> (FaultDisk, Vec<Step>) {
     let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street());
     assert!(server.cut(Cut::Never));
@@ -573,7 +479,7 @@ fn all(cuts: &[(Cut, u64)], one: impl Fn([u8; 2], Cut, u64) -> bool + Sync) -> u
     struck.into_inner()
 }
 
-/// Chance of a run; printed, and taken again from the environment.
+/// The randomness of a run; printed, and taken again from the environment.
 fn chance() -> Random {
     let seed = std::env::var("CUT_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| host::env().entropy.next_u64() >> 16);
@@ -582,13 +488,13 @@ fn chance() -> Random {
 }
 
 /// A cut at every step; every other time with the worst that a power cut can leave, else with
-/// something by chance.
+/// something random.
 fn steps(count: usize, random: &mut Random) -> Vec<(Cut, u64)> {
     let mut fate = || if random.percent(50) { LOST } else { random.next_u64() };
     (1..=count).map(|step| (Cut::Step(step), fate())).collect()
 }
 
-/// How many polls a life of a settled server had; not the same every time.
+/// How many polls an instance of a settled server had; not the same every time.
 fn polls(server: &Server) -> usize {
     server.polls.load(Ordering::Relaxed)
 }

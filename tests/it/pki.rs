@@ -1,19 +1,21 @@
-//! Keys and certificates from the outside: every role at every door, every crash while founding, every clock.
+//! Keys and certificates from the outside: every role at every door, every crash during the
+//! bootstrap, every clock.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use k3s_server::env::{BoxFuture, Clock, Disk, DiskFile, Entropy, Env, Open, host};
+use k3s_server::env::{BoxFuture, Clock, Disk, Entropy, Env, host};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::pki::{Due, Identity, Issued, Names, Owner, Paths, Pki, PkiError, Port, Role};
+use k3s_server::testkit::disk::{Fate, Operation};
+use k3s_server::testkit::{FaultDisk, Watched};
 use k3s_server::types::{ClusterId, NodeId};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -81,7 +83,7 @@ impl Node {
         Self { dir: tempfile::tempdir().unwrap(), env, clock, owner }
     }
 
-    /// Another node of the same cluster, with the authority handed to it.
+    /// Another node of the same cluster, with the CA handed to it.
     fn joined(first: &Self, node: u64, wall: i64) -> Self {
         let node = Self::new(Owner { node: NodeId::new(node), ..first.owner }, wall);
         fs::create_dir_all(node.tls()).unwrap();
@@ -154,7 +156,8 @@ fn callee(ends: &Ends) -> CertificateDer<'static> {
     ends.1.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
 }
 
-/// A client that presents this pair of files and trusts that authority, as etcdctl would: no check of ours in it.
+/// A client that presents this pair of files and trusts that CA, as etcdctl would: no check of ours
+/// in it.
 fn foreign_client(authority: &Path, pair: Option<&Paths>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
@@ -207,7 +210,7 @@ async fn nobody_gets_in_without_a_certificate() {
     }
 }
 
-/// Same cluster id, same node id, same names: only the authority's key differs.
+/// Same cluster id, same node id, same names: only the CA's key differs.
 #[tokio::test]
 async fn certificates_of_another_authority_are_refused_in_both_directions() {
     let (_node, pki) = founded().await;
@@ -541,171 +544,30 @@ async fn node_without_the_authoritys_key_lives_until_its_certificates_end() {
     assert!(matches!(error, PkiError::AuthorityKeyMissing { .. }), "{error}");
 }
 
-/// A disk in memory that loses power after a given number of changes, and with it what was not made durable.
-#[derive(Clone, Debug, Default)]
-struct PowerCutDisk(Arc<Mutex<Contents>>);
-
-#[derive(Debug, Default)]
-struct Contents {
-    files: Vec<FileState>,
-    /// Names as the kernel shows them, and as they are on the card.
-    names: BTreeMap<PathBuf, usize>,
-    durable_names: BTreeMap<PathBuf, usize>,
-    /// Changes until the power fails; `None`: it does not.
-    changes_left: Option<usize>,
+fn env_on(disk: impl Disk, wall: i64) -> Env {
+    Env { disk: Arc::new(disk), ..env_at(wall).0 }
 }
 
-#[derive(Debug, Default)]
-struct FileState {
-    bytes: Vec<u8>,
-    durable: Vec<u8>,
-}
-
-#[derive(Debug)]
-struct OpenFile(PowerCutDisk, usize);
-
-impl PowerCutDisk {
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap()
-    }
-
-    fn change(&self) -> io::Result<MutexGuard<'_, Contents>> {
-        let mut contents = self.contents();
-        match &mut contents.changes_left {
-            None => Ok(contents),
-            Some(0) => Err(io::Error::other("the power is off")),
-            Some(left) => {
-                *left -= 1;
-                Ok(contents)
-            }
-        }
-    }
-
-    /// The power comes back. What was not durable is gone, or happens to be there: both can be.
-    fn restart(&self, lost: bool) {
-        let mut contents = self.contents();
-        contents.changes_left = None;
-        if lost {
-            contents.names = contents.durable_names.clone();
-            for file in &mut contents.files {
-                file.bytes = file.durable.clone();
-            }
-        }
-    }
-
-    fn read(&self, path: &Path) -> Option<Vec<u8>> {
-        let contents = self.contents();
-        contents.names.get(path).map(|file| contents.files[*file].bytes.clone())
-    }
-}
-
-impl Disk for PowerCutDisk {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let found = self.contents().names.get(path).copied();
-        let file = match (how, found) {
-            (Open::Create, None) => {
-                let mut contents = self.change()?;
-                contents.files.push(FileState::default());
-                let file = contents.files.len() - 1;
-                contents.names.insert(path.to_owned(), file);
-                file
-            }
-            (Open::Create, Some(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
-            (Open::Read | Open::Write, found) => found.ok_or(io::ErrorKind::NotFound)?,
-        };
-        Ok(Arc::new(OpenFile(self.clone(), file)))
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        Ok(self.contents().names.keys().filter(|path| path.starts_with(dir)).cloned().collect())
-    }
-
-    fn create_dir_all(&self, _dir: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut contents = self.change()?;
-        let file = contents.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        contents.names.insert(to.to_owned(), file);
-        Ok(())
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.change()?.names.remove(path).map(|_| ()).ok_or(io::ErrorKind::NotFound.into())
-    }
-
-    fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
-        let mut contents = self.change()?;
-        contents.durable_names = contents.names.clone();
-        Ok(())
-    }
-
-    fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.contents().names.contains_key(path))
-    }
-
-    fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        Ok(u64::MAX)
-    }
-
-    fn lock(&self, _path: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        Ok(Box::new(()))
-    }
-}
-
-impl DiskFile for OpenFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let contents = self.0.contents();
-        let start = usize::try_from(offset).unwrap();
-        let bytes = contents.files[self.1].bytes.get(start..start + buffer.len());
-        buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        assert_eq!(offset, 0);
-        self.0.change()?.files[self.1].bytes = bytes.to_vec();
-        Ok(())
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.0.contents().files[self.1].bytes.len() as u64)
-    }
-
-    fn set_len(&self, _len: u64) -> io::Result<()> {
-        Err(io::Error::other("certificates are not resized"))
-    }
-
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        let result = self.0.change().map(|mut contents| {
-            let file = &mut contents.files[self.1];
-            file.durable = file.bytes.clone();
-        });
-        Box::pin(std::future::ready(result))
-    }
-}
-
-fn env_on(disk: &PowerCutDisk, wall: i64) -> Env {
-    Env { disk: Arc::new(disk.clone()), ..env_at(wall).0 }
+fn writes(operation: Operation) -> bool {
+    use Operation::{Rename, Sync, SyncDir, Write};
+    matches!(operation, Write | Sync | Rename | SyncDir)
 }
 
 /// Runs `work` with the power failing after 0, 1, 2, … changes, until it gets through. Returns how many cuts there were.
 async fn cut_power_everywhere<F, T, E>(
-    disk: impl Fn() -> PowerCutDisk,
-    work: impl Fn(PowerCutDisk) -> F,
-    check: impl AsyncFn(PowerCutDisk, PathBuf),
-) -> usize
+    disk: impl Fn() -> FaultDisk,
+    work: impl Fn(Watched) -> F,
+    check: impl AsyncFn(FaultDisk, PathBuf),
+) -> u64
 where
     F: Future<Output = Result<T, E>>,
     E: fmt::Debug,
 {
     for cuts in 0.. {
-        for lost in [true, false] {
+        for fate in [Fate::LOST, Fate::KEPT] {
             let disk = disk();
-            disk.contents().changes_left = Some(cuts);
-            let done = work(disk.clone()).await.is_ok();
-            disk.restart(lost);
+            let done = work(Watched::ending_after(disk.clone(), cuts, writes)).await.is_ok();
+            disk.power_cut(|_| fate);
             check(disk, PathBuf::from("/tls")).await;
             if done {
                 return cuts;
@@ -720,14 +582,14 @@ async fn power_cut_at_any_moment_of_founding_is_finished_by_the_next_start() {
     let dir = Path::new("/tls");
     let names = Names::loopback();
     let cuts = cut_power_everywhere(
-        PowerCutDisk::default,
+        || FaultDisk::with_dir(dir),
         |disk| {
             let names = names.clone();
-            async move { Pki::establish(&env_on(&disk, RELEASED), dir, OWNER, &names).await }
+            async move { Pki::establish(&env_on(disk, RELEASED), dir, OWNER, &names).await }
         },
         async |disk, dir| {
-            let authority = disk.read(&dir.join("ca.crt"));
-            let env = env_on(&disk, RELEASED);
+            let authority = disk.content(&dir.join("ca.crt"));
+            let env = env_on(disk.clone(), RELEASED);
             let (pki, _) = Pki::establish(&env, &dir, OWNER, &Names::loopback()).await.unwrap();
             if let Some(authority) = authority {
                 assert_eq!(pki.authority_pem().as_bytes(), authority, "the authority changed");
@@ -738,43 +600,29 @@ async fn power_cut_at_any_moment_of_founding_is_finished_by_the_next_start() {
         },
     )
     .await;
-    assert_eq!(cuts, 8 * 5, "eight files, five changes each");
+    assert_eq!(cuts, 8 * 4, "eight files, four changes each");
 }
 
 #[tokio::test]
 async fn power_cut_at_any_moment_of_renewal_leaves_usable_pairs() {
     let later = RELEASED + 300 * DAY;
     let dir = Path::new("/tls");
-    let good = PowerCutDisk::default();
+    let good = FaultDisk::with_dir(dir);
     let names = Names::loopback();
-    Pki::establish(&env_on(&good, RELEASED), dir, OWNER, &names).await.unwrap();
-    let copy = || {
-        let from = good.contents();
-        let files = from
-            .files
-            .iter()
-            .map(|file| FileState { bytes: file.bytes.clone(), durable: file.durable.clone() });
-        let contents = Contents {
-            files: files.collect(),
-            names: from.names.clone(),
-            durable_names: from.durable_names.clone(),
-            changes_left: None,
-        };
-        PowerCutDisk(Arc::new(Mutex::new(contents)))
-    };
+    Pki::establish(&env_on(good.clone(), RELEASED), dir, OWNER, &names).await.unwrap();
     let cuts = cut_power_everywhere(
-        copy,
+        || good.fork(),
         |disk| {
             let names = names.clone();
-            async move { Pki::establish(&env_on(&disk, later), dir, OWNER, &names).await }
+            async move { Pki::establish(&env_on(disk, later), dir, OWNER, &names).await }
         },
         async |disk, dir| {
-            let env = env_on(&disk, later);
+            let env = env_on(disk.clone(), later);
             let (pki, _) = Pki::establish(&env, &dir, OWNER, &Names::loopback()).await.unwrap();
             let (accept, call) = (pki.accept(Port::Peers), pki.call_peer(OWNER.node));
             handshake(accept.unwrap(), call.unwrap()).await.unwrap();
         },
     )
     .await;
-    assert_eq!(cuts, 3 * 5, "three certificates, five changes each; the keys stay");
+    assert_eq!(cuts, 3 * 4, "three certificates, four changes each; the keys stay");
 }

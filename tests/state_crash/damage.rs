@@ -5,8 +5,8 @@ use std::ops::Range;
 use super::*;
 
 /// Opens and reads all that redb could read. What is wrong, if it is noticed.
-fn raw_read(disk: &CardDisk) -> Result<Vec<u8>, String> {
-    let (backend, _drain) = Backend::open(&disk.env(2), Path::new(PATH), Options::default())
+fn raw_read(disk: &FaultDisk) -> Result<Vec<u8>, String> {
+    let (backend, _drain) = Backend::open(&card::env(disk, 2), Path::new(PATH), Options::default())
         .map_err(|error| error.to_string())?;
     let mut bytes = vec![0; backend.len().unwrap() as usize];
     backend.read(0, &mut bytes).map_err(|error| error.to_string())?;
@@ -21,19 +21,19 @@ struct Stored {
     block: u32,
 }
 
-fn len(disk: &CardDisk) -> usize {
-    disk.edit(Path::new(PATH), |bytes| bytes.len())
+fn len(disk: &FaultDisk) -> usize {
+    disk.content(Path::new(PATH)).unwrap().len()
 }
 
 /// Which blocks are where, found by damaging one sector after the other.
-fn blocks(disk: &CardDisk) -> Vec<Stored> {
+fn blocks(disk: &FaultDisk) -> Vec<Stored> {
     let (backend, _drain) =
-        Backend::open(&disk.env(2), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(disk, 2), Path::new(PATH), Options::default()).unwrap();
     let count = (backend.len().unwrap() / 4096) as u32;
     let mut found: Vec<Stored> = Vec::new();
     for sector in (0..len(disk)).step_by(SECTOR) {
         let bit = sector * 8 + 99;
-        disk.flip(Path::new(PATH), bit);
+        card::flip(disk, bit);
         let scrubbed = backend.scrub(0, u32::MAX).unwrap();
         assert_eq!((scrubbed.checked, scrubbed.next), (count, None));
         match &scrubbed.damaged[..] {
@@ -56,13 +56,13 @@ fn blocks(disk: &CardDisk) -> Vec<Stored> {
             }
             more => panic!("{more:?}"),
         }
-        disk.flip(Path::new(PATH), bit);
+        card::flip(disk, bit);
     }
     found
 }
 
 /// Where each 4 KiB of the file begin that have nothing of a block in them.
-fn others(disk: &CardDisk) -> Vec<usize> {
+fn others(disk: &FaultDisk) -> Vec<usize> {
     let blocks = blocks(disk);
     let is_free =
         |at: &usize| !blocks.iter().any(|b| b.bytes.start < at + 4096 && *at < b.bytes.end);
@@ -71,45 +71,45 @@ fn others(disk: &CardDisk) -> Vec<usize> {
 
 #[test]
 fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     small_database(&disk);
     let blocks = blocks(&disk);
     let whole = blocks.iter().filter(|stored| stored.bytes.len() == 4096).count();
     assert!(0 < whole && whole + 5 < blocks.len(), "{whole} of {}", blocks.len());
     let (backend, _drain) =
-        Backend::open(&disk.env(2), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 2), Path::new(PATH), Options::default()).unwrap();
     let mut bytes = vec![0; 4096];
 
     for Stored { bytes: stored, block } in blocks {
         for bit in stored.start * 8..stored.end * 8 {
-            disk.flip(Path::new(PATH), bit);
+            card::flip(&disk, bit);
             let error = backend.read(u64::from(block) * 4096, &mut bytes).unwrap_err();
             assert_eq!(DamagedBlock::inside(&error).unwrap().offset as usize, stored.start);
-            disk.flip(Path::new(PATH), bit);
+            card::flip(&disk, bit);
         }
     }
     assert!(matches!(*backend.failure().borrow(), Some(Failure::Damaged(_))));
 }
 
-/// The root, the map, and what nobody needs.
+/// The root, the map, and what is unused.
 #[test]
 fn no_flipped_bit_outside_the_data_costs_anything() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     small_database(&disk);
     let right = raw_read(&disk).unwrap();
     let mut flips = 0;
     for at in others(&disk) {
         for byte in at..at + 4096 {
-            let is_zero = disk.edit(Path::new(PATH), |bytes| bytes[byte] == 0);
+            let is_zero = disk.content(Path::new(PATH)).unwrap()[byte] == 0;
             // Padding and free places take the most part; a few bits of them will do. Every bit of a part that is decoded has its
             // turn in the unit tests of the map.
             if !byte.is_multiple_of(if is_zero { 3_989 } else { 7 }) {
                 continue;
             }
             let bit = byte * 8 + byte / 3 % 8;
-            disk.flip(Path::new(PATH), bit);
+            card::flip(&disk, bit);
             assert!(raw_read(&disk).as_ref() == Ok(&right), "bit {bit}");
-            disk.flip(Path::new(PATH), bit);
+            card::flip(&disk, bit);
             flips += 1;
         }
     }
@@ -118,23 +118,23 @@ fn no_flipped_bit_outside_the_data_costs_anything() {
 
 #[test]
 fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
-    let master = CardDisk::default();
+    let master = card::new();
     let contents = small_database(&master);
-    let holds_something =
-        |at: &usize| master.edit(Path::new(PATH), |bytes| bytes[*at..at + 4096] != [0; 4096]);
+    let bytes = master.content(Path::new(PATH)).unwrap();
+    let holds_something = |at: &usize| bytes[*at..at + 4096] != [0; 4096];
     let parts: Vec<usize> = others(&master).into_iter().filter(holds_something).collect();
-    let lose = |disk: &CardDisk, at: usize| {
+    let lose = |disk: &FaultDisk, at: usize| {
         disk.edit(Path::new(PATH), |bytes| bytes[at..at + 4096].fill(0x5a));
     };
     // Each block on its own: one copy of the root, or a part of one copy of the map.
     for part in &parts {
-        let disk = master.copy();
+        let disk = master.fork();
         lose(&disk, *part);
-        let node = Node::open(&disk.env(3), Options::default()).unwrap();
+        let node = Node::open(&card::env(&disk, 3), Options::default()).unwrap();
         commit(&node.database, Commit::QuickRepair, &[(99, Some(vec![1]))]).unwrap();
         node.close().unwrap();
         for other in others(&disk).into_iter().step_by(7) {
-            let disk = disk.copy();
+            let disk = disk.fork();
             lose(&disk, other);
             let found = open_and_read(&disk).unwrap();
             assert_eq!((found.len(), &found[&99]), (contents.len() + 1, &vec![1]));
@@ -144,7 +144,7 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
     let mut said = std::collections::BTreeSet::new();
     for first in &parts {
         for second in &parts {
-            let disk = master.copy();
+            let disk = master.fork();
             lose(&disk, *first);
             lose(&disk, *second);
             match open_and_read(&disk) {
@@ -159,13 +159,13 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
 
 #[test]
 fn no_flipped_bit_that_redb_comes_by_gives_wrong_data() {
-    let master = CardDisk::default();
+    let master = card::new();
     let contents = small_database(&master);
     let mut refused = 0;
     for stored in blocks(&master) {
         for byte in stored.bytes.step_by(41) {
-            let disk = master.copy();
-            disk.flip(Path::new(PATH), byte * 8 + byte % 8);
+            let disk = master.fork();
+            card::flip(&disk, byte * 8 + byte % 8);
             match open_and_read(&disk) {
                 Ok(found) => assert_eq!(found, contents, "byte {byte}"),
                 Err(_) => refused += 1,
@@ -177,14 +177,14 @@ fn no_flipped_bit_that_redb_comes_by_gives_wrong_data() {
 
 #[test]
 fn damage_reaches_the_owner_through_redb_with_its_block() {
-    let master = CardDisk::default();
+    let master = card::new();
     small_database(&master);
     let mut seen = 0;
     for stored in blocks(&master) {
-        let disk = master.copy();
-        disk.flip(Path::new(PATH), stored.bytes.start * 8 + 99);
+        let disk = master.fork();
+        card::flip(&disk, stored.bytes.start * 8 + 99);
         let (backend, _drain) =
-            Backend::open(&disk.env(2), Path::new(PATH), Options::default()).unwrap();
+            Backend::open(&card::env(&disk, 2), Path::new(PATH), Options::default()).unwrap();
         let error = match redb_over(backend.clone()) {
             Err(redb::DatabaseError::Storage(error)) => error,
             Err(other) => panic!("{other}"),
@@ -205,16 +205,16 @@ fn damage_reaches_the_owner_through_redb_with_its_block() {
 
 #[test]
 fn file_of_another_kind_is_refused_and_left_as_it_is() {
-    let disk = CardDisk::default();
-    let env = disk.env(1);
+    let disk = card::new();
+    let env = card::env(&disk, 1);
     let plain = Plain::create(&env, Path::new(PATH));
     let database = redb_over(plain).unwrap();
     commit(&database, Commit::OnePhase, &[(8, Some(vec![8; 8]))]).unwrap();
     drop(database);
-    let before = disk.edit(Path::new(PATH), |bytes| bytes.clone());
+    let before = disk.content(Path::new(PATH)).unwrap();
 
     let error = Backend::open(&env, Path::new(PATH), Options::default()).unwrap_err();
 
     assert!(matches!(error, OpenError::Root), "{error}");
-    assert!(disk.edit(Path::new(PATH), |bytes| *bytes == before));
+    assert!(disk.content(Path::new(PATH)).unwrap() == before);
 }

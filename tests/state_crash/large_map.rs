@@ -1,4 +1,4 @@
-//! The map of a large database is megabytes, and is written anew now and then while clients wait.
+//! The map of a large database is megabytes, and is written again now and then while clients wait.
 
 use std::path::Path;
 use std::task::{Context, Waker};
@@ -7,7 +7,9 @@ use k3s_server::mvcc::backend::{Backend, Options};
 use redb::StorageBackend;
 
 use crate::PATH;
-use crate::disk::{CardDisk, Chance};
+use k3s_server::testkit::{FaultDisk, Random};
+
+use crate::card;
 
 /// 400 MB of database, 800 KB of map.
 const BLOCKS: u64 = 100_000;
@@ -19,9 +21,9 @@ fn block_of(epoch: u64) -> Vec<u8> {
 
 /// Writes the number of each epoch to the last block. Whenever the drain has written something and
 /// waits for the card, `look` is told the epoch, and how much that was.
-fn write_epochs(disk: &CardDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
+fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
     let (backend, drain) =
-        Backend::open(&disk.env(1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(disk, 1), Path::new(PATH), Options::default()).unwrap();
     let mut drain = Box::pin(drain.run());
     backend.set_len(BLOCKS * BLOCK).unwrap();
     // A file without the header of redb counts as empty.
@@ -30,10 +32,10 @@ fn write_epochs(disk: &CardDisk, count: u64, mut look: impl FnMut(u64, u64)) -> 
         backend.write((BLOCKS - 1) * BLOCK, &block_of(epoch)).unwrap();
         backend.sync_data().unwrap();
         while 0 < backend.stats().held_bytes {
-            let before = disk.written();
+            let before = disk.counters(Path::new(PATH)).bytes_written;
             assert!(drain.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-            if before < disk.written() {
-                look(epoch, disk.written() - before);
+            if before < disk.counters(Path::new(PATH)).bytes_written {
+                look(epoch, disk.counters(Path::new(PATH)).bytes_written - before);
             }
         }
     }
@@ -43,14 +45,14 @@ fn write_epochs(disk: &CardDisk, count: u64, mut look: impl FnMut(u64, u64)) -> 
 #[test]
 fn it_costs_the_card_little_more_than_the_records_between() {
     const EPOCHS: u64 = 1_000;
-    let written = write_epochs(&CardDisk::default(), EPOCHS, |_, _| ()).stats().map_bytes;
+    let written = write_epochs(&card::new(), EPOCHS, |_, _| ()).stats().map_bytes;
     let records = EPOCHS * 2 * BLOCK;
     assert!((records + BLOCKS * 16..=2 * records).contains(&written), "{written} for {records}");
 }
 
 #[test]
 fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
-    let (disk, mut chance) = (CardDisk::default(), Chance::new(1));
+    let (disk, mut chance) = (card::new(), Random::new(1));
     let turn = Options::default().burst_bytes as u64;
     let mut turns = 0;
     write_epochs(&disk, 100, |epoch, written| {
@@ -59,10 +61,10 @@ fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
             return;
         }
         turns += 1;
-        let cut = disk.copy();
-        cut.power_on(&mut chance);
+        let cut = disk.fork();
+        card::power_cut(&cut, chance.next_u64());
         let (found, _drain) =
-            Backend::open(&cut.env(2), Path::new(PATH), Options::default()).unwrap();
+            Backend::open(&card::env(&cut, 2), Path::new(PATH), Options::default()).unwrap();
         let mut block = block_of(0);
         found.read((BLOCKS - 1) * BLOCK, &mut block).unwrap();
         assert!(block == block_of(epoch - 1), "turn {turns}");

@@ -8,8 +8,8 @@
     reason = "a failed unwrap is a failed test, and test sizes are small"
 )]
 
+mod card;
 mod damage;
-mod disk;
 mod large_map;
 
 use std::collections::BTreeMap;
@@ -22,11 +22,11 @@ use std::task::{Context, Poll, Waker};
 
 use k3s_server::env::{Disk, DiskFile, Env, Open};
 use k3s_server::mvcc::backend::{self, Backend, DamagedBlock, Epoch, Failure, OpenError, Options};
+use k3s_server::testkit::disk::{self, Fate, Operation};
+use k3s_server::testkit::{FaultDisk, Random, Watched};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
-
-use disk::{CardDisk, Chance};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
 const PATH: &str = "db/state.redb";
@@ -190,7 +190,7 @@ fn summary(contents: &Contents) -> Vec<(u64, usize, u8)> {
     contents.iter().map(|(key, value)| (*key, value.len(), *value.last().unwrap_or(&0))).collect()
 }
 
-fn options(chance: &mut Chance) -> Options {
+fn options(chance: &mut Random) -> Options {
     let epoch_bytes_max = [16 << 10, 64 << 10, 8 << 20][chance.below(3) as usize];
     Options {
         epoch_bytes_max,
@@ -201,7 +201,7 @@ fn options(chance: &mut Chance) -> Options {
     }
 }
 
-fn changes(chance: &mut Chance, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)> {
+fn changes(chance: &mut Random, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)> {
     *marker += 1;
     let mut changes = vec![(0, Some(marker.to_le_bytes().to_vec()))];
     for _ in 0..chance.below(5) {
@@ -209,7 +209,7 @@ fn changes(chance: &mut Chance, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)>
         let len = [20, 600, 3_000, 30_000][chance.below(4) as usize];
         let value = match chance.below(4) {
             0 => None,
-            1 => Some(vec![chance.next() as u8; len]),
+            1 => Some(vec![chance.next_u64() as u8; len]),
             _ => Some(chance.noise(len)),
         };
         changes.push((key, value));
@@ -220,7 +220,7 @@ fn changes(chance: &mut Chance, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)>
 /// Random transactions until the power fails or `transactions` are done. True if it closed in time.
 fn live(
     mut node: Node,
-    chance: &mut Chance,
+    chance: &mut Random,
     promises: &mut Promises,
     marker: &mut u64,
     transactions: u64,
@@ -255,7 +255,7 @@ fn live(
             return false;
         }
         promises.check_durable(&node);
-        if chance.one_in(6) {
+        if chance.below(6) == 0 {
             let found = read_all(&node.database);
             if found.map(|found| found != promises.current).unwrap_or(false) {
                 panic!("the live database lost a write");
@@ -270,23 +270,22 @@ fn live(
     closed
 }
 
-/// One database through a few lives, each ended by a power cut or a clean stop.
+/// One database through a few runs, each ended by a power cut or a clean stop.
 fn power_cut_run(seed: u64) -> Seen {
-    let mut chance = Chance::new(seed);
-    let disk = CardDisk::default();
-    let env = disk.env(seed);
+    let mut chance = Random::new(seed);
+    let disk = card::new();
     let mut promises = Promises::new(Contents::new());
     let mut marker = 0;
     let mut seen = Seen::default();
     for _ in 0..4 {
-        // A later life may be cut while it recovers from the one before.
+        // A later run may be cut while it recovers from the one before.
         let cut = match chance.below(4) {
             0 => 1 + chance.below(30),
             1 => 1 + chance.below(150),
             _ => 1 + chance.below(600),
         };
-        disk.cut_after(cut);
-        if let Ok(node) = Node::open(&env, options(&mut chance)) {
+        card::fail_after(&disk, cut, disk::Failure::PowerLoss, true);
+        if let Ok(node) = Node::open(&card::env(&disk, chance.next_u64()), options(&mut chance)) {
             if let Ok(found) = read_all(&node.database) {
                 promises.assert_allows(&found, seed);
                 promises.go_on_from(found, node.backend.epoch());
@@ -297,15 +296,15 @@ fn power_cut_run(seed: u64) -> Seen {
                 u32::from(live(node, &mut chance, &mut promises, &mut marker, transactions));
             seen.moved += backend.stats().blocks_moved;
         }
-        if chance.one_in(3) {
+        if chance.below(3) == 0 {
             // The process was killed; what the kernel had not written yet is still to be lost.
             disk.restart();
         } else {
-            disk.power_on(&mut chance);
+            card::power_cut(&disk, chance.next_u64());
         }
     }
     disk.restart();
-    check_at_rest(&env, &promises, seed);
+    check_at_rest(&card::env(&disk, seed), &promises, seed);
     seen
 }
 
@@ -351,10 +350,10 @@ fn after_any_power_cut_the_state_is_one_that_was_promised() {
 }
 
 /// A cleanly closed database with a few pages in each tree, and what it holds.
-fn small_database(disk: &CardDisk) -> Contents {
-    let mut node = Node::open(&disk.env(1), Options::default()).unwrap();
+fn small_database(disk: &FaultDisk) -> Contents {
+    let mut node = Node::open(&card::env(disk, 1), Options::default()).unwrap();
     let mut contents = Contents::new();
-    let mut chance = Chance::new(1);
+    let mut chance = Random::new(1);
     for round in 0..6_u64 {
         // Some pages can be compressed, and some cannot.
         let mut value = |key: u64| match 40 + key as usize * 90 {
@@ -379,8 +378,8 @@ fn small_database(disk: &CardDisk) -> Contents {
 }
 
 /// Opens, reads everything and closes. What is wrong, if it is noticed.
-fn open_and_read(disk: &CardDisk) -> Result<Contents, String> {
-    let node = Node::open(&disk.env(2), Options::default())?;
+fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
+    let node = Node::open(&card::env(disk, 2), Options::default())?;
     let found = read_all(&node.database).map_err(|error| error.to_string())?;
     node.close().map_err(|error| error.to_string())?;
     Ok(found)
@@ -388,9 +387,9 @@ fn open_and_read(disk: &CardDisk) -> Result<Contents, String> {
 
 /// The workload of the failure tests. Stops at the first error; the promises tell what may be found
 /// then.
-fn work_until_error(disk: &CardDisk, promises: &mut Promises) -> Result<(), String> {
-    let mut node = Node::open(&disk.env(3), Options::default())?;
-    let mut chance = Chance::new(5);
+fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), String> {
+    let mut node = Node::open(&card::env(disk, 3), Options::default())?;
+    let mut chance = Random::new(5);
     let mut marker = 0;
     for round in 0..12 {
         let how = if round % 4 == 3 { Commit::QuickRepair } else { Commit::None };
@@ -429,28 +428,31 @@ fn work_until_error(disk: &CardDisk, promises: &mut Promises) -> Result<(), Stri
 
 #[test]
 fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
-    for kind in [io::ErrorKind::Other, io::ErrorKind::StorageFull] {
+    for kind in [disk::Failure::Eio, disk::Failure::Enospc] {
         for for_good in [false, true] {
             for power_cut in [false, true] {
                 let mut k = 0;
                 loop {
-                    let disk = CardDisk::default();
+                    let disk = card::new();
                     let mut promises = Promises::new(Contents::new());
-                    disk.fail_after(k, kind, for_good);
+                    card::fail_after(&disk, k, kind, for_good);
                     let result = work_until_error(&disk, &mut promises);
-                    let failed = disk.heal();
+                    let struck = disk.failed();
+                    let failed = struck.is_some();
+                    disk.heal();
                     // A write that was refused for lack of room is tried again, and so is a read,
                     // whatever the reason.
-                    let again = kind == io::ErrorKind::StorageFull || disk.has_failed_to_read();
+                    let again = kind == disk::Failure::Enospc
+                        || matches!(struck, Some(Operation::Read | Operation::ReadUncached));
                     let forgiven = again && !for_good;
                     assert!(result.is_err() == failed || forgiven, "operation {k}: {result:?}");
                     if !failed {
                         break;
                     }
                     if power_cut {
-                        disk.power_on(&mut Chance::new(k + 1));
+                        card::power_cut(&disk, k + 1);
                     }
-                    check_at_rest(&disk.env(4), &promises, k);
+                    check_at_rest(&card::env(&disk, 4), &promises, k);
                     k += 1;
                 }
                 assert!(k > 40, "only {k} operations");
@@ -461,13 +463,13 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
 
 #[test]
 fn full_card_is_told_from_other_failures() {
-    let disk = CardDisk::default();
-    let mut node = Node::open(&disk.env(1), Options::default()).unwrap();
+    let disk = card::new();
+    let mut node = Node::open(&card::env(&disk, 1), Options::default()).unwrap();
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![1]))]).unwrap();
     node.poll(10_000);
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![2]))]).unwrap();
     let last = node.backend.epoch();
-    disk.fail_after(0, io::ErrorKind::StorageFull, true);
+    card::fail_after(&disk, 0, disk::Failure::Enospc, true);
 
     assert!(node.poll(1_000).is_none(), "a full card is no failure");
     assert!(!node.is_durable(last));
@@ -477,7 +479,7 @@ fn full_card_is_told_from_other_failures() {
     assert!(node.is_durable(last));
 
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![3]))]).unwrap();
-    disk.fail_after(0, io::ErrorKind::StorageFull, true);
+    card::fail_after(&disk, 0, disk::Failure::Enospc, true);
     assert!(node.poll(1_000).is_none());
     let failure = node.close().unwrap_err();
     assert!(failure.is_full(), "{failure}");
@@ -486,12 +488,12 @@ fn full_card_is_told_from_other_failures() {
 
 #[test]
 fn stalled_card_delays_no_commit_and_no_read() {
-    let disk = CardDisk::default();
-    let mut node = Node::open(&disk.env(1), Options::default()).unwrap();
+    let disk = card::new();
+    let mut node = Node::open(&card::env(&disk, 1), Options::default()).unwrap();
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![1]))]).unwrap();
     node.poll(10_000);
-    disk.stall(true);
-    let barriers = disk.barriers();
+    let stall = card::stall(&disk);
+    let barriers = disk.counters(Path::new(PATH)).syncs;
 
     for round in 0..200_u64 {
         let how = if round % 20 == 0 { Commit::QuickRepair } else { Commit::None };
@@ -501,9 +503,9 @@ fn stalled_card_delays_no_commit_and_no_read() {
 
     let last = node.backend.epoch();
     assert_eq!(read_all(&node.database).unwrap().len(), 200);
-    assert_eq!(disk.barriers(), barriers);
+    assert_eq!(disk.counters(Path::new(PATH)).syncs, barriers);
     assert!(!node.is_durable(last));
-    disk.stall(false);
+    drop(stall);
     node.poll(100_000);
     assert!(node.is_durable(last));
     node.close().unwrap();
@@ -511,12 +513,12 @@ fn stalled_card_delays_no_commit_and_no_read() {
 
 #[test]
 fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     let options =
         Options { held_bytes_max: 1 << 20, epoch_bytes_max: 256 << 10, ..Options::default() };
-    let (backend, drain) = Backend::open(&disk.env(1), Path::new(PATH), options).unwrap();
+    let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
-    disk.stall(true);
+    let stall = card::stall(&disk);
 
     let writer = {
         let backend = backend.clone();
@@ -535,7 +537,7 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
     assert!(stats.held_bytes <= options.held_bytes_max, "{stats:?}");
     assert!(stats.held_bytes + 4096 > options.held_bytes_max, "{stats:?}");
 
-    disk.stall(false);
+    drop(stall);
     writer.join().unwrap();
     thread.join().unwrap().unwrap();
     assert!(backend.stats().held_bytes_peak <= options.held_bytes_max);
@@ -547,7 +549,7 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
 #[test]
 fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     const BLOCKS: u64 = 64;
-    let disk = CardDisk::default();
+    let disk = card::new();
     let options = Options {
         epoch_bytes_max: 128 << 10,
         eased_bytes: 160 << 10,
@@ -556,20 +558,20 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
         pause: std::time::Duration::ZERO,
         ..Options::default()
     };
-    let (backend, drain) = Backend::open(&disk.env(1), Path::new(PATH), options).unwrap();
+    let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let mut drain = Box::pin(drain.run());
     let mut context = Context::from_waker(Waker::noop());
     let mut eased = pin!(backend.eased());
     assert!(eased.as_mut().poll(&mut context).is_ready());
-    disk.stall(true);
+    let stall = card::stall(&disk);
     backend.set_len(BLOCKS * 4096).unwrap();
-    let page = Chance::new(1).noise(4096);
+    let page = Random::new(1).noise(4096);
     (0..BLOCKS).for_each(|block| backend.write(block * 4096, &page).unwrap());
     assert!(drain.as_mut().poll(&mut context).is_pending());
     let mut eased = pin!(backend.eased());
     assert!(eased.as_mut().poll(&mut context).is_pending());
 
-    disk.stall(false);
+    drop(stall);
     while eased.as_mut().poll(&mut context).is_pending() {
         assert!(drain.as_mut().poll(&mut context).is_pending());
     }
@@ -577,7 +579,7 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     let stats = backend.stats();
     assert_eq!(stats.held_bytes as u64, BLOCKS * 4096, "no epoch is through yet: {stats:?}");
     assert!(stats.data_bytes >= 96 << 10, "{stats:?}");
-    disk.fail_after(0, io::ErrorKind::Other, true);
+    card::fail_after(&disk, 0, disk::Failure::Eio, true);
     let mut eased = pin!(backend.eased());
     while drain.as_mut().poll(&mut context).is_pending() {}
     assert!(eased.as_mut().poll(&mut context).is_ready(), "waiting is no use any more");
@@ -588,9 +590,10 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
 #[test]
 fn blocks_from_everywhere_are_written_in_a_row() {
     let writes = |stride: u64| {
-        let disk = CardDisk::default();
+        let disk = card::new();
         let options = Options { pause: std::time::Duration::ZERO, ..Options::default() };
-        let (backend, drain) = Backend::open(&disk.env(1), Path::new(PATH), options).unwrap();
+        let (backend, drain) =
+            Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
         let mut drain = Box::pin(drain.run());
         backend.set_len(128 * stride * 4096).unwrap();
         (0..128).for_each(|n| backend.write(n * stride * 4096, &[7; 4096]).unwrap());
@@ -599,7 +602,7 @@ fn blocks_from_everywhere_are_written_in_a_row() {
         while 0 < backend.stats().held_bytes {
             assert!(drain.as_mut().poll(&mut context).is_pending());
         }
-        (disk.writes(), backend.stats().barriers)
+        (disk.counters(Path::new(PATH)).writes, backend.stats().barriers)
     };
     let scattered = writes(50);
     assert_eq!(scattered, writes(1));
@@ -608,12 +611,12 @@ fn blocks_from_everywhere_are_written_in_a_row() {
 
 #[test]
 fn waiting_writer_is_released_by_a_failure() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     let options =
         Options { held_bytes_max: 64 << 10, epoch_bytes_max: 32 << 10, ..Options::default() };
-    let (backend, drain) = Backend::open(&disk.env(1), Path::new(PATH), options).unwrap();
+    let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
-    disk.stall(true);
+    let stall = card::stall(&disk);
     let writer = {
         let backend = backend.clone();
         std::thread::spawn(move || {
@@ -626,8 +629,8 @@ fn waiting_writer_is_released_by_a_failure() {
         std::thread::yield_now();
     }
 
-    disk.fail_after(0, io::ErrorKind::Other, true);
-    disk.stall(false);
+    card::fail_after(&disk, 0, disk::Failure::Eio, true);
+    drop(stall);
 
     let error = writer.join().unwrap().unwrap_err();
     let failure = error.get_ref().unwrap().downcast_ref::<Failure>().unwrap();
@@ -638,9 +641,16 @@ fn waiting_writer_is_released_by_a_failure() {
 
 #[test]
 fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
-    let disk = CardDisk::default();
-    let (backend, drain) =
-        Backend::open(&disk.env(1), Path::new(PATH), Options::default()).unwrap();
+    let disk = card::new();
+    let before_read = Arc::new(Mutex::new(None::<Box<dyn FnOnce() + Send>>));
+    let planned = Arc::clone(&before_read);
+    let watched = Watched::new(disk.clone(), move |operation, _| {
+        let event = planned.lock().unwrap().take_if(|_| operation == Operation::Read);
+        event.into_iter().for_each(|event| event());
+        Ok(())
+    });
+    let env = Env { disk: Arc::new(watched), ..card::env(&disk, 1) };
+    let (backend, drain) = Backend::open(&env, Path::new(PATH), Options::default()).unwrap();
     let drain = Arc::new(Mutex::new(Box::pin(drain.run())));
     let write = {
         let (backend, drain) = (backend.clone(), drain.clone());
@@ -655,7 +665,7 @@ fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
     };
     // Its place is used again only after some zones.
     (0..100).for_each(&write);
-    disk.before_next_read(move || (100..=255).for_each(write));
+    *before_read.lock().unwrap() = Some(Box::new(move || (100..=255).for_each(write)));
 
     let mut bytes = vec![0; 4096];
     backend.read(4096, &mut bytes).unwrap();
@@ -667,9 +677,9 @@ fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
 #[test]
 fn blocks_rewritten_and_drained_while_they_are_read_are_read_whole() {
     const BLOCKS: u64 = 8;
-    let disk = CardDisk::default();
+    let disk = card::new();
     let options = Options { epoch_bytes_max: 8 << 10, ..Options::default() };
-    let (backend, drain) = Backend::open(&disk.env(1), Path::new(PATH), options).unwrap();
+    let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
     backend.set_len(BLOCKS * 4096).unwrap();
     let done = Arc::new(AtomicBool::new(false));
@@ -700,15 +710,15 @@ fn blocks_rewritten_and_drained_while_they_are_read_are_read_whole() {
 
 #[test]
 fn database_dropped_over_a_threaded_drain_is_durable_when_drop_returns() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     let (backend, drain) =
-        Backend::open(&disk.env(1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 1), Path::new(PATH), Options::default()).unwrap();
     let thread = drain.spawn_thread().unwrap();
     let database = redb_over(backend).unwrap();
     commit(&database, Commit::None, &[(4, Some(vec![4; 100]))]).unwrap();
     drop(database);
 
-    disk.power_on(&mut Chance::new(3));
+    card::power_cut(&disk, 3);
 
     assert_eq!(open_and_read(&disk).unwrap(), Contents::from([(4, vec![4; 100])]));
     thread.join().unwrap().unwrap();
@@ -716,9 +726,9 @@ fn database_dropped_over_a_threaded_drain_is_durable_when_drop_returns() {
 
 #[test]
 fn dropped_drain_is_reported_to_whoever_waits() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     let (backend, drain) =
-        Backend::open(&disk.env(1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 1), Path::new(PATH), Options::default()).unwrap();
     backend.set_len(4096).unwrap();
     backend.write(0, &[1; 4096]).unwrap();
     backend.sync_data().unwrap();
@@ -733,12 +743,12 @@ fn dropped_drain_is_reported_to_whoever_waits() {
 
 #[test]
 fn file_cut_short_is_refused_or_was_not_needed_to_its_end() {
-    let master = CardDisk::default();
+    let master = card::new();
     let contents = small_database(&master);
-    let len = master.edit(Path::new(PATH), |bytes| bytes.len());
+    let len = master.content(Path::new(PATH)).unwrap().len();
     let mut refused = 0;
     for cut in (4096..len).step_by(1_777) {
-        let disk = master.copy();
+        let disk = master.fork();
         disk.edit(Path::new(PATH), |bytes| bytes.truncate(cut));
         match open_and_read(&disk) {
             Ok(found) => assert_eq!(found, contents, "cut at {cut}"),
@@ -753,26 +763,26 @@ fn file_cut_short_is_refused_or_was_not_needed_to_its_end() {
 
 #[test]
 fn installed_database_replaces_another_one_at_any_power_cut() {
-    let master = CardDisk::default();
+    let master = card::new();
     let old = small_database(&master);
     let (from, to) = (Path::new("db/new.redb"), Path::new(PATH));
     let new = Contents::from([(1, vec![1; 1])]);
     {
-        let env = master.env(9);
+        let env = card::env(&master, 9);
         let (backend, drain) = Backend::open(&env, from, Options::default()).unwrap();
         let database = redb_over(backend).unwrap();
         commit(&database, Commit::QuickRepair, &[(1, Some(vec![1; 1]))]).unwrap();
         drop(database);
         finish(Box::pin(drain.run())).unwrap();
     }
-    master.settle();
+    master.power_cut(|_| Fate::KEPT);
     let mut seen = [0, 0];
     for cut in 0..8 {
         for seed in 0..4 {
-            let disk = master.copy();
-            disk.cut_after(cut);
-            let done = backend::install(&disk.env(1), from, to).is_ok();
-            disk.power_on(&mut Chance::new(seed));
+            let disk = master.fork();
+            card::fail_after(&disk, cut, disk::Failure::PowerLoss, true);
+            let done = backend::install(&card::env(&disk, 1), from, to).is_ok();
+            card::power_cut(&disk, seed);
             let found = open_and_read(&disk).unwrap();
             assert!(found == new || (found == old && !done), "cut {cut}: {found:?}");
             seen[usize::from(found == new)] += 1;
@@ -783,13 +793,13 @@ fn installed_database_replaces_another_one_at_any_power_cut() {
 
 #[test]
 fn removed_database_leaves_nothing() {
-    let disk = CardDisk::default();
+    let disk = card::new();
     small_database(&disk);
-    backend::remove(&disk.env(1), Path::new(PATH)).unwrap();
+    backend::remove(&card::env(&disk, 1), Path::new(PATH)).unwrap();
     assert!(disk.list(Path::new("db")).unwrap().is_empty());
 }
 
-/// What redb does on its own: a barrier is a barrier.
+/// What redb does on its own: an fsync is an fsync.
 #[derive(Debug)]
 struct Plain(Arc<dyn DiskFile>);
 
@@ -827,10 +837,10 @@ impl StorageBackend for Plain {
     }
 }
 
-/// Checkpoints of an idle cluster: a few hundred small overwrites each. (bytes, barriers) per
+/// Checkpoints of an idle cluster: a few hundred small overwrites each. (bytes, fsyncs) per
 /// checkpoint.
 fn idle_checkpoints(
-    disk: &CardDisk,
+    disk: &FaultDisk,
     database: &Database,
     mut drain: impl FnMut(),
     megabytes: u64,
@@ -843,8 +853,9 @@ fn idle_checkpoints(
     commit(database, Commit::QuickRepair, &[]).unwrap();
     drain();
     const CHECKPOINTS: u64 = 40;
-    let (bytes, barriers) = (disk.written(), disk.barriers());
-    let mut chance = Chance::new(11);
+    let (bytes, barriers) =
+        (disk.counters(Path::new(PATH)).bytes_written, disk.counters(Path::new(PATH)).syncs);
+    let mut chance = Random::new(11);
     for round in 0..CHECKPOINTS {
         for _ in 0..40 {
             let key = chance.below(megabytes * 256);
@@ -853,22 +864,25 @@ fn idle_checkpoints(
         commit(database, Commit::QuickRepair, &[]).unwrap();
         drain();
     }
-    ((disk.written() - bytes) / CHECKPOINTS, (disk.barriers() - barriers) / CHECKPOINTS)
+    (
+        (disk.counters(Path::new(PATH)).bytes_written - bytes) / CHECKPOINTS,
+        (disk.counters(Path::new(PATH)).syncs - barriers) / CHECKPOINTS,
+    )
 }
 
 /// `STATE_CRASH_MIB=100` measures a database of that size.
 #[test]
 fn map_adds_little_to_what_a_checkpoint_writes() {
     let megabytes = number_from_environment("STATE_CRASH_MIB", 16);
-    let plain_disk = CardDisk::default();
-    let plain = redb_over(Plain::create(&plain_disk.env(1), Path::new(PATH))).unwrap();
+    let plain_disk = card::new();
+    let plain = redb_over(Plain::create(&card::env(&plain_disk, 1), Path::new(PATH))).unwrap();
     let (plain_bytes, plain_barriers) = idle_checkpoints(&plain_disk, &plain, || (), megabytes);
 
-    let disk = CardDisk::default();
-    // Without the barriers that let the log have its turn; these have their own test.
+    let disk = card::new();
+    // Without the fsyncs that let the log have its turn; these have their own test.
     let options =
         Options { held_bytes_max: usize::MAX, burst_bytes: usize::MAX, ..Options::default() };
-    let Node { database, backend, mut drain } = Node::open(&disk.env(1), options).unwrap();
+    let Node { database, backend, mut drain } = Node::open(&card::env(&disk, 1), options).unwrap();
     let poll = || {
         let mut context = Context::from_waker(Waker::noop());
         while backend.stats().held_bytes != 0 {

@@ -47,7 +47,7 @@ impl ManualClock {
         }
     }
 
-    /// Moves time to the next instant somebody sleeps until. False if nobody sleeps.
+    /// Moves time to the next instant at which a sleep ends. False if no task sleeps.
     pub fn advance_to_next(&self) -> bool {
         let next = {
             let mut time = self.lock();

@@ -3,9 +3,9 @@
 //! # Shape
 //!
 //! Every file has two contents: what a reader sees (the page cache) and what survives a power cut.
-//! A write changes the first and waits; a barrier moves what waits into the second. Names behave
-//! the same way, with [`Disk::sync_dir`] as their barrier. [`FaultDisk::power_cut`] decides sector
-//! by sector what of the waiting writes reached the card.
+//! A write changes the first and waits; an fsync moves what waits into the second. Names behave the
+//! same way, with [`Disk::sync_dir`] as their fsync. [`FaultDisk::power_cut`] decides sector by
+//! sector what of the waiting writes reached the card.
 //!
 //! # What is modelled
 //!
@@ -14,9 +14,9 @@
 //! - Names that were created, renamed or removed and not synced: lost, or kept.
 //! - The n-th operation, of any kind or of some kinds, failing once or for good: EIO, ENOSPC, a
 //!   short write.
-//! - A failed barrier leaves the page cache "clean": readers see the data, a later barrier does not
+//! - A failed fsync leaves the page cache "clean": readers see the data, a later fsync does not
 //!   write it.
-//! - Barriers that lie; barriers that take time; a full card; bit flips, on the card or in the page
+//! - fsyncs that lie; fsyncs that take time; a full card; bit flips, on the card or in the page
 //!   cache only; blocks that cannot be read until they are written again; restarts without a power
 //!   cut, after which old handles are dead.
 //!
@@ -28,14 +28,16 @@
 mod file;
 mod world;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 
 use super::chance::Random;
-use crate::env::{BoxFuture, Disk, DiskFile, Open};
+use crate::env::{BoxFuture, Disk, DiskFile, Env, Open, host};
 use file::FaultFile;
 use world::{Node, World};
 
@@ -72,7 +74,7 @@ pub enum Operation {
 /// How an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// Input/output error. A barrier that fails so drops what it should have written.
+    /// Input/output error. An fsync that fails so drops what it should have written.
     Eio,
     /// No space left on device.
     Enospc,
@@ -120,7 +122,7 @@ pub const fn changes(operation: Operation) -> bool {
     )
 }
 
-/// A piece of a write, or a change of a name, that no barrier has covered.
+/// A piece of a write, or a change of a name, that no fsync has covered.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsynced<'a> {
     /// The file.
@@ -200,14 +202,26 @@ pub struct FileCounters {
     pub writes: u64,
     /// Their bytes.
     pub bytes_written: u64,
-    /// Barriers that returned success.
+    /// fsyncs that returned success.
     pub syncs: u64,
     /// Changes of length by [`DiskFile::set_len`], and writes behind the end.
     pub growths: u64,
 }
 
-/// Called with a file's path when a barrier starts; the barrier waits for what it returns.
+/// Called with a file's path when an fsync starts; the fsync waits for what it returns.
 pub type SyncDelay = Arc<dyn Fn(&Path) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// Takes so many polls, as a [`SyncDelay`] does in which other tasks run, or the test cuts.
+pub fn polls(mut left: u32) -> BoxFuture<'static, ()> {
+    Box::pin(std::future::poll_fn(move |context| {
+        if left == 0 {
+            return Poll::Ready(());
+        }
+        left -= 1;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }))
+}
 
 /// The file system. Clones share it.
 #[derive(Clone)]
@@ -236,6 +250,27 @@ impl FaultDisk {
         let disk = Self::new();
         disk.lock().make_dir_durable(dir);
         disk
+    }
+
+    /// The same with so much room, which is taken as ext4 takes it: block by block as they are
+    /// written, and none for a length alone.
+    pub fn sparse(dir: &Path, bytes: u64) -> Self {
+        let disk = Self::with_dir(dir);
+        disk.lock().sparse = true;
+        disk.set_capacity(bytes);
+        disk
+    }
+
+    /// A file system with these files, durable.
+    pub fn with_files(files: &BTreeMap<PathBuf, Vec<u8>>) -> Self {
+        let disk = Self::new();
+        files.iter().for_each(|(path, bytes)| disk.lock().make_file_durable(path, bytes));
+        disk
+    }
+
+    /// This disk, with the host's clock and randomness.
+    pub fn env(&self) -> Env {
+        Env { disk: Arc::new(self.clone()), ..host::env() }
     }
 
     /// A copy that changes independently: the same contents, durable and not; no faults, counters
@@ -277,7 +312,12 @@ impl FaultDisk {
 
     /// Whether the fault that was set has struck.
     pub fn has_failed(&self) -> bool {
-        self.lock().has_failed()
+        self.failed().is_some()
+    }
+
+    /// The first operation that it struck.
+    pub fn failed(&self) -> Option<Operation> {
+        self.lock().failed
     }
 
     /// Operations of these kinds so far.
@@ -285,12 +325,12 @@ impl FaultDisk {
         self.lock().operations(only)
     }
 
-    /// Barriers return success and do nothing, or work again.
+    /// fsyncs return success and do nothing, or work again.
     pub fn set_lying(&self, lying: bool) {
         self.lock().lying = lying;
     }
 
-    /// Barriers take time.
+    /// fsyncs take time.
     pub fn set_sync_delay(&self, delay: Option<SyncDelay>) {
         self.lock().sync_delay = delay;
     }
@@ -298,6 +338,12 @@ impl FaultDisk {
     /// Bytes that all files together may have.
     pub fn set_capacity(&self, bytes: u64) {
         self.lock().capacity = bytes;
+    }
+
+    /// Another program takes room or gives it back, so that this much is left.
+    pub fn set_free(&self, bytes: u64) {
+        let mut world = self.lock();
+        world.capacity = (world.used_bytes() + bytes).max(1);
     }
 
     /// What was done to a file since the disk was made.
@@ -340,7 +386,7 @@ impl FaultDisk {
         self.lock().broken.push((path.to_owned(), blocks));
     }
 
-    /// Puts bytes into a file behind everybody's back, on the card and in the page cache.
+    /// Puts bytes into a file unnoticed, on the card and in the page cache.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) {
         let mut world = self.lock();
         let Some(inode) = world.file_mut(path) else {
@@ -349,7 +395,25 @@ impl FaultDisk {
         inode.change(offset, |old| old[..bytes.len()].copy_from_slice(bytes));
     }
 
-    /// Bytes of writes that no barrier has covered.
+    /// Changes a file in any way, on the card and in the page cache.
+    pub fn edit(&self, path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
+        let mut world = self.lock();
+        let Some(inode) = world.file_mut(path) else {
+            panic!("no file {} to edit", path.display());
+        };
+        edit(Arc::make_mut(&mut inode.current));
+        inode.durable = Arc::clone(&inode.current);
+    }
+
+    /// What a reader sees in all files.
+    pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        self.files()
+            .into_iter()
+            .filter_map(|path| Some((path.clone(), self.content(&path)?)))
+            .collect()
+    }
+
+    /// Bytes of writes that no fsync has covered.
     pub fn unsynced_bytes(&self) -> usize {
         self.lock().unsynced_bytes()
     }

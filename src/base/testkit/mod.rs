@@ -1,5 +1,5 @@
-//! The world as tests need it: a disk that tears, fails and lies, a clock that stands still, chance
-//! from a seed.
+//! The world as tests need it: a disk that tears, fails and lies, a clock that stands still, random
+//! numbers from a seed.
 //!
 //! Only tests, benches and fuzz targets see this module (feature `testkit`). Every double
 //! implements a trait of [`crate::env`], so the code under test is the code that ships.
@@ -7,6 +7,7 @@
 mod chance;
 mod clock;
 pub mod disk;
+mod watched;
 
 pub mod rerun;
 
@@ -18,8 +19,9 @@ use crate::env::Env;
 pub use chance::{Random, SeededEntropy};
 pub use clock::ManualClock;
 pub use disk::FaultDisk;
+pub use watched::Watched;
 
-/// A world made of this disk, this clock, and chance from this seed.
+/// A world made of this disk, this clock, and randomness from this seed.
 pub fn env(disk: &FaultDisk, clock: &ManualClock, seed: u64) -> Env {
     Env {
         disk: Arc::new(disk.clone()),

@@ -10,7 +10,6 @@ use futures_util::FutureExt;
 use redb::ReadableTable;
 
 use super::format::Position;
-use super::memory_disk::MemoryDisk;
 use super::tests::wait;
 use super::*;
 use k3s_server_base::env::{Disk, Env, host};
@@ -100,7 +99,7 @@ fn bit_flipped_on_a_resting_card_is_reported_once_with_its_place() {
 #[tokio::test]
 async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     let disk = FaultDisk::with_dir(Path::new("/db"));
-    let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
+    let env = disk.env();
     let path = Path::new("/db/state.redb");
     let open = || Store::open(&env, path, &options(DrainOn::Task)).unwrap();
     let store = open();
@@ -134,7 +133,7 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
 #[tokio::test]
 async fn record_that_makes_no_sense_is_reported_by_readers_and_by_the_writer() {
     for by_writer in [false, true] {
-        let disk = MemoryDisk::new(64 * MIB);
+        let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
         let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
         put(&store, "a", b"1");
         let failed = store.failed();
@@ -162,7 +161,7 @@ async fn record_that_makes_no_sense_is_reported_by_readers_and_by_the_writer() {
 
 #[tokio::test]
 async fn damage_in_a_replaced_file_concerns_only_its_readers() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
     let failed = store.failed();
@@ -188,7 +187,7 @@ async fn damage_in_a_replaced_file_concerns_only_its_readers() {
 
 #[tokio::test]
 async fn failure_of_the_new_file_is_told_to_who_asked_before_the_replacement() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
     let failed = store.failed();
@@ -211,8 +210,8 @@ fn open_and_read(env: &Env) -> Result<Everything, StoreError> {
 }
 
 /// A small store with all kinds of records, closed cleanly.
-async fn small_state() -> MemoryDisk {
-    let disk = MemoryDisk::new(64 * MIB);
+async fn small_state() -> FaultDisk {
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     let lease = LeaseRecord { id: LeaseId::new(7), ttl_secs: 60, remaining_secs: 0 };
     store
@@ -246,12 +245,12 @@ fn bits(bytes: &[u8]) -> Vec<usize> {
 #[tokio::test]
 async fn no_flipped_bit_of_any_file_is_served() {
     let pristine = small_state().await;
-    let expected = open_and_read(&pristine.copy().env()).unwrap();
+    let expected = open_and_read(&pristine.fork().env()).unwrap();
     let (mut flips, mut refused) = (0_u32, 0_u32);
     for name in pristine.list(Path::new("db")).unwrap() {
-        for bit in bits(&pristine.bytes(&name)) {
-            let disk = pristine.copy();
-            disk.flip(&name, bit);
+        for bit in bits(&pristine.content(&name).unwrap()) {
+            let disk = pristine.fork();
+            disk.flip(&name, bit as u64 / 8, (bit % 8).try_into().unwrap());
             let env = disk.env();
             let found = std::panic::catch_unwind(AssertUnwindSafe(|| open_and_read(&env)));
             let what = format!("bit {bit} of {}", name.display());

@@ -9,10 +9,11 @@ use redb::StorageBackend;
 
 use super::backend::{self, Backend};
 use super::ballast::{Ballast, Sizes, Space, SpaceGuard};
-use super::memory_disk::MemoryDisk;
 use super::tests::wait;
 use super::*;
 use k3s_server_base::env::{Disk, Env};
+use k3s_server_base::testkit::FaultDisk;
+use k3s_server_base::testkit::disk::{self, Operation};
 
 const MIB: u64 = 1 << 20;
 const SIZES: Sizes = Sizes { ballast: 2 * MIB, low: MIB, enough: 3 * MIB };
@@ -68,7 +69,7 @@ async fn wait_until(what: &str, done: impl Fn() -> bool) {
 
 #[tokio::test(start_paused = true)]
 async fn card_that_fills_up_is_survived_without_a_restart() {
-    let disk = MemoryDisk::new(12 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 12 * MIB);
     let env = disk.env();
     let guard = SpaceGuard::open(&env, ballast(), SIZES).unwrap();
     let space = guard.space();
@@ -115,7 +116,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn starving_store_serves_and_holds_writes_until_there_is_room() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
     let failed = store.failed();
@@ -132,29 +133,30 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
     put(&store, 200);
     assert_eq!(count(&store), 300);
     // Power cut now: the last checkpoint is there.
-    assert_eq!(count(&open(&disk.copy().env())), 100);
+    assert_eq!(count(&open(&disk.fork().env())), 100);
 
     disk.set_free(64 * MIB);
     store.room_made();
     store.starved().wait_for(|starved| !starved).await.unwrap();
     assert!(!store.is_short_of_room());
     durable(&store).await.unwrap();
-    assert_eq!(count(&open(&disk.copy().env())), 300);
+    assert_eq!(count(&open(&disk.fork().env())), 300);
     assert_eq!(failed.now_or_never().map(|failure| failure.to_string()), None);
 }
 
-/// Giving the ballast back takes a barrier, and a full card takes its time for that. Puts used to
-/// be admitted meanwhile and then waited in vain.
+/// Giving the ballast back takes an fsync, and a full card takes its time for that. Puts used to be
+/// admitted meanwhile and then waited in vain.
 #[tokio::test(start_paused = true)]
 async fn puts_end_before_the_ballast_is_given_back() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let mut file = Ballast::open(&env, ballast(), SIZES.ballast).unwrap();
     file.extend(usize::MAX).await.unwrap();
     let guard = SpaceGuard::open(&env, ballast(), SIZES).unwrap();
     let store = open(&env);
     disk.set_free(0);
-    disk.fail_removals();
+    let only = |operation| operation == Operation::Remove;
+    disk.fail(disk::Fault { only, ..disk::Fault::for_good(1, disk::Failure::Eio) });
 
     let watching = tokio::spawn(guard.run(store.clone()));
     wait_until("puts end", || store.is_short_of_room()).await;
@@ -165,7 +167,7 @@ async fn puts_end_before_the_ballast_is_given_back() {
 
 #[tokio::test(start_paused = true)]
 async fn room_is_noticed_without_being_told() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = open(&disk.env());
     durable(&store).await.unwrap();
     disk.set_free(0);
@@ -181,7 +183,7 @@ async fn room_is_noticed_without_being_told() {
 
 #[tokio::test(start_paused = true)]
 async fn closing_on_a_full_card_does_not_wait_for_room() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
     put(&store, 0);
@@ -200,7 +202,7 @@ async fn closing_on_a_full_card_does_not_wait_for_room() {
 
 #[tokio::test(start_paused = true)]
 async fn defragmentation_without_room_changes_nothing() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
     let failed = store.failed();
@@ -222,7 +224,7 @@ async fn defragmentation_without_room_changes_nothing() {
 
 #[test]
 fn start_on_a_full_card_gives_the_ballast_back_first() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let mut file = Ballast::open(&env, ballast(), SIZES.ballast).unwrap();
     wait(file.extend(usize::MAX)).unwrap();
@@ -236,7 +238,7 @@ fn start_on_a_full_card_gives_the_ballast_back_first() {
 
 #[test]
 fn ballast_that_does_not_fit_leaves_nothing_behind() {
-    let disk = MemoryDisk::new(MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), MIB);
     let env = disk.env();
     let mut file = Ballast::open(&env, ballast(), SIZES.ballast).unwrap();
 
@@ -250,7 +252,7 @@ fn ballast_that_does_not_fit_leaves_nothing_behind() {
 /// The bound on memory is the only place where a full card ends the store.
 #[test]
 fn full_card_is_a_failure_once_the_memory_for_writes_is_used_up() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let options = backend::Options {
         held_bytes_max: 64 << 10,
         epoch_bytes_max: 32 << 10,

@@ -56,8 +56,6 @@ mod fault_tests;
 #[cfg(test)]
 mod full_tests;
 #[cfg(test)]
-mod memory_disk;
-#[cfg(test)]
 mod replacement_tests;
 #[cfg(test)]
 mod tests;

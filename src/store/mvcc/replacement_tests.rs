@@ -7,14 +7,14 @@ use redb::StorageBackend;
 
 use super::backend::{self, Backend};
 use super::damage_tests::{MIB, options, put, state};
-use super::memory_disk::MemoryDisk;
 use super::*;
 use k3s_server_base::env::Disk;
+use k3s_server_base::testkit::FaultDisk;
 
 /// The old engine still has writes to do after its name was given to another file.
 #[test]
 fn file_that_was_replaced_is_never_written_under_its_old_name() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let open = |path: &Path| {
         let (backend, drain) = Backend::open(&env, path, backend::Options::default()).unwrap();
@@ -36,7 +36,7 @@ fn file_that_was_replaced_is_never_written_under_its_old_name() {
     backend::install(&env, incoming, &state()).unwrap();
     let files = || {
         let names = disk.list(Path::new("db")).unwrap();
-        names.into_iter().map(|name| (disk.bytes(&name), name)).collect::<Vec<_>>()
+        names.into_iter().map(|name| (disk.content(&name).unwrap(), name)).collect::<Vec<_>>()
     };
     let installed = files();
 
@@ -51,7 +51,7 @@ fn file_that_was_replaced_is_never_written_under_its_old_name() {
 
 #[tokio::test]
 async fn write_that_overtakes_a_replacement_is_not_lost() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
     let mut stream = Vec::new();
@@ -76,7 +76,7 @@ async fn write_that_overtakes_a_replacement_is_not_lost() {
 
 #[tokio::test]
 async fn two_replacements_at_once_take_turns() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
 
@@ -89,7 +89,7 @@ async fn two_replacements_at_once_take_turns() {
 
 #[tokio::test]
 async fn close_waits_for_readers_but_not_with_their_data() {
-    let disk = MemoryDisk::new(64 * MIB);
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
     let reader = store.read().unwrap();
@@ -107,7 +107,7 @@ async fn close_waits_for_readers_but_not_with_their_data() {
     assert!(!closing.is_finished(), "closed under a reader");
     assert!(matches!(store.write(|_| Ok(())), Err(StoreError::Closed)));
     assert_eq!(reader.get(b"a", None).unwrap().unwrap().value, "1");
-    let image = Store::open(&disk.copy().env(), &state(), &options(DrainOn::Task)).unwrap();
+    let image = Store::open(&disk.fork().env(), &state(), &options(DrainOn::Task)).unwrap();
     assert!(image.read().unwrap().get(b"a", None).unwrap().is_some());
     drop(reader);
     closing.await.unwrap().unwrap();

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use k3s_server::env::{Disk, Open};
 use k3s_server::etcd_file::bolt::{FileWriter, Plan, ReadError, Reader};
-
-use super::memory::MemoryDisk;
+use k3s_server::testkit::FaultDisk;
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let file = |keys: u64, value_bytes: usize| {
@@ -31,7 +30,7 @@ pub fn run(input: &[u8]) {
 
 fn walk(input: &[u8]) -> Result<(), ReadError> {
     let path = Path::new("db");
-    let disk = MemoryDisk::of(&[(PathBuf::from(path), input.to_vec())].into());
+    let disk = FaultDisk::with_files(&[(PathBuf::from(path), input.to_vec())].into());
     let file = disk.open(path, Open::Read).expect("a file that is there");
     let reader = Reader::open(file)?;
     for name in reader.bucket_names()? {

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 
 use k3s_server::identity::FILE;
 use k3s_server::identity::{Identity, Phase};
+use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, NodeId};
 
-use super::memory::MemoryDisk;
+use super::memory::env;
 
 pub const DICTIONARY: &[&[u8]] = &[
     b"\"format\": 1",
@@ -48,20 +49,20 @@ fn path() -> PathBuf {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let disk = MemoryDisk::default();
-    wait(WRITTEN.store(&disk.env(), Path::new("db"))).unwrap();
-    vec![disk.files()[&path()].clone(), FORMAT_1.to_vec()]
+    let disk = FaultDisk::with_dir(Path::new("db"));
+    wait(WRITTEN.store(&env(&disk), Path::new("db"))).unwrap();
+    vec![disk.contents()[&path()].clone(), FORMAT_1.to_vec()]
 }
 
 /// Whatever is accepted has ids that were written together.
 pub fn run(input: &[u8]) {
-    let disk = MemoryDisk::of(&[(path(), input.to_vec())].into());
-    match Identity::load(&disk.env(), Path::new("db")) {
+    let disk = FaultDisk::with_files(&[(path(), input.to_vec())].into());
+    match Identity::load(&env(&disk), Path::new("db")) {
         Ok(found) => {
             let found = found.expect("the file is there");
-            let again = MemoryDisk::default();
-            wait(found.store(&again.env(), Path::new("db"))).unwrap();
-            let loaded = Identity::load(&again.env(), Path::new("db")).unwrap();
+            let again = FaultDisk::with_dir(Path::new("db"));
+            wait(found.store(&env(&again), Path::new("db"))).unwrap();
+            let loaded = Identity::load(&env(&again), Path::new("db")).unwrap();
             assert_eq!(loaded, Some(found));
         }
         Err(error) => assert!(error.to_string().contains(FILE), "no file in {error}"),

@@ -43,7 +43,7 @@ pub fn run(input: &[u8]) {
     let (theirs, reply, confirmation) = (piece(), piece(), piece());
     let password = Token::parse("a-password-nobody-has").unwrap().password;
     let entropy = SeededEntropy::new(ENTROPY_SEED);
-    // Chance that the input cannot know.
+    // Randomness that the input cannot know.
     entropy.next_u64();
     if let Ok((session, _)) = pake::answer(&entropy, &password, &context(), &theirs) {
         assert!(session.confirm(&confirmation).is_err(), "let in without the password");

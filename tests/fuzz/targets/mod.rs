@@ -1,4 +1,5 @@
-//! What is fuzzed: everything that reads bytes which somebody else wrote. Shared with `fuzz/` by `#[path]`.
+//! What is fuzzed: everything that reads bytes which another program wrote. Shared with `fuzz/` by
+//! `#[path]`.
 //!
 //! A target takes any bytes and returns; it panics only when a promise of the code under test is broken. Where a
 //! checksum would turn away every mutation at the door, the first byte of the input says whether the target puts

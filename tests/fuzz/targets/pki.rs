@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use k3s_server::pki::{Identity, Names, Owner, Pki, Port};
+use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, NodeId};
 use rustls::pki_types::CertificateDer;
 
-use super::memory::{Files, MemoryDisk};
+use super::memory::{Files, env};
 use super::{Input, put_piece};
 
 pub const DICTIONARY: &[&[u8]] = &[
@@ -36,13 +37,13 @@ const OWNER: Owner = Owner { cluster: ClusterId::new(0xc1), node: NodeId::new(0x
 /// Keys are new in every run: the authors would rather not have private keys in the repository.
 pub fn seeds() -> Vec<Vec<u8>> {
     let made = |owner: Owner| {
-        let disk = MemoryDisk::default();
-        wait(Pki::establish(&disk.env(), Path::new(DIR), owner, &Names::loopback())).unwrap();
-        disk.files()
+        let disk = FaultDisk::new();
+        wait(Pki::establish(&env(&disk), Path::new(DIR), owner, &Names::loopback())).unwrap();
+        disk.contents()
     };
     let own = made(OWNER);
     let other = made(Owner { node: NodeId::new(0xcd), ..OWNER });
-    // Only the authority: the others are made.
+    // Only the CA: the others are made.
     let authority: Files =
         own.iter().filter(|(path, _)| path.starts_with("tls/ca.crt")).map(clone).collect();
     let without_signer: Files =
@@ -88,8 +89,8 @@ pub fn run(input: &[u8]) {
         }
         before.insert(Path::new(DIR).join(name), bytes);
     }
-    let disk = MemoryDisk::of(&before);
-    match wait(Pki::establish(&disk.env(), Path::new(DIR), OWNER, &Names::loopback())) {
+    let disk = FaultDisk::with_files(&before);
+    match wait(Pki::establish(&env(&disk), Path::new(DIR), OWNER, &Names::loopback())) {
         Ok((pki, _)) => {
             for port in [Port::Clients, Port::Peers] {
                 pki.accept(port).expect("certificates that were established");
@@ -98,7 +99,7 @@ pub fn run(input: &[u8]) {
         Err(error) => {
             assert!(error.to_string().contains("tls/"), "no file in: {error}");
             assert!(!error.remedy().is_empty());
-            let after = disk.files();
+            let after = disk.contents();
             for path in before.keys().filter(|path| path.extension().is_none_or(|e| e != "tmp")) {
                 assert!(after.contains_key(path), "{} is gone after: {error}", path.display());
             }

@@ -10,12 +10,13 @@ use k3s_server::command::{Command, Encoded};
 use k3s_server::etcd::validate;
 use k3s_server::mvcc::{DrainOn, KeyRange, Options, StateHash, Store, View};
 use k3s_server::proto::{etcdserverpb as pb, node, v3electionpb as election, v3lockpb as lock};
+use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{LogId, LogIndex, NodeId, Term};
 use k3s_server::watch::Create;
 use prost::Message;
 
-use super::memory::MemoryDisk;
+use super::memory::env;
 use super::{Input, put_piece};
 
 /// More requests than this are not looked at.
@@ -308,8 +309,8 @@ fn check(request: &Request) {
 /// Applies through the bytes of the log, as a node does.
 fn apply_all(requests: &[Request]) -> StateHash {
     let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
-    let disk = MemoryDisk::default();
-    let store = Store::open(&disk.env(), Path::new("state.redb"), &options).unwrap();
+    let disk = FaultDisk::new();
+    let store = Store::open(&env(&disk), Path::new("state.redb"), &options).unwrap();
     let mut index = LogIndex::new(1);
     for request in requests {
         match request {

@@ -9,11 +9,12 @@ use k3s_server::apply;
 use k3s_server::command::Command;
 use k3s_server::mvcc::{DrainOn, KeyRange, Options, Store, StoreError, View};
 use k3s_server::proto::etcdserverpb as pb;
+use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{LogId, LogIndex, NodeId, Revision, Term};
 use sha2::{Digest, Sha256};
 
-use super::memory::MemoryDisk;
+use super::memory::env;
 use super::{Input, put_piece};
 
 const RECORDS: u8 = 0;
@@ -26,9 +27,9 @@ fn options() -> Options {
 }
 
 fn dumped(commands: &[Command]) -> Vec<u8> {
-    let disk = MemoryDisk::default();
+    let disk = FaultDisk::new();
     wait(async {
-        let store = Store::open(&disk.env(), Path::new("state.redb"), &options()).unwrap();
+        let store = Store::open(&env(&disk), Path::new("state.redb"), &options()).unwrap();
         for (index, command) in (1..).zip(commands) {
             let id =
                 LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
@@ -152,10 +153,10 @@ pub fn run(input: &[u8]) {
         RECORDS => stream_of(input),
         _ => input.0.to_vec(),
     };
-    let disk = MemoryDisk::default();
+    let disk = FaultDisk::new();
     wait(async {
         let path = Path::new("state.redb");
-        let loaded = Store::load_from(&disk.env(), path, &options(), &mut stream.as_slice()).await;
+        let loaded = Store::load_from(&env(&disk), path, &options(), &mut stream.as_slice()).await;
         match loaded {
             Ok(store) => {
                 let mut again = Vec::new();
@@ -165,7 +166,7 @@ pub fn run(input: &[u8]) {
             }
             Err(error) => {
                 assert!(!error.to_string().is_empty());
-                assert!(disk.files().is_empty() || !disk.files().contains_key(path));
+                assert!(disk.contents().is_empty() || !disk.contents().contains_key(path));
             }
         }
     });

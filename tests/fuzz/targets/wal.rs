@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server::wal::format::{self, BLOCK, FrameHeader, SlotHeader};
 use k3s_server::wal::{Entry, Identity, OpenError, Options, Record, Urgency, Wal, inspect};
 
 use super::Input;
-use super::memory::{Files, MemoryDisk};
+use super::memory::{Files, env};
 
 pub const DICTIONARY: &[&[u8]] =
     &[b"K3WF", b"K3SWALS1", &[1, 0, 0, 0], &[0, 16, 0, 0], &[0, 0, 48, 0]];
@@ -140,12 +141,12 @@ fn vote(term: u64) -> Record {
     Record::Vote(Vote { term: Term::new(term), node: NodeId::new(0x11), committed: true })
 }
 
-/// The files of a log to which these batches were appended, each with a barrier of its own.
+/// The files of a log to which these batches were appended, each with an fsync of its own.
 fn written(batches: Vec<Vec<Record>>, close: bool) -> Files {
-    let disk = MemoryDisk::default();
+    let disk = FaultDisk::new();
     wait(async {
         let (wal, _, writer) =
-            Wal::open(&disk.env(), Path::new(DIR), OWNER, options()).await.unwrap();
+            Wal::open(&env(&disk), Path::new(DIR), OWNER, options()).await.unwrap();
         let writer = tokio::spawn(writer.run());
         for records in batches {
             wal.append(records, Urgency::Urgent, drop).unwrap();
@@ -157,7 +158,7 @@ fn written(batches: Vec<Vec<Record>>, close: bool) -> Files {
         writer.abort();
         drop(writer.await);
     });
-    disk.files()
+    disk.contents()
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -192,14 +193,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
 pub fn run(input: &[u8]) {
     let believable = input.first().is_none_or(|mode| mode & RIGHT_CHECKSUMS == 0);
     let before = unpack(input, SLOT_BYTES / BLOCK);
-    let disk = MemoryDisk::of(&before);
+    let disk = FaultDisk::with_files(&before);
     let report = inspect::verify(&disk, Path::new(DIR));
     let seen = inspect::entries(&disk, Path::new(DIR))
         .and_then(|dump| dump.collect::<Result<Vec<_>, _>>());
-    assert!(disk.files() == before, "looking changed the log");
+    assert!(disk.contents() == before, "looking changed the log");
     match wait(opened(&disk)) {
         Err(error) => {
-            assert!(disk.files() == before, "a log that was refused was changed: {error}");
+            assert!(disk.contents() == before, "a log that was refused was changed: {error}");
             assert!(!error.to_string().is_empty());
         }
         Ok(first) => {
@@ -222,8 +223,8 @@ struct Log {
     entries: io::Result<Vec<Entry>>,
 }
 
-async fn opened(disk: &MemoryDisk) -> Result<Log, OpenError> {
-    let (wal, _, writer) = Wal::open(&disk.env(), Path::new(DIR), OWNER, options()).await?;
+async fn opened(disk: &FaultDisk) -> Result<Log, OpenError> {
+    let (wal, _, writer) = Wal::open(&env(disk), Path::new(DIR), OWNER, options()).await?;
     drop(writer);
     let state = wal.hard_state();
     let all = LogIndex::new(0)..LogIndex::new(u64::MAX);

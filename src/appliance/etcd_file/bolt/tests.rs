@@ -1,47 +1,22 @@
 //! The writer and the reader against each other, and the reader against damage. bbolt itself is the
-//! judge in `tests/etcd/backup.rs`.
+//! judge in `tests/servers/etcd/backup.rs`.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::*;
-use k3s_server_base::env::{BoxFuture, DiskFile};
+use k3s_server_base::env::{Disk, DiskFile, Open};
+use k3s_server_base::testkit::FaultDisk;
 
 type Content = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// A file in memory.
-#[derive(Debug)]
-struct MemoryFile(Mutex<Vec<u8>>);
-
-impl MemoryFile {
-    fn holding(bytes: Vec<u8>) -> Arc<dyn DiskFile> {
-        Arc::new(Self(Mutex::new(bytes)))
-    }
-}
-
-impl DiskFile for MemoryFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let bytes = self.0.lock().unwrap();
-        let offset = usize::try_from(offset).unwrap();
-        let found = bytes.get(offset..offset + buffer.len());
-        buffer.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
-    }
-    fn write_at(&self, _bytes: &[u8], _offset: u64) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.0.lock().unwrap().len() as u64)
-    }
-    fn set_len(&self, _len: u64) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async { Ok(()) })
-    }
+fn file_holding(bytes: Vec<u8>) -> Arc<dyn DiskFile> {
+    let disk = FaultDisk::with_files(&[("db".into(), bytes)].into());
+    disk.open(Path::new("db"), Open::Read).unwrap()
 }
 
 fn fill(content: &Content, file: &mut FileWriter<'_>) -> Result<(), WriteError> {
@@ -62,7 +37,7 @@ fn write(content: &Content) -> Vec<u8> {
 }
 
 fn read(bytes: Vec<u8>) -> Result<Content, ReadError> {
-    let reader = Reader::open(MemoryFile::holding(bytes))?;
+    let reader = Reader::open(file_holding(bytes))?;
     let mut content = Content::new();
     for name in reader.bucket_names()? {
         let name = String::from_utf8_lossy(&name).into_owned();
@@ -196,7 +171,7 @@ fn a_tree_that_points_back_to_itself_ends_in_an_error() {
 #[test]
 fn a_key_is_found_without_knowing_its_place() {
     let content = Content::from([("meta".into(), numbered(10, |n| usize::try_from(n).unwrap()))]);
-    let reader = Reader::open(MemoryFile::holding(write(&content))).unwrap();
+    let reader = Reader::open(file_holding(write(&content))).unwrap();
     let meta = reader.bucket("meta").unwrap().expect("bucket meta");
     assert_eq!(meta.find(&3u64.to_be_bytes()).unwrap(), Some(Bytes::from_static(&[3, 3, 3])));
     assert_eq!(meta.find(b"missing").unwrap(), None);

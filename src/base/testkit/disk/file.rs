@@ -109,7 +109,7 @@ impl DiskFile for FaultFile {
 }
 
 impl FaultFile {
-    /// Writing out takes as long as a barrier and fails as one, but makes nothing durable.
+    /// Writing out takes as long as an fsync and fails as one, but makes nothing durable.
     fn wait_for_card(&self, is_barrier: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let (failure, upto, delay) = {

@@ -31,6 +31,8 @@ pub(super) struct Inode {
     pub(super) current: Arc<Vec<u8>>,
     pub(super) durable: Arc<Vec<u8>>,
     pending: Vec<Pending>,
+    /// Blocks that take room; counted on a sparse disk only.
+    allocated: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,10 +70,12 @@ pub(super) struct World {
     pub(super) sync_delay: Option<SyncDelay>,
     /// 0 is no limit.
     pub(super) capacity: u64,
+    /// Only blocks that were written take room.
+    pub(super) sparse: bool,
     /// Blocks that cannot be read.
     pub(super) broken: Vec<(PathBuf, Range<u64>)>,
     fault: Option<(Fault, u64)>,
-    failed: bool,
+    pub(super) failed: Option<Operation>,
     operations: BTreeMap<Operation, u64>,
 }
 
@@ -106,13 +110,13 @@ impl Inode {
         content
     }
 
-    /// Changes bytes in the page cache behind everybody's back.
+    /// Changes bytes in the page cache, bypassing the file's interface.
     pub(super) fn change_cached(&mut self, offset: u64, change: impl Fn(&mut [u8])) {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         change(&mut Arc::make_mut(&mut self.current)[offset..]);
     }
 
-    /// Changes bytes behind everybody's back.
+    /// Changes bytes, bypassing the file's interface.
     pub(super) fn change(&mut self, offset: u64, change: impl Fn(&mut [u8])) {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         for content in [&mut self.current, &mut self.durable] {
@@ -197,7 +201,7 @@ impl World {
         *self.operations.entry(operation).or_default() += 1;
         let (fault, seen) = self.fault.as_mut()?;
         // Without power nothing works, whatever it is.
-        if fault.failure == Failure::PowerLoss && self.failed {
+        if fault.failure == Failure::PowerLoss && self.failed.is_some() {
             return Some(Failure::PowerLoss);
         }
         if !(fault.only)(operation) {
@@ -205,7 +209,7 @@ impl World {
         }
         *seen += 1;
         let strikes = *seen == fault.nth || (fault.for_good && fault.nth < *seen);
-        self.failed |= strikes;
+        self.failed = self.failed.or(strikes.then_some(operation));
         strikes.then_some(fault.failure)
     }
 
@@ -218,11 +222,7 @@ impl World {
 
     pub(super) fn set_fault(&mut self, fault: Option<Fault>) {
         self.fault = fault.map(|fault| (fault, 0));
-        self.failed = false;
-    }
-
-    pub(super) const fn has_failed(&self) -> bool {
-        self.failed
+        self.failed = None;
     }
 
     pub(super) fn operations(&self, only: impl Fn(Operation) -> bool) -> u64 {
@@ -237,6 +237,7 @@ impl World {
             inodes: self.inodes.clone(),
             next_id: self.next_id,
             capacity: self.capacity,
+            sparse: self.sparse,
             broken: self.broken.clone(),
             ..Self::default()
         }
@@ -289,6 +290,16 @@ impl World {
             self.names.insert(ancestor.to_owned(), Node::Dir);
             self.durable_names.insert(ancestor.to_owned(), Node::Dir);
         }
+    }
+
+    pub(super) fn make_file_durable(&mut self, path: &Path, bytes: &[u8]) {
+        path.parent().into_iter().for_each(|dir| self.make_dir_durable(dir));
+        self.next_id += 1;
+        let content = Arc::new(bytes.to_vec());
+        let inode = Inode { current: Arc::clone(&content), durable: content, ..Inode::default() };
+        self.inodes.insert(self.next_id, inode);
+        self.names.insert(path.to_owned(), Node::File(self.next_id));
+        self.durable_names.insert(path.to_owned(), Node::File(self.next_id));
     }
 
     pub(super) fn file(&self, path: &Path) -> Option<&Inode> {
@@ -392,12 +403,18 @@ impl World {
         if self.capacity == 0 {
             return u64::MAX;
         }
+        self.capacity.saturating_sub(self.used_bytes())
+    }
+
+    pub(super) fn used_bytes(&self) -> u64 {
         let linked = self.names.values().filter_map(|node| match node {
             Node::File(inode) => self.inodes.get(inode),
             Node::Dir => None,
         });
-        let used: u64 = linked.map(|inode| inode.current.len() as u64).sum();
-        self.capacity.saturating_sub(used)
+        if self.sparse {
+            return linked.map(|inode| inode.allocated.len() as u64 * BLOCK).sum();
+        }
+        linked.map(|inode| inode.current.len() as u64).sum()
     }
 
     pub(super) fn unsynced_bytes(&self) -> usize {
@@ -425,7 +442,13 @@ impl World {
         bytes: &[u8],
         offset: u64,
     ) -> io::Result<()> {
-        // A card gives a sector that is written anew another place.
+        if let Some(fitting) = self.allocate(id, offset, bytes.len()) {
+            if 0 < fitting {
+                self.write(id, path, &bytes[..fitting], offset)?;
+            }
+            return Err(Self::error(Failure::Enospc));
+        }
+        // A card gives a sector that is written again another place.
         let written = offset / BLOCK..(offset + bytes.len() as u64).div_ceil(BLOCK);
         for (path, range) in
             self.broken.extract_if(.., |(broken, _)| broken == path).collect::<Vec<_>>()
@@ -445,7 +468,23 @@ impl World {
         Ok(())
     }
 
+    /// Takes room for a write on a sparse disk. If it runs out: how many of the bytes fit.
+    fn allocate(&mut self, id: InodeId, offset: u64, len: usize) -> Option<usize> {
+        let mut free = self.sparse.then(|| self.free_bytes() / BLOCK)?;
+        let allocated = &mut self.inodes.get_mut(&id)?.allocated;
+        for block in offset / BLOCK..(offset + len as u64).div_ceil(BLOCK) {
+            if free == 0 && !allocated.contains(&block) {
+                return usize::try_from((block * BLOCK).saturating_sub(offset)).ok();
+            }
+            free -= u64::from(allocated.insert(block));
+        }
+        None
+    }
+
     pub(super) fn set_len(&mut self, id: InodeId, path: &Path, len: u64) -> io::Result<()> {
+        if let Some(inode) = self.inodes.get_mut(&id) {
+            inode.allocated.retain(|block| block * BLOCK < len);
+        }
         let len = usize::try_from(len).map_err(io::Error::other)?;
         self.change_content(id, len, Change::SetLen(len))?;
         self.counters.entry(path.to_owned()).or_default().growths += 1;
@@ -466,7 +505,7 @@ impl World {
         };
         let growth = end.saturating_sub(inode.current.len());
         let pending = Pending { id: self.next_id, change, grows: 0 < growth };
-        if free < growth as u64 {
+        if !self.sparse && free < growth as u64 {
             return Err(Self::error(Failure::Enospc));
         }
         Inode::apply(&mut inode.current, &pending.change);

@@ -1,0 +1,67 @@
+//! The card of these tests: a [`FaultDisk`] whose fsyncs take a few polls, and no time.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use k3s_server::env::{BoxFuture, Clock, Env};
+use k3s_server::testkit::disk::{Failure, Fault, Operation, polls, random};
+use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
+use tokio::sync::watch;
+
+use crate::PATH;
+
+pub fn new() -> FaultDisk {
+    FaultDisk::with_dir(Path::new("db"))
+}
+
+/// The polls let redb's operations and the drain's interleave.
+pub fn env(disk: &FaultDisk, seed: u64) -> Env {
+    disk.set_sync_delay(Some(Arc::new(|_| polls(3))));
+    Env { clock: Arc::new(NoTime), entropy: Arc::new(SeededEntropy::new(seed)), ..disk.env() }
+}
+
+/// No fsync returns until the result is dropped.
+pub fn stall(disk: &FaultDisk) -> watch::Sender<()> {
+    let (stall, over) = watch::channel(());
+    disk.set_sync_delay(Some(Arc::new(move |_| {
+        let mut over = over.clone();
+        Box::pin(async move {
+            drop(over.changed().await);
+            polls(3).await;
+        })
+    })));
+    stall
+}
+
+/// Lets the card fail after so many more operations, once or for good.
+pub fn fail_after(disk: &FaultDisk, operations: u64, failure: Failure, for_good: bool) {
+    let only = |operation| !matches!(operation, Operation::Look | Operation::CreateDir);
+    disk.fail(Fault { nth: operations + 1, only, failure, for_good });
+}
+
+/// Of what was not synced, any sectors are there, torn or garbled.
+pub fn power_cut(disk: &FaultDisk, seed: u64) {
+    disk.power_cut(random(Random::new(seed)));
+}
+
+pub fn flip(disk: &FaultDisk, bit: usize) {
+    disk.flip(Path::new(PATH), bit as u64 / 8, bit as u8 % 8);
+}
+
+/// Every sleep is over at once.
+struct NoTime;
+
+impl Clock for NoTime {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH
+    }
+
+    fn sleep(&self, _duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
