@@ -1,6 +1,6 @@
 # The commands of the README, and the checks behind them. Each does its own set-up.
 #
-#   make demo     found a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
+#   make demo     bootstrap a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
 #   make run      build, and start one server on loopback with its data under ./demo
 #   make check    after an edit: format, clippy, tidy, unit tests and a short simulation
 #   make test     get what the tests need, and run all of them
@@ -10,13 +10,14 @@ PROFILE = dist
 ARCH =
 .PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-sd build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
+# These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
 	@.ci/setup build
-	@.ci/demo-cluster
+	@RELEASE=$(RELEASE) .ci/demo-cluster
 
 run:
 	@.ci/setup build
-	@.ci/demo
+	@RELEASE=$(RELEASE) .ci/demo
 
 check: setup
 	@.ci/test check
@@ -30,9 +31,9 @@ setup:
 build:
 	cargo build --release
 
-# Three hosts with a systemd of their own, on this machine: what tests/system asks of the unit. Part of `make test`.
+# Three hosts with a systemd of their own, on this machine: what tests/servers/system asks of the unit. Part of `make test`.
 test-system: setup
-	cargo test --test system -- --nocapture
+	cargo test --workspace --test servers system:: -- --nocapture
 
 # Debian packages in target/deb.
 #   make deb                               for this machine's own architecture
@@ -83,20 +84,20 @@ bench-sd: setup
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
 test-harness: setup
-	HARNESS_SUBJECT=$$(ls target/etcd | grep '^3' | sort -V | tail -n 1) cargo test --test etcd
+	HARNESS_SUBJECT=$$(ls target/etcd | grep '^3' | sort -V | tail -n 1) cargo test --workspace --test servers etcd::
 
 # Records tests/transcripts anew from the newest real etcd that .ci/setup found, or from
 # ETCD=/path/to/etcd.
 transcripts: setup
-	UPDATE_TRANSCRIPTS=1 ETCD=$(ETCD) cargo test --test etcd transcripts::
+	UPDATE_TRANSCRIPTS=1 ETCD=$(ETCD) cargo test --workspace --test servers etcd::transcripts::
 
 # A whole cluster from one seed, 400 times for two simulated minutes; SIM passes more, as `--seeds 0..40 --case-dir cases`.
 sim:
 	cargo test --release --test sim -- --seeds 0..400 --seconds 120 $(SIM)
 
-# Founding and joining, cut at every step and every await; `make test` makes a third of the cuts.
+# Bootstrap and join, cut at every step and every await; `make test` makes a third of the cuts.
 cuts:
-	CUT_ALL=1 cargo test --lib server::instance::tests -- --nocapture
+	CUT_ALL=1 cargo test --workspace --lib server::instance::tests -- --nocapture
 
 # Every planted fault must be seen.
 sim-mutants:
