@@ -97,10 +97,11 @@ fn no_flipped_bit_outside_the_data_costs_anything() {
     let disk = card::new();
     small_database(&disk);
     let right = raw_read(&disk).unwrap();
+    let bytes = disk.content(Path::new(PATH)).unwrap();
     let mut flips = 0;
     for at in others(&disk) {
         for byte in at..at + 4096 {
-            let is_zero = disk.content(Path::new(PATH)).unwrap()[byte] == 0;
+            let is_zero = bytes[byte] == 0;
             // Padding and free places take the most part; a few bits of them will do. Every bit of a part that is decoded has its
             // turn in the unit tests of the map.
             if !byte.is_multiple_of(if is_zero { 3_989 } else { 7 }) {
