@@ -54,8 +54,8 @@ image:
 	PROFILE=$(PROFILE) image/build
 
 # Boots that image on an emulated board, writes, cuts the power, and looks whether it is all there.
-test-image: image
-	image/test-boot
+test-image:
+	PROFILE=$(PROFILE) image/test-boot
 
 fmt:
 	cargo fmt --all

@@ -309,8 +309,8 @@ fn check(request: &Request) {
 /// Applies through the bytes of the log, as a node does.
 fn apply_all(requests: &[Request]) -> StateHash {
     let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
-    let disk = FaultDisk::new();
-    let store = Store::open(&env(&disk), Path::new("state.redb"), &options).unwrap();
+    let disk = FaultDisk::with_dir(Path::new("db"));
+    let store = Store::open(&env(&disk), Path::new("db/state.redb"), &options).unwrap();
     let mut index = LogIndex::new(1);
     for request in requests {
         match request {

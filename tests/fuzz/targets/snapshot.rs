@@ -27,9 +27,9 @@ fn options() -> Options {
 }
 
 fn dumped(commands: &[Command]) -> Vec<u8> {
-    let disk = FaultDisk::new();
+    let disk = FaultDisk::with_dir(Path::new("db"));
     wait(async {
-        let store = Store::open(&env(&disk), Path::new("state.redb"), &options()).unwrap();
+        let store = Store::open(&env(&disk), Path::new("db/state.redb"), &options()).unwrap();
         for (index, command) in (1..).zip(commands) {
             let id =
                 LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
@@ -153,9 +153,9 @@ pub fn run(input: &[u8]) {
         RECORDS => stream_of(input),
         _ => input.0.to_vec(),
     };
-    let disk = FaultDisk::new();
+    let disk = FaultDisk::with_dir(Path::new("db"));
     wait(async {
-        let path = Path::new("state.redb");
+        let path = Path::new("db/state.redb");
         let loaded = Store::load_from(&env(&disk), path, &options(), &mut stream.as_slice()).await;
         match loaded {
             Ok(store) => {
