@@ -9,7 +9,7 @@
 //! | joins | notes that K3s' etcd is to make room | renames it |
 //!
 //! A board that joins goes on with the cluster's data. Its own etcd is renamed only when it is a
-//! member, so that an owner who changes his mind before that finds everything where it was.
+//! member, so that an owner who decides otherwise before that finds everything where it was.
 //!
 //! # Invariants
 //!
@@ -58,7 +58,7 @@ pub(super) fn before(
         Ok(Plan::Continue { .. } | Plan::Reset { .. }) | Err(_) => return Ok(()),
     }
     places.forget_join(&host::env())?;
-    // Also by an operator who has run the import, and has not written `cluster-init`.
+    // Also by an owner who has run the import, and has not written `cluster-init`.
     let is_asked = config.start == Start::Found
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(Stage::Converted(_))));
     let word = match find::look(&config.data_dir)? {

@@ -1,8 +1,8 @@
 //! Decides whether a cluster may be bootstrapped on a host that has a K3s.
 //!
 //! An empty cluster beside a datastore looks to its owner like the loss of everything. So nothing
-//! is bootstrapped before a process that may read K3s' files has said that there is nothing to
-//! import, or the owner has asked for an empty cluster by name.
+//! is bootstrapped before root, who may read K3s' files, has said that there is nothing to import,
+//! or the owner has asked for an empty cluster by name.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -17,7 +17,7 @@ use k3s_server_settings::config::{Config, Start};
 /// The key by which an owner asks for an empty cluster beside a datastore of K3s.
 pub const EMPTY: &str = "cluster-init-empty";
 
-/// Why nothing is bootstrapped beside a datastore that the owner has not asked to import.
+/// Why nothing is bootstrapped beside a datastore whose import was not asked for.
 pub(super) fn not_asked(found: &Datastore) -> Refusal {
     Refusal {
         why: format!(
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_founded_beside_a_datastore_that_nobody_has_ruled_out() {
+    fn nothing_is_founded_beside_a_datastore_that_is_not_ruled_out() {
         let decide = |said, look: fn() -> io::Result<Found>| decide(said, look, Path::new("/k3s"));
         let refusal = || Refusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };
         assert_eq!(decide(None, || Ok(Found::Nothing)), Ok(()));

@@ -1,7 +1,7 @@
 //! The process that owns the data directory: reads from the pipes that it was started with, and
 //! answers on them.
 
-use std::io::{self, Write};
+use std::io::{self, BufRead as _, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -20,22 +20,25 @@ const TOLD_EVERY: Duration = Duration::from_secs(2);
 /// Does the owner's part.
 pub fn take(dir: &Path) -> Result<(), CommandError> {
     let (input, env) = (io::stdin(), host::env());
-    let mut words = input.lock();
+    let (mut words, mut quota) = (input.lock(), String::new());
+    words.read_line(&mut quota)?;
+    let quota = serde_json::from_str(&quota).map_err(io::Error::from)?;
     let (phases, mut told) = (Phases::from_environment(), None::<Instant>);
     let mut progress = |progress: Progress| {
         let now = env.clock.now();
         if told.is_none_or(|before| before + TOLD_EVERY <= now) {
             let text = progress.to_string();
             phases.set(Phase::Opening, format!("importing the data of K3s: {text}"));
-            // The sender of a file tells that itself. If the parent no longer listens, the next
-            // question fails.
+            // The sender of a file tells that itself. If it listens no more, the next question
+            // fails.
             if !matches!(progress, Progress::Copying { .. }) {
                 offer::say(&mut io::stdout(), &text).ok();
             }
             told = Some(now);
         }
     };
-    let mut taker = Taker { env: &env, dir, drain: DrainOn::Thread, progress: &mut progress };
+    let mut taker =
+        Taker { env: &env, dir, drain: DrainOn::Thread, quota, progress: &mut progress };
     let mut questions = io::stdout();
     let mut root_side = RootSide { words: &mut words, asks: &mut questions };
     let answer = match block_on(taker.take(&mut root_side))? {

@@ -1,5 +1,5 @@
-//! Makes the store's file out of a datastore of K3s, and holds the one against the other before the
-//! server relies on it.
+//! Makes the store's file out of a datastore of K3s, and holds the one against the other before
+//! a server relies on it.
 //!
 //! Changes are taken over in their order, with their revisions; then what the datastore had
 //! compacted is compacted, every record is compared with the source, and the entries that the
@@ -60,12 +60,18 @@ pub struct Summary {
     pub bytes: u64,
     /// Names of the datastore's members, where it has any.
     pub members: Vec<String>,
+    /// Why the datastore's last writes may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<String>,
+    /// The quota for which its history was dropped, if it was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shrunk_for: Option<u64>,
 }
 
 /// What follows the data of a backup in a cluster that has gone further since.
 #[derive(Debug, Default)]
 pub struct Succession {
-    /// The highest term that a client may have seen.
+    /// The highest term that a server may have seen.
     pub term: Term,
     /// The highest revision that clients may have seen.
     pub revision: Revision,
@@ -105,6 +111,38 @@ pub async fn convert(
     Ok(filled)
 }
 
+/// Whether a state of this length takes writes for a while.
+pub(super) fn fits(bytes: u64, quota: Option<u64>) -> bool {
+    quota.is_none_or(|quota| bytes < quota / 10 * 9)
+}
+
+/// Drops the history of a new state that is too large with it. Kubernetes reads none that is older
+/// than minutes, and lists again where a watch finds it compacted.
+pub(super) async fn shrink(
+    env: &Env,
+    path: &Path,
+    drain: DrainOn,
+    quota: u64,
+    before: Summary,
+) -> Result<Summary, ImportError> {
+    let store = Store::open(env, path, &Options { cache_bytes: CACHE_BYTES, drain })?;
+    let shrunk = async {
+        forget(&store, Revision::new(before.revision))?;
+        store.defragment().await?;
+        store.checkpoint()?.durable().await?;
+        store.verify()?;
+        summary(&store, before.from_log, before.members)
+    };
+    let shrunk = shrunk.await;
+    let closed = store.close().await;
+    let shrunk = shrunk?;
+    closed?;
+    if !fits(shrunk.bytes, Some(quota)) {
+        return Err(ImportError::Quota { bytes: shrunk.bytes, quota });
+    }
+    Ok(Summary { doubt: before.doubt, shrunk_for: Some(quota), ..shrunk })
+}
+
 async fn fill(
     env: &Env,
     store: &Store,
@@ -139,7 +177,7 @@ async fn fill(
         applied.term = applied.term.max(succession.term);
         go_ahead(store, applied, succession).await?;
     }
-    let summary = summary(store, from_log, facts.members)?;
+    let summary = Summary { doubt: source.doubt(), ..summary(store, from_log, facts.members)? };
     store.write(|txn| {
         for (member, kind) in txn.alarms().to_vec() {
             txn.clear_alarm(member, kind)?;
@@ -294,6 +332,7 @@ fn summary(store: &Store, from_log: u64, members: Vec<String>) -> Result<Summary
         from_log,
         bytes: store.size()?.total,
         members,
+        ..Summary::default()
     })
 }
 

@@ -90,6 +90,10 @@ impl Source for Etcd {
         self.log.rewind();
     }
 
+    fn doubt(&self) -> Option<String> {
+        self.log.doubt()
+    }
+
     fn command(&mut self) -> Result<Option<Logged>, ReadError> {
         let Some(Entry { kind, term, index, data }) = self.log.next_entry()? else {
             return Ok(None);

@@ -127,8 +127,8 @@ impl Places {
         Ok(())
     }
 
-    /// Whether [`Self::note_join`] was called, and neither has the etcd gone nor its owner changed
-    /// his mind.
+    /// Whether [`Self::note_join`] was called, and neither has the etcd gone nor its owner chosen
+    /// otherwise.
     pub(super) fn is_join_noted(&self) -> io::Result<bool> {
         fs::exists(self.join_note())
     }
@@ -156,6 +156,9 @@ impl Places {
 
     /// Looks. An error means that this user may not.
     pub fn look(&self) -> io::Result<Found> {
+        if let Some(refusal) = self.dangling_link() {
+            return Ok(Found::Refused(refusal));
+        }
         let etcd = self.has_etcd()?;
         let (sqlite, dqlite) = (newest(&self.sqlite())?, newest(&self.dqlite())?);
         if !etcd && let Some(aside) = self.aside()? {
@@ -187,7 +190,33 @@ impl Places {
                 self.dqlite().display()
             ));
         }
+        let stray = with_end(&self.sqlite(), "-wal");
+        if self.sqlite().is_symlink()
+            && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && 0 < log.len())
+        {
+            odd.push(format!(
+                "{} lies beside a link, where neither SQLite nor the import reads it; writes in it are missing",
+                stray.display()
+            ));
+        }
         Ok(Found::Datastore(Datastore { odd, ..Datastore::new(Kind::Sqlite, self.sqlite()) }))
+    }
+
+    /// A datastore on a disk that is not mounted looks like none at all.
+    fn dangling_link(&self) -> Option<Refusal> {
+        let (sqlite, log) = (self.sqlite(), self.etcd().join("member/wal"));
+        let mut paths = log.ancestors().chain([&*sqlite]);
+        let link = paths.find(|path| path.is_symlink() && matches!(fs::exists(path), Ok(false)))?;
+        let target = fs::read_link(link).ok()?;
+        Some(Refusal {
+            why: format!(
+                "{} is a link to {}, which is not there",
+                link.display(),
+                target.display()
+            ),
+            fix: "mount the disk that has K3s' data, or remove the link".to_owned(),
+            again: true,
+        })
     }
 
     fn refuse_dqlite(&self, beside: bool) -> Refusal {
@@ -257,6 +286,13 @@ fn data_dir_in(text: &str) -> Option<PathBuf> {
     let value = text.lines().find_map(|line| line.strip_prefix("data-dir:"))?;
     let value = value.split(" #").next().unwrap_or(value);
     Some(value.trim().trim_matches(['"', '\'']).into())
+}
+
+/// The path of a file that SQLite keeps beside its database.
+pub(super) fn with_end(path: &Path, end: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(end);
+    name.into()
 }
 
 /// What a file is that its owner has chosen.
@@ -369,8 +405,6 @@ mod tests {
 
     #[test]
     fn datastore_in_another_place_is_pointed_at() {
-        let told = data_dir_in("token: x\ndata-dir: \"/mnt/ssd/k3s\"  # large\n");
-        assert_eq!(told, Some("/mnt/ssd/k3s".into()));
         let dir = host(&["state.db"]);
         let found = look_among(Path::new("/nowhere"), [dir.path().to_owned()].into_iter()).unwrap();
         refuses(

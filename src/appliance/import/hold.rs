@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //!
-//! - Files are opened without following links, and only plain files are.
+//! - Only plain files are opened. Links are followed, as K3s follows them: they are root's.
 //! - Nothing is written.
 
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
 use nix::libc;
 
-use super::find::Datastore;
-use super::offer::{ETCD_FILE, Kind, Offer, Offered};
+use super::find::{Datastore, with_end};
+use super::offer::{ETCD_FILE, Kind, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
 
 /// SQLite's lock bytes.
 const LOCK_START: i64 = 0x4000_0000;
@@ -34,7 +34,7 @@ const WRITE_LOCK: libc::c_short = libc::F_WRLCK as libc::c_short;
 #[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
 const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
 
-/// A datastore that no other process has open.
+/// A datastore that no K3s has open.
 #[derive(Debug)]
 pub struct Held {
     /// Its files, as they stay until this is dropped.
@@ -79,10 +79,12 @@ pub fn is_open(datastore: &Datastore) -> io::Result<bool> {
 
 /// Opens a datastore, and locks it unless it is only looked at.
 pub fn hold(datastore: &Datastore, name: &str, locked: bool) -> io::Result<Held> {
-    let path = &datastore.path;
+    // SQLite keeps its log beside the file that a link leads to.
+    let is_link = datastore.kind == Kind::Sqlite && datastore.path.is_symlink();
+    let path = &if is_link { datastore.path.canonicalize()? } else { datastore.path.clone() };
     let lock = if locked { lock(datastore)? } else { Lock::None };
     let paths = match datastore.kind {
-        Kind::Sqlite => sqlite_files(path)?,
+        Kind::Sqlite => sqlite_files(path, locked)?,
         Kind::Etcd => etcd_files(path)?,
         Kind::Snapshot => vec![("snapshot".to_owned(), path.clone())],
     };
@@ -121,16 +123,17 @@ fn database_of(etcd: &Path) -> PathBuf {
     etcd.join("member/snap/db")
 }
 
-/// The database and what was written since it was brought up to date. Not its index in memory:
-/// SQLite makes that again.
-fn sqlite_files(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+/// The database and what was written since it was brought up to date. The index of its log tells
+/// how long that must be, unless K3s goes on writing while they are copied.
+fn sqlite_files(path: &Path, locked: bool) -> io::Result<Vec<(String, PathBuf)>> {
     let mut files = vec![("sqlite.db".to_owned(), path.to_owned())];
-    for end in ["-wal", "-journal"] {
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(end);
-        let beside = PathBuf::from(beside);
+    let index = locked.then_some(("-shm", SQLITE_INDEX));
+    for (end, name) in
+        [("-wal", SQLITE_LOG), ("-journal", "sqlite.db-journal")].into_iter().chain(index)
+    {
+        let beside = with_end(path, end);
         if fs::exists(&beside)? {
-            files.push((format!("sqlite.db{end}"), beside));
+            files.push((name.to_owned(), beside));
         }
     }
     Ok(files)
@@ -155,7 +158,7 @@ fn open(path: &Path, write: bool) -> io::Result<File> {
     let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let mut options = OpenOptions::new();
-    options.read(true).write(write).custom_flags((OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits());
+    options.read(true).write(write).custom_flags(OFlag::O_NONBLOCK.bits());
     let file = options.open(path).map_err(with_path)?;
     if !file.metadata()?.is_file() {
         return Err(with_path(io::Error::new(ErrorKind::InvalidInput, "not a plain file")));
@@ -188,7 +191,7 @@ mod tests {
 
     /// K3s leaves its connections open as long as it runs, whether it writes or not.
     #[test]
-    fn sqlite_datastore_that_somebody_has_open_is_not_held_and_a_held_one_not_opened() {
+    fn sqlite_datastore_that_k3s_has_open_is_not_held_and_a_held_one_not_opened() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.db");
         let connect = || {
@@ -239,11 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn links_are_not_followed() {
+    fn log_of_sqlite_lies_beside_the_file_that_a_link_leads_to() {
         let dir = tempfile::tempdir().unwrap();
-        let (secret, link) = (dir.path().join("secret"), dir.path().join("state.db"));
-        fs::write(&secret, "x").unwrap();
-        std::os::unix::fs::symlink(&secret, &link).unwrap();
-        assert!(hold(&Datastore::new(Kind::Sqlite, link), "pi-1", true).is_err());
+        for (name, text) in [("ssd.db", "x"), ("ssd.db-wal", "log"), ("state.db-wal", "stale log")]
+        {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let link = dir.path().join("state.db");
+        std::os::unix::fs::symlink("ssd.db", &link).unwrap();
+        let held = hold(&Datastore::new(Kind::Sqlite, link), "pi-1", true).unwrap();
+        assert_eq!(held.offer.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), [1, 3]);
     }
 }

@@ -44,12 +44,13 @@ pub struct Kine {
     facts: Facts,
     /// The last row that was read.
     after: i64,
+    doubt: Option<String>,
 }
 
 impl Kine {
-    /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead
-    /// log. Errors name its `origin`.
-    pub fn open(path: &Path, origin: &Path) -> Result<Self, ReadError> {
+    /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead log.
+    /// Errors name its `origin`. `doubt` is what the check of that log has left.
+    pub fn open(path: &Path, origin: &Path, doubt: Option<String>) -> Result<Self, ReadError> {
         let failed = |source| ReadError::Sqlite { path: origin.to_owned(), source };
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags).map_err(failed)?;
@@ -82,7 +83,7 @@ impl Kine {
             last,
             ..Facts::default()
         };
-        Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN })
+        Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN, doubt })
     }
 
     fn read_page(&mut self) -> rusqlite::Result<Vec<Change>> {
@@ -116,6 +117,10 @@ impl Source for Kine {
 
     fn rewind(&mut self) {
         self.after = i64::MIN;
+    }
+
+    fn doubt(&self) -> Option<String> {
+        self.doubt.clone()
     }
 }
 

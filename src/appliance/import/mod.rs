@@ -16,17 +16,18 @@
 //!
 //! # Why no write is left behind
 //!
-//! The process that gives the files holds the locks that K3s takes when it opens its datastore,
-//! from before the first byte is read until the new state is verified and the old etcd has another
-//! name. A K3s that runs has them, and then nothing begins; one that starts meanwhile waits for
-//! them. What an attempt that was cut short has copied is used again only if no file has another
-//! length, time or inode since.
+//! Root holds the locks that K3s takes when it opens its datastore, from before
+//! the first byte is read until the new state is verified and the old etcd has another name. A K3s
+//! that runs has them, and then nothing begins; one that starts meanwhile waits for them. What an
+//! attempt that was cut short has copied is used again only if no file has another length, time or
+//! inode since.
 //!
 //! # Invariants
 //!
 //! - The old datastore is read and locked, never written; an etcd, which K3s would prefer to
 //!   everything it is told, is renamed.
-//! - Root parses nothing: formats are read by the daemon's user, from a copy.
+//! - A log that has provably lost writes is refused; one that may have is not called verified.
+//! - Root parses no datastore: formats are read by the daemon's user, from a copy.
 //! - Nothing is bootstrapped beside a datastore that was not imported, unless its owner says so.
 //! - The new state is what the store itself would have written; there is no format of its own.
 //! - Memory does not grow with the datastore.
@@ -47,11 +48,12 @@ mod report;
 pub mod restore;
 mod root_side;
 pub mod source;
+mod sqlite_log;
 pub mod stage;
 mod unprivileged_side;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::fmt;
 use std::io::{self, Write};
@@ -208,6 +210,17 @@ pub enum ImportError {
         /// Bytes that are there.
         free: u64,
     },
+    /// Even without its history it would take no writes, or not for long.
+    #[error(
+        "the datastore has {} MiB without its history, expected less than nine tenths of the quota of {} MiB",
+        bytes >> 20, quota >> 20
+    )]
+    Quota {
+        /// Length of the new state.
+        bytes: u64,
+        /// `quota-backend-bytes`.
+        quota: u64,
+    },
     /// The server itself runs.
     #[error("k3s-server runs on {}", path.display())]
     Running {
@@ -252,6 +265,9 @@ impl ImportError {
                 "nothing was changed; start again, and if it says the same, report it: K3s goes on as before"
             }
             Self::Room { .. } => "make room, or set `db-dir` to a larger card; nothing was changed",
+            Self::Quota { .. } => {
+                "nothing was changed; set a larger quota in bytes, such as `etcd-arg: quota-backend-bytes=8589934592`"
+            }
             Self::Running { .. } => "stop it first: `systemctl stop k3s-server`",
             Self::Occupied { .. } => {
                 "restore node.json from a backup of this node; without one, move the directory away"

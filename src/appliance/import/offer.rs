@@ -3,14 +3,14 @@
 //!
 //! The first is root and understands nothing of datastores: it holds the files open and locked,
 //! names them, and sends the bytes that it is asked for. The second is the daemon's user and has
-//! every line that reads a foreign format. They speak through two pipes: one line of JSON, then
+//! every line that reads a foreign format. They speak through two pipes: the quota and the datastore, a line of JSON each, then
 //! `send N` and the bytes of file N, as often as wanted. Between questions the second says how it
 //! goes (`say TEXT`).
 //!
 //! # Invariants
 //!
-//! - While a file is sent, only its sender speaks: the other pipe is not read then, and would fill
-//!   up.
+//! - While a file is sent, only its sender speaks: the other pipe is not read then, and would
+//!   fill up.
 
 use std::io::{self, BufRead, Read, Write};
 use std::path::PathBuf;
@@ -28,6 +28,11 @@ const PART_BYTES: u64 = 1 << 20;
 
 /// The database file among an etcd's files.
 pub(super) const ETCD_FILE: &str = "db";
+
+/// SQLite's write-ahead log, which it finds by this name.
+pub(super) const SQLITE_LOG: &str = "sqlite.db-wal";
+/// The index of that log, under a name by which SQLite does not find it.
+pub(super) const SQLITE_INDEX: &str = "sqlite.index";
 
 /// Kinds of datastores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,8 +32,9 @@ pub(super) fn taken(
             let from = datastore.map_or_else(String::new, |datastore| {
                 format!(" from the {} in {}", datastore.kind.words(), datastore.path.display())
             });
-            writeln!(out, "imported and verified{from}: {}", short(summary))?;
-            odd_members(summary, out)
+            let verified = if summary.doubt.is_none() { " and verified" } else { "" };
+            writeln!(out, "imported{verified}{from}: {}", short(summary))?;
+            odd_data(summary, out)
         }
         Taken::Member => writeln!(out, "there is a node already"),
         Taken::Nothing => writeln!(out, "nothing to import"),
@@ -41,8 +42,17 @@ pub(super) fn taken(
     }
 }
 
-/// The others are not imported with this one, and may be ahead of it.
-fn odd_members(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+fn odd_data(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+    if let Some(doubt) = &summary.doubt {
+        writeln!(out, "  odd: {doubt}")?;
+    }
+    if let Some(quota) = summary.shrunk_for.map(mib) {
+        writeln!(
+            out,
+            "  odd: old revisions are compacted, because they would fill the quota of {quota} MiB"
+        )?;
+    }
+    // The other members are not imported with this one, and may be ahead of it.
     if summary.members.len() < 2 {
         return Ok(());
     }
@@ -80,7 +90,7 @@ pub(super) fn dry_run(
         let (copy, state) = (mib(*copied), mib(summary.bytes));
         writeln!(out, "  room      {copy} MiB for a copy while it lasts, {state} MiB for good")?;
         writeln!(out, "  time      {} s, as this trial took", took.as_secs() + 1)?;
-        odd_members(summary, out)?;
+        odd_data(summary, out)?;
         if 0 < summary.orphans {
             let orphans = summary.orphans;
             writeln!(out, "  odd: {orphans} keys hang on leases that are gone; they stay")?;

@@ -22,7 +22,7 @@ use super::offer::{self, Kind, Offer, Refusal, Word};
 use super::unprivileged_side::{Answer, Taken};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, Quota};
 
 /// The hidden subcommand of the child.
 pub const TAKE: &str = "import-take";
@@ -33,7 +33,7 @@ const USER: &str = "k3s-server";
 /// How often a journal gets a line of progress. A terminal gets every one.
 const WRITTEN_EVERY: Duration = Duration::from_secs(30);
 
-/// Asked of systemd with every sign of progress, for a start that the operator has given a limit.
+/// Asked of systemd with every sign of progress, for a start that has a time limit.
 const MORE_TIME: Duration = Duration::from_secs(120);
 
 /// Why a command did not do what it should.
@@ -86,7 +86,8 @@ pub(super) fn import(
     let Held { offer, mut files, lock } = held(datastore)?;
     // K3s would go on with an etcd of its own, whatever was imported.
     let etcd = Datastore::new(Kind::Etcd, places.etcd());
-    let is_other = datastore.path != etcd.path && places.has_etcd()?;
+    let is_other =
+        places.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
     let is_beside = is_other && hold::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = with_taker(config, &word(offer), &mut files)?;
@@ -113,7 +114,7 @@ fn in_use(datastore: &Datastore) -> CommandError {
     )
 }
 
-/// Has the data directory's owner do his part.
+/// Has the data directory's owner do its part.
 pub(super) fn with_taker(
     config: &Config,
     word: &Word,
@@ -124,14 +125,19 @@ pub(super) fn with_taker(
     let mut command = Command::new(std::env::current_exe()?);
     command.arg(TAKE).arg(dir).current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped());
     if Uid::effective().is_root() {
-        let owner = fs::symlink_metadata(dir)?;
+        let owner = fs::metadata(dir)?;
         command.uid(owner.uid()).gid(owner.gid());
     }
     let mut child = command.spawn()?;
     let (Some(mut to), Some(from)) = (child.stdin.take(), child.stdout.take()) else {
         unreachable!("both are pipes")
     };
-    let given = offer::give(word, files, &mut to, &mut BufReader::new(from), &mut teller());
+    let quota = match config.etcd.quota {
+        Quota::Bytes(bytes) => Some(bytes),
+        Quota::Unlimited => None,
+    };
+    let given = writeln!(to, "{}", serde_json::Value::from(quota))
+        .and_then(|()| offer::give(word, files, &mut to, &mut BufReader::new(from), &mut teller()));
     drop(to);
     let ended = child.wait()?;
     match given.map(|line| serde_json::from_str(&line)) {
@@ -156,7 +162,7 @@ fn teller() -> impl FnMut(&str) {
         notifier.extend_timeout(MORE_TIME);
         let (now, mut to) = (clock.now(), io::stderr());
         if to.is_terminal() || written.is_none_or(|before| before + WRITTEN_EVERY <= now) {
-            // If this cannot be written, there is no other place to report it.
+            // There is no other place to report a failure of this.
             drop(writeln!(to, "import: {text}"));
             written = Some(now);
         }

@@ -36,6 +36,11 @@ pub trait Source {
 
     /// Begins again with the first change.
     fn rewind(&mut self);
+
+    /// Why its last writes may be missing.
+    fn doubt(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A database file without a log: a snapshot.
@@ -67,6 +72,14 @@ pub enum ReadError {
         /// What it said.
         source: rusqlite::Error,
     },
+    /// A write-ahead log has lost writes.
+    #[error("{}: found {found}, expected a write-ahead log without damage", path.display())]
+    Log {
+        /// The log.
+        path: PathBuf,
+        /// What is wrong with it.
+        found: String,
+    },
     /// Another program's data.
     #[error(
         "{}: found an SQLite file without a table `kine`, expected the datastore of K3s",
@@ -84,6 +97,9 @@ impl ReadError {
         match self {
             Self::Etcd(database::ReadError::Io { .. }) => {
                 "check that the card is neither full nor read-only, and `journalctl -k -g mmc`"
+            }
+            Self::Log { .. } => {
+                "nothing was changed; import another server's datastore or a snapshot; to go on without the lost writes, import a copy of the database file alone (`k3s-server import FILE`)"
             }
             Self::Etcd(_) | Self::Sqlite { .. } | Self::NotKine { .. } => {
                 "nothing was changed; if K3s itself still starts with it, stop it in an orderly way (`systemctl stop k3s`) and try again; otherwise import a snapshot or a copy of it"

@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ImportError;
 use super::convert::Summary;
-use super::offer::{Offer, Refusal};
+use super::etcd_log::LogFile;
+use super::offer::{ETCD_FILE, Offer, Refusal, SQLITE_INDEX};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;
@@ -183,6 +184,16 @@ pub(super) fn new_state(dir: &Path) -> PathBuf {
     dir.join(STATE)
 }
 
+/// Whether an import makes a file with this name after [`PREFIX`]. An owner's backup may lie beside
+/// them, under a name that begins alike.
+fn is_made_here(name: &str) -> bool {
+    let is_sqlites = |rest: &str| ["", "-wal", "-shm", "-journal"].contains(&rest);
+    [ETCD_FILE, SQLITE_INDEX, "snapshot", "unpacked.db"].contains(&name)
+        || name.starts_with(&STATE[PREFIX.len()..])
+        || name.strip_prefix("sqlite.db").is_some_and(is_sqlites)
+        || LogFile::first_index(name).is_some()
+}
+
 /// Removes everything that `which` names of an import's files.
 pub(super) fn remove(
     env: &Env,
@@ -191,7 +202,7 @@ pub(super) fn remove(
 ) -> Result<(), ImportError> {
     for path in env.disk.list(dir).map_err(ImportError::io(dir))? {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-        if name.strip_prefix(PREFIX).is_some_and(which) {
+        if name.strip_prefix(PREFIX).is_some_and(|name| is_made_here(name) && which(name)) {
             env.disk.remove(&path).map_err(ImportError::io(&path))?;
         }
     }

@@ -21,17 +21,14 @@ use crate::etcd_file::snapshot::tests::{with_sum, zipped};
 use k3s_server_base::env::host::{self, HostDisk};
 use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Env, Open};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::proto::node as proto;
 use k3s_server_base::testkit::disk::{Fate, Fault, random};
 use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
 use k3s_server_base::types::{LeaseId, LogId, LogIndex, Revision, Term};
 use k3s_server_cluster::identity::{Identity, Phase};
-use k3s_server_cluster::pki::{Names, Owner, Pki};
-use k3s_server_cluster::raft::Member;
-use k3s_server_cluster::recovery::depart;
-use k3s_server_cluster::token::Password;
 use k3s_server_store::mvcc::{DrainOn, KeyRange, LeaseRecord, Options, Store, View};
 use k3s_server_store::wal;
+
+mod losses;
 
 type Files = Vec<(&'static str, Vec<u8>)>;
 
@@ -52,6 +49,16 @@ fn offer(kind: Kind, files: &Files) -> Offer {
 
 /// Both parts of an import, as one process and its child are.
 fn import(env: &Env, dir: &Path, kind: Kind, files: &Files) -> Result<Taken, ImportError> {
+    import_within(None, env, dir, kind, files)
+}
+
+fn import_within(
+    quota: Option<u64>,
+    env: &Env,
+    dir: &Path,
+    kind: Kind,
+    files: &Files,
+) -> Result<Taken, ImportError> {
     let word = Word::Import(offer(kind, files));
     let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
     let (words, mut to) = std::io::pipe().unwrap();
@@ -62,7 +69,7 @@ fn import(env: &Env, dir: &Path, kind: Kind, files: &Files) -> Result<Taken, Imp
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
-        let mut taker = Taker { env, dir, drain: DrainOn::Thread, progress: &mut |_| {} };
+        let mut taker = Taker { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
         taker.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
     });
     drop((words, asks));
@@ -315,7 +322,7 @@ impl Revisions for History {
     }
 }
 
-fn database(applied: u64) -> Vec<u8> {
+pub(crate) fn database(applied: u64) -> Vec<u8> {
     let file = EtcdFile {
         revisions: &History,
         compacted: Revision::new(4),
@@ -450,7 +457,7 @@ fn power_cut_at_any_step_is_made_good_by_the_next_start() {
 
 /// A disk that is gone after so many steps; what was written before that is there.
 #[derive(Clone, Debug)]
-struct Mortal(Arc<AtomicU64>);
+pub(crate) struct Mortal(pub(crate) Arc<AtomicU64>);
 
 impl Mortal {
     fn step(&self) -> io::Result<()> {
@@ -544,84 +551,6 @@ fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
     assert!(40 < steps, "only {steps} steps");
 }
 
-fn authority(identity: Identity) -> proto::Credentials {
-    let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
-    let owner = Owner { cluster: identity.cluster, node: identity.node };
-    let names = Names::loopback();
-    let made = Pki::establish(&env, dir.path(), owner, &names);
-    let (pki, _issued) = testkit::wait(made).unwrap();
-    proto::Credentials {
-        authority_pem: pki.authority_pem().as_bytes().to_vec().into(),
-        authority_key_pem: pki.authority_key_pem().unwrap().unwrap().into(),
-        ..proto::Credentials::default()
-    }
-}
-
-/// What is there before a backup takes its place.
-fn old_node(env: &Env, dir: &Path) -> Identity {
-    import(env, dir, Kind::Etcd, &vec![("db", database(9)), (LOG, log())]).unwrap();
-    install(env, dir).unwrap();
-    Identity::load(env, dir).unwrap().unwrap()
-}
-
-/// A backup is put back, and the process is killed at each step. The next start has the old data or
-/// the backup's, and nothing of both.
-#[test]
-fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
-    let place = tempfile::tempdir().unwrap();
-    let backup = place.path().join("backup");
-    std::fs::write(&backup, with_sum(database(9))).unwrap();
-    let member = Member { name: "pi-1".to_owned(), ..Member::default() };
-    let (mut steps, mut kept, mut replaced) = (0, 0, 0);
-    loop {
-        let dir = tempfile::tempdir().unwrap();
-        let identity = old_node(&host::env(), dir.path());
-        let given = Env { disk: Arc::new(Mortal(Arc::new(AtomicU64::new(steps)))), ..host::env() };
-        let authority = authority(identity);
-        let former = restore::Former {
-            identity,
-            member: &member,
-            term: Term::new(40),
-            revision: Revision::new(5_000_000_000),
-            others: &[],
-            credentials: stage::Credentials::new(&authority, &Password::random(&host::env())),
-            passwords: &[],
-        };
-        let done = testkit::wait(async {
-            let (env, dir) = (&given, dir.path());
-            let opened = (&*backup, restore::begin(env, dir, &backup)?);
-            restore::prepare(env, dir, DrainOn::Thread, opened, former, &mut |_| {}).await?;
-            restore::replace(env, dir).await
-        });
-
-        // The next start, as `server::start` does it.
-        let (env, dir) = (host::env(), dir.path());
-        if depart::is_asked(&env, dir).unwrap() {
-            testkit::wait(depart::leave(&env, dir, depart::Successor::Backup)).unwrap();
-        }
-        install(&env, dir).unwrap();
-        assert_eq!(Identity::load(&env, dir).unwrap().unwrap().node, identity.node);
-        let mut names = env.disk.list(dir).unwrap().into_iter();
-        let left =
-            names.find(|path| path.file_name().unwrap().as_encoded_bytes().starts_with(b"import"));
-        assert_eq!(left, None, "step {steps}");
-        let seen = see(&env, &dir.join("state.redb"));
-        if seen.revision == expected_of_etcd().revision {
-            assert!(done.is_err() && seen == expected_of_etcd(), "step {steps}");
-            kept += 1;
-        } else {
-            assert_eq!((seen.keys.len(), seen.compacted), (2, Some(seen.revision)), "{steps}");
-            assert!(6_000_000_000 <= seen.revision && dir.join("tls/ca.key").exists());
-            replaced += 1;
-        }
-        if done.is_ok() {
-            break;
-        }
-        steps += 1;
-    }
-    assert!(20 < kept && 20 < replaced, "{kept} and {replaced} of {steps}");
-}
-
 // ---- Damaged and foreign files ----
 
 fn refused(kind: Kind, files: &Files) -> String {
@@ -637,9 +566,9 @@ fn damaged_and_foreign_files_are_named_with_what_was_found() {
     let mut flipped = log();
     flipped[120] ^= 1;
     let said = refused(Kind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
-    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected etcd's write-ahead log without damage"].assert_eq(&said);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected a write-ahead log without damage"].assert_eq(&said);
     let said = refused(Kind::Etcd, &vec![("db", database(5)), (LOG, log())]);
-    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected etcd's write-ahead log without damage"].assert_eq(&said);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected a write-ahead log without damage"].assert_eq(&said);
     let said = refused(Kind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
     expect!["/k3s/member/snap/db: not a bbolt file: found no valid meta page in 9000 bytes"]
         .assert_eq(&said);

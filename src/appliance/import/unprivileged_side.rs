@@ -15,9 +15,13 @@ use super::beside::give_back;
 use super::convert::{self, Heir, Summary};
 use super::etcd::{self, Etcd};
 use super::etcd_log::{self, LogFile};
+use super::find::with_end;
 use super::kine::Kine;
-use super::offer::{ETCD_FILE, Kind, Offer, Offered, Refusal, RootSide, Word};
+use super::offer::{
+    ETCD_FILE, Kind, Offer, Offered, Refusal, RootSide, SQLITE_INDEX, SQLITE_LOG, Word,
+};
 use super::source::{ReadError, Source};
+use super::sqlite_log;
 use super::stage::{self, Converted, Stage};
 use super::{ImportError, Progress};
 use crate::etcd_file::database::Database;
@@ -76,6 +80,8 @@ pub struct Taker<'a> {
     pub dir: &'a Path,
     /// Who carries the new state to the card.
     pub drain: DrainOn,
+    /// What the server will let its state grow to.
+    pub quota: Option<u64>,
     /// Hears how it goes.
     pub progress: &'a mut dyn FnMut(Progress),
 }
@@ -148,7 +154,10 @@ impl Taker<'_> {
     ) -> Result<Taken, ImportError> {
         let (env, dir) = (self.env, self.dir);
         match before {
-            Some(Stage::Converted(converted)) if converted.offer == offer => {
+            Some(Stage::Converted(converted))
+                if converted.offer == offer
+                    && convert::fits(converted.summary.bytes, self.quota) =>
+            {
                 return Ok(Taken::Ready(converted.summary));
             }
             Some(Stage::Copied(copied, _)) if copied == offer => {}
@@ -291,10 +300,13 @@ impl Taker<'_> {
         let to = stage::new_state(dir);
         let name = &offer.name;
         let heir = Heir { identity, name, succession: None };
-        let done =
+        let (applied, mut summary) =
             convert::convert(env, &to, self.drain, &mut *source, &heir, self.progress).await?;
+        if let Some(quota) = self.quota.filter(|_| !convert::fits(summary.bytes, self.quota)) {
+            summary = convert::shrink(env, &to, self.drain, quota, summary).await?;
+        }
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
-        Ok(done)
+        Ok((applied, summary))
     }
 
     /// Opens the copy.
@@ -302,13 +314,28 @@ impl Taker<'_> {
         Ok(match offer.kind {
             Kind::Sqlite => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
-                Box::new(Kine::open(&stage::copy_of(self.dir, &main.name), &offer.origin)?)
+                let copied = |name: &str| {
+                    offer
+                        .files
+                        .iter()
+                        .any(|file| file.name == name)
+                        .then(|| self.open(name))
+                        .transpose()
+                };
+                let (log, index) = (copied(SQLITE_LOG)?, copied(SQLITE_INDEX)?);
+                let path = with_end(&offer.origin, "-wal");
+                let doubt = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
+                Box::new(Kine::open(&stage::copy_of(self.dir, &main.name), &offer.origin, doubt)?)
             }
             Kind::Etcd => {
                 let mut log = Vec::new();
                 for name in self.log_files(offer)? {
                     let file = self.open(&name)?;
                     log.push(LogFile { path: offer.origin.join(LOG).join(name), file });
+                }
+                if log.is_empty() {
+                    let found = "all of its files missing".to_owned();
+                    return Err(ReadError::Log { path: offer.origin.join(LOG), found }.into());
                 }
                 Box::new(Etcd::new(self.database(offer)?, log)?)
             }

@@ -15,6 +15,9 @@ pub const CASES: &[Case] = &[
     datastore_that_nobody_asked_for,
     datastore_that_is_open,
     unreadable_datastore,
+    damaged_log,
+    datastore_above_the_quota,
+    disk_that_is_not_mounted,
     etcd_that_was_set_aside,
     etcd_that_is_there_again,
     place_that_is_no_directory,
@@ -132,6 +135,48 @@ fn unreadable_datastore(book: &Book) {
     let said = server.cli(&["import"]).said();
     book.follow(&said, "import a snapshot or a copy of the datastore instead", |_| {
         assert_eq!(server.cli(&["import", &db.display().to_string()]).status, 0);
+        serves(&mut server);
+    });
+}
+
+fn damaged_log(book: &Book) {
+    let (mut server, db) = board("");
+    fs::write(db.with_file_name("state.db-wal"), [1; 9_000]).unwrap();
+    book.follow(
+        &server.cli(&["import"]).said(),
+        "import a copy of the database file alone",
+        |_| {
+            let copy = db.with_file_name("copy.db");
+            fs::copy(&db, &copy).unwrap();
+            assert_eq!(server.cli(&["import", &copy.display().to_string()]).status, 0);
+            serves(&mut server);
+        },
+    );
+}
+
+fn datastore_above_the_quota(book: &Book) {
+    let (mut server, db) = board("etcd-arg: quota-backend-bytes=16777216\n");
+    let k3s = Connection::open(&db).unwrap();
+    for number in 0..16 {
+        let row = "INSERT INTO kine VALUES (NULL, ?1, 1, 0, 0, 0, 0, randomblob(1000000), '')";
+        k3s.execute(row, [format!("large-{number}")]).unwrap();
+    }
+    drop(k3s);
+    book.follow(&server.cli(&["import", "--dry-run"]).said(), "set a larger quota", |told| {
+        server.set(&format!("{}\n", told.split('`').nth(1).unwrap()));
+        import(&server);
+        serves(&mut server);
+    });
+}
+
+fn disk_that_is_not_mounted(book: &Book) {
+    let (mut server, db) = board("cluster-init: true\n");
+    let [away, mounted] = ["away.db", "mounted.db"].map(|name| server.dir.join(name));
+    fs::rename(&db, &away).unwrap();
+    std::os::unix::fs::symlink(&mounted, &db).unwrap();
+    book.follow(&refused(&server), "mount the disk that has K3s' data", |_| {
+        fs::rename(&away, &mounted).unwrap();
+        server.cli(&["import", "--before-start"]);
         serves(&mut server);
     });
 }

@@ -1,0 +1,173 @@
+//! Nothing is lost in silence: not to a damaged log, and not to the quota.
+
+use super::super::convert::Summary;
+use super::super::offer::SQLITE_INDEX;
+use super::*;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// With this revision.
+    Verified(i64),
+    Doubted(i64),
+    Refused,
+}
+
+fn verdict(kind: Kind, files: &Files) -> Verdict {
+    let dir = tempfile::tempdir().unwrap();
+    match import(&host::env(), dir.path(), kind, files) {
+        Ok(Taken::Ready(Summary { revision, doubt: None, .. })) => Verdict::Verified(revision),
+        Ok(Taken::Ready(Summary { revision, .. })) => Verdict::Doubted(revision),
+        Err(ImportError::Read(ReadError::Log { .. })) => Verdict::Refused,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Where the records of an etcd's log end.
+fn used(log: &[u8]) -> usize {
+    (log.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(8)
+}
+
+/// Whether the log of a database file that has applied entry 9 is read without a doubt.
+fn is_trusted(log: &[u8]) -> bool {
+    let dir = Path::new("db");
+    let (disk, path) = (FaultDisk::with_dir(dir), dir.join(LOG));
+    let file = disk.open(&path, Open::Create).unwrap();
+    file.write_at(log, 0).unwrap();
+    let tail = etcd_log::Tail::open(vec![etcd_log::LogFile { path, file }], 9);
+    tail.is_ok_and(|tail| tail.doubt().is_none())
+}
+
+#[test]
+fn etcd_log_that_is_cut_anywhere_or_has_a_wrong_length_is_never_trusted() {
+    let whole = log();
+    assert!(is_trusted(&whole));
+    for end in 0..=used(&whole) {
+        assert!(!is_trusted(&whole[..end]), "cut at {end}");
+    }
+    let mut start = 0;
+    while start < used(&whole) {
+        let next = start + 8 + usize::from(whole[start]).next_multiple_of(8);
+        for (at, byte) in [(0, 0), (1, 0x20), (2, 0x55)] {
+            let mut wrong = whole.clone();
+            wrong[start + at] = byte;
+            assert!(!is_trusted(&wrong), "byte {at} of the record at {start}");
+        }
+        start = next;
+    }
+}
+
+#[test]
+fn etcd_log_that_has_lost_writes_is_refused_and_a_torn_end_is_not_verified() {
+    let with = |applied, log| verdict(Kind::Etcd, &vec![("db", database(applied)), (LOG, log)]);
+    assert_eq!(with(9, log()), Verdict::Verified(9));
+    assert_eq!(with(12, log()), Verdict::Refused, "it ends before what is applied");
+    assert_eq!(verdict(Kind::Etcd, &vec![("db", database(9))]), Verdict::Refused);
+
+    // A long record of which only the first sector has reached the card.
+    let (mut torn, end) = (log(), used(&log()));
+    let (long, _) = record(2, &[7; 2_000], 0);
+    torn[end..512].copy_from_slice(&long[..512 - end]);
+    assert_eq!(with(9, torn.clone()), Verdict::Doubted(9));
+    torn[5_000] = 1;
+    assert_eq!(with(9, torn), Verdict::Refused, "etcd has written more after it");
+}
+
+#[test]
+fn etcd_log_may_begin_at_a_snapshot_but_not_end_before_its_own_commit() {
+    let after = |kind, data: &[u8]| {
+        let records = [record(4, b"", 0).0, record(kind, data, 0).0, vec![0; 4_096]];
+        verdict(Kind::Etcd, &vec![("db", database(9)), (LOG, records.concat())])
+    };
+    assert_eq!(after(5, &[8, 9]), Verdict::Verified(7));
+    assert_eq!(after(5, &[8, 8]), Verdict::Refused);
+    let (first, sum) = record(5, &[8, 9], 0);
+    let log = [record(4, b"", 0).0, first, record(3, &[24, 10], sum).0, vec![0; 4_096]].concat();
+    assert!(!is_trusted(&log));
+}
+
+/// Frames of 4 KiB with their headers.
+const FRAME: usize = 4_096 + 24;
+
+#[test]
+fn sqlite_log_that_has_lost_commits_is_never_verified() {
+    use Verdict::{Doubted, Refused, Verified};
+    let mut model = KineModel::new();
+    model.connection.pragma_update(None, "wal_checkpoint", "TRUNCATE").unwrap();
+    for at in 0..10 {
+        model.put(&format!("/registry/things/{at}"), b"value", 0);
+    }
+    let [main, (name, whole)] = <[_; 2]>::try_from(model.files()).unwrap();
+    let index = std::fs::read(model.dir.path().join("state.db-shm")).unwrap();
+    let flipped = |at: usize| {
+        let mut log = whole.clone();
+        log[at] ^= 1;
+        log
+    };
+    let end = whole.len();
+    for (what, log, alone) in [
+        ("a byte of the header", flipped(18), Refused),
+        ("a byte of an early page", flipped(2 * FRAME), Refused),
+        ("a byte of the last page", flipped(end - 9), Doubted(10)),
+        ("a salt of the last frame", flipped(end - FRAME + 9), Doubted(10)),
+        ("cut within a frame", whole[..end - 100].to_vec(), Doubted(10)),
+        ("cut within a transaction", whole[..end - FRAME].to_vec(), Doubted(10)),
+        // Without the index this is a log that was checkpointed.
+        ("empty", Vec::new(), Verified(1)),
+    ] {
+        let mut files = vec![main.clone(), (name, log)];
+        assert_eq!(verdict(Kind::Sqlite, &files), alone, "{what}");
+        files.push((SQLITE_INDEX, index.clone()));
+        assert_eq!(verdict(Kind::Sqlite, &files), Refused, "{what}, with the index");
+    }
+    let index = (SQLITE_INDEX, index);
+    assert_eq!(verdict(Kind::Sqlite, &vec![main.clone(), index.clone()]), Refused);
+    assert_eq!(verdict(Kind::Sqlite, &vec![main, (name, whole), index]), Verified(11));
+}
+
+#[test]
+fn frames_from_before_sqlites_log_began_anew_are_no_damage() {
+    let mut model = KineModel::new();
+    for at in 0..10 {
+        model.put(&format!("/registry/things/{at}"), b"value", 0);
+    }
+    model.connection.pragma_update(None, "wal_checkpoint", "RESTART").unwrap();
+    model.put("/registry/last", b"value", 0);
+    assert_eq!(verdict(Kind::Sqlite, &model.files()), Verdict::Verified(12));
+}
+
+#[test]
+fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
+    const QUOTA: u64 = 8 << 20;
+    let filled = |keys: u64| {
+        let (mut model, mut random) = (KineModel::new(), Random::new(1));
+        for at in 0..100 {
+            model.put(&format!("/registry/things/{}", at % keys), &random.noise(100_000), 0);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let taken =
+            import_within(Some(QUOTA), &host::env(), dir.path(), Kind::Sqlite, &model.files());
+        (taken, dir, model.expected())
+    };
+
+    let (taken, dir, expected) = filled(3);
+    let Ok(Taken::Ready(summary)) = taken else { panic!("{taken:?}") };
+    assert!(summary.shrunk_for == Some(QUOTA) && summary.bytes < QUOTA / 2, "{summary:?}");
+    install(&host::env(), dir.path()).unwrap();
+    let compacted = Some(expected.revision);
+    assert_eq!(see(&host::env(), &dir.path().join("state.redb")), Seen { compacted, ..expected });
+
+    let (taken, dir, _) = filled(100);
+    assert!(matches!(taken, Err(ImportError::Quota { quota: QUOTA, .. })), "{taken:?}");
+    assert!(install(&host::env(), dir.path()).unwrap().is_none());
+}
+
+#[test]
+fn a_file_of_the_owner_whose_name_begins_like_ours_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("import-old.db"), "a backup").unwrap();
+    import(&host::env(), dir.path(), Kind::Sqlite, &KineModel::new().files()).unwrap();
+    install(&host::env(), dir.path()).unwrap();
+    let mut left = host::env().disk.list(dir.path()).unwrap();
+    left.retain(|path| path.file_name().unwrap().as_encoded_bytes().starts_with(b"import"));
+    assert_eq!(left, [dir.path().join("import-old.db")]);
+}
