@@ -7,6 +7,7 @@ use super::context::ProcessContext;
 use super::error::{Ended, RunError, tell};
 use super::restart_loop::RestartLoop;
 use super::upkeep::pulse;
+use k3s_server_appliance::supply;
 use k3s_server_appliance::telemetry::logging::{self, Logging, Logs, Output};
 use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::announce;
@@ -58,6 +59,8 @@ async fn serve(
     pulse::keep(&context)?;
     let on_host =
         tokio::spawn(super::host::run(Arc::clone(&context.dbus_state), context.env.clone()));
+    let clock = Arc::clone(&context.env.clock);
+    let on_supply = tokio::spawn(async move { supply::count(&*clock).await });
     let ended = RestartLoop::new(config, &context).run().await;
     match &ended {
         Ok(()) => context.phases.set(Phase::Stopping, "stopped"),
@@ -67,6 +70,7 @@ async fn serve(
         }
     }
     on_host.abort();
+    on_supply.abort();
     signals.abort();
     ended
 }

@@ -14,11 +14,13 @@ mod lab;
 mod layout;
 mod story;
 
+mod board;
 mod bus;
 mod credentials;
 mod forming;
 mod importing;
 mod k3s;
+mod k3s_install;
 mod k3s_remedies;
 mod mismatches;
 mod network;

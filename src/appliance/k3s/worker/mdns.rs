@@ -2,7 +2,7 @@
 //!
 //! K3s has Go's resolver, which asks DNS and never avahi. So the handover resolves the name before
 //! each start of K3s ([`look_up`]), and the worker's daemon goes on resolving it ([`follow`]). When
-//! the server appears or moves, the daemon writes a file that `k3s-server-handover.path` watches,
+//! the server appears or moves, the daemon writes a file that `k3s-server-address.path` watches,
 //! and the handover restarts K3s with the new address. Pods run on meanwhile.
 //!
 //! # Invariants

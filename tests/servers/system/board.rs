@@ -1,0 +1,117 @@
+//! What the program does about the board itself: `doctor`, the sensors, and names of mDNS.
+
+use serde_json::Value as Json;
+
+use super::host::{Host, UNIT, until};
+use super::k3s::{self, TOKEN, handed_over, journal, property, ready};
+use super::lab::Lab;
+use super::story::CONFIG;
+
+const AGENT: &str = "k3s-agent.service";
+const ALARM: &str = "/sys/class/hwmon/hwmon2/in0_lcrit_alarm";
+
+/// Gives the host the sensors of a Raspberry Pi.
+fn add_sensors(host: &Host) {
+    host.shell(&format!(
+        "mount -t tmpfs sensors /sys/class && cd /sys/class && \
+         mkdir -p hwmon/hwmon2 thermal/thermal_zone0 && echo rpi_volt >hwmon/hwmon2/name && \
+         echo 0 >{ALARM} && echo 61300 >thermal/thermal_zone0/temp"
+    ));
+}
+
+fn logs(host: &Host, text: &str) {
+    until(text, || journal(host, UNIT).contains(text));
+}
+
+fn dips(host: &Host) -> Json {
+    let (_, text) = host.command(&["cat", "/run/k3s-server/supply.json"]);
+    serde_json::from_str(&text).unwrap_or_default()
+}
+
+#[test]
+fn servers_and_workers_count_under_voltage_across_a_restart() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    add_sensors(host);
+    let worker = format!("agent: true\nserver: https://10.88.0.9:6443\n{TOKEN}");
+    for (count, config) in [(1, worker.as_str()), (2, "cluster-init: true\n")] {
+        host.write(CONFIG, config);
+        host.run(&["systemctl", "restart", UNIT]);
+        host.shell(&format!("echo 1 >{ALARM}"));
+        until("the dip is counted", || dips(host)["count"] == count);
+        logs(host, &format!("the supply's voltage is too low (dip {count} since the boot)"));
+        host.shell(&format!("echo 0 >{ALARM}"));
+        until("its end is seen", || dips(host)["lasting"] == false);
+    }
+    let (code, report) = host.command(&["k3s-server", "doctor", "--seconds", "1"]);
+    assert!(code == 1 && report.contains("FAILED   supply"), "{report}");
+    assert!(report.contains("UNDER-VOLTAGE 2 times") && report.contains("61 °C"), "{report}");
+}
+
+#[test]
+fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("{TOKEN}server: a-long-random-text\n"));
+    let state = || host.shell("ip -br link; ip netns; find /var/lib /tmp /root /etc | sort");
+    // Its first start makes directories.
+    host.run(&["timedatectl"]);
+    let own = |text: String| text.lines().filter(|line| !line.contains("systemd-private")).count();
+    let before = own(state());
+    let verdict = |line: &str, test: &str| {
+        let line = format!("{line} k3s-server doctor --seconds 1 -o json");
+        let (_, said) = host.command(&["sh", "-c", &line]);
+        for secret in ["a-long-random-text", host.name(), &host.parts.address] {
+            assert!(!said.contains(secret), "{said}");
+        }
+        let report: Json = serde_json::from_str(&said).unwrap();
+        let of = |test| {
+            let mut findings = report["findings"].as_array().unwrap().iter();
+            findings.find(|finding| finding["test"] == test).map(|found| found["verdict"].clone())
+        };
+        (of(test).unwrap(), of("fsync").unwrap(), of("settings"))
+    };
+
+    let (network, fsync, settings) = verdict("", "pod network");
+    assert_eq!((network, settings), ("ok".into(), Some("warning".into())));
+    assert!(fsync == "ok" || fsync == "warning", "{fsync}");
+    assert_eq!(own(state()), before);
+
+    let (network, fsync, _) = verdict("setpriv --reuid=65534", "pod network");
+    assert_eq!((network, fsync), ("untested".into(), "untested".into()));
+    // A veth that never reaches the bridge.
+    host.write("/opt/ip", "#!/bin/sh\nexec /bin/ip $(echo \"$@\" | sed 's/master cni0//')\n");
+    host.shell("chmod 755 /opt/ip");
+    assert_eq!(verdict("PATH=/opt:$PATH", "pod network").0, "failed");
+}
+
+/// `/etc/hosts` stands in for avahi: both answer through the C library. There is no DNS server.
+#[test]
+fn k3s_of_a_worker_gets_the_address_of_a_server_that_comes_late_moves_and_is_off() {
+    let Some(mut lab) = k3s::boot(1) else { return };
+    let host = &lab.hosts[0];
+    let joins = |host: &Host, address: &str| {
+        let line = format!("joining https://{address}:6443 ");
+        until(&line, || journal(host, AGENT).contains(&line));
+        ready(host, AGENT);
+        handed_over(host);
+    };
+    host.write("/etc/resolv.conf", "nameserver 127.0.0.1\n");
+    host.write(CONFIG, format!("agent: true\nserver: https://pi-9.local:6443\n{TOKEN}"));
+    host.run(&["systemctl", "enable", "--now", "--quiet", UNIT]);
+    joins(host, "pi-9.local");
+    logs(host, "pi-9.local is not found");
+
+    for address in ["10.88.0.9", "10.88.0.19"] {
+        host.write("/etc/hosts", format!("{address} pi-9.local\n"));
+        joins(host, address);
+    }
+    let before = property(host, AGENT, "MainPID");
+    host.run(&["systemctl", "restart", UNIT]);
+    host.run(&["systemctl", "start", "k3s-server-handover"]);
+    assert_eq!(property(host, AGENT, "MainPID"), before, "the same address restarts nothing");
+
+    host.write("/etc/hosts", "");
+    lab.hosts[0].reboot();
+    joins(&lab.hosts[0], "10.88.0.19");
+}

@@ -1,0 +1,171 @@
+//! `k3s-server k3s install` on a host, from files and from a web server on the host's loopback.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::thread;
+
+use nix::sched::{CloneFlags, setns};
+use sha2::{Digest as _, Sha256};
+
+use super::host::Host;
+use super::k3s::{K3S, TOKEN, property};
+use super::lab::Lab;
+use super::story::CONFIG;
+use k3s_server::installer::release::{Architecture, PINNED};
+
+const NEXT: &str = "v1.37.1+k3s1";
+
+/// The stand-in for K3s, as this release.
+fn k3s(version: &str) -> String {
+    include_str!("k3s-stand-in").replace("v1.36.3+k3s1", version)
+}
+
+fn checksum(text: &str) -> String {
+    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn install(host: &Host, arguments: &[&str]) -> String {
+    host.run(&[&["k3s-server", "k3s", "install"], arguments].concat())
+}
+
+/// What it says when it refuses. The directory of programs must be as before.
+fn refused(host: &Host, arguments: &[&str]) -> String {
+    let programs = || host.shell("ls -Al --full-time /usr/local/bin");
+    let before = programs();
+    let (status, said) = host.command(&[&["k3s-server", "k3s", "install"], arguments].concat());
+    assert_eq!(status, 1, "{said}");
+    assert_eq!(programs(), before, "{said}");
+    said
+}
+
+/// Serves whole HTTP answers by their path, at the URL that is returned.
+fn serve(host: &Host, answers: BTreeMap<String, String>) -> String {
+    let network = File::open(format!("/proc/{}/ns/net", host.parts.network)).unwrap();
+    let (tell, address) = mpsc::channel();
+    thread::spawn(move || {
+        setns(network, CloneFlags::CLONE_NEWNET).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        tell.send(listener.local_addr().unwrap()).unwrap();
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let answer = answers.get(head[0].split(' ').nth(1).unwrap());
+            let answer = answer.map_or("404 Not Found\r\n\r\n", String::as_str);
+            let answer = answer.replacen("\r\n", "\r\nConnection: close\r\n", 1);
+            let _ = stream.write_all(format!("HTTP/1.1 {answer}").as_bytes());
+        }
+    });
+    format!("http://{}", address.recv().unwrap())
+}
+
+fn whole(body: &str) -> String {
+    format!("200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+}
+
+#[test]
+fn download_is_installed_only_whole_and_with_its_checksum() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let (host, own) = (&lab.hosts[0], Architecture::own().unwrap());
+    let path = |version: &str, file: &str| format!("/{}/{file}", version.replace('+', "%2B"));
+    let list = format!("sha256sum-{}.txt", own.name);
+    let line = |program: &str| whole(&format!("{}  {}\n", checksum(program), own.file));
+    let (pinned, forged) = (PINNED.to_string(), "#!/bin/sh\ntouch /run/executed\n");
+    let (cut, half) = ("v1.37.0+k3s1", whole(&k3s("v1.37.0+k3s1"))[..2_000].to_owned());
+    let answers = BTreeMap::from([
+        (path(&pinned, &list), line(forged)),
+        (path(&pinned, own.file), whole(forged)),
+        (path(cut, &list), line(&k3s(cut))),
+        (path(cut, own.file), half),
+        (path(NEXT, &list), line(&k3s(NEXT))),
+        (path(NEXT, own.file), "302 Found\r\nLocation: /asset\r\nContent-Length: 0\r\n\r\n".into()),
+        ("/asset".to_owned(), whole(&k3s(NEXT))),
+    ]);
+    let mirror = serve(host, answers).replace("://", "://user:a-password@");
+    let from = |more: &[&'static str]| [&["--mirror", mirror.as_str()], more].concat();
+
+    // The pinned release has the checksum that is built in, whatever the server lists.
+    let said = refused(host, &from(&[]));
+    assert!(said.contains(&format!("expected {}", own.pinned(PINNED).unwrap())), "{said}");
+    assert!(!said.contains("a-password"), "{said}");
+    host.shell("test ! -e /run/executed");
+    assert!(refused(host, &from(&["--version", "v1.99.0+k3s1"])).contains("404"));
+    let said = refused(host, &from(&["--version", cut]));
+    assert!(said.contains("cannot be downloaded"), "{said}");
+    assert!(said.contains("program for this processor to this board, and name it with --file"));
+    host.write("/root/k3s", k3s(cut));
+    install(host, &["--file", "/root/k3s"]);
+
+    let said = install(host, &from(&["--version", NEXT]));
+    assert!(said.contains(&format!("it replaces K3s {cut}")), "{said}");
+    assert!(said.contains("next: nothing is configured yet"), "{said}");
+    assert!(host.run(&["kubectl", "--version"]).contains(NEXT));
+    host.shell("sha256sum --check /usr/local/lib/k3s-server/k3s.sha256");
+    for again in [from(&[]), from(&["--version", NEXT])] {
+        assert!(install(host, &again).contains(&format!("K3s {NEXT} is installed already")));
+    }
+}
+
+#[test]
+fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    for (name, version) in [("old", "v1.35.2+k3s1"), ("now", "v1.36.3+k3s1"), ("next", NEXT)] {
+        host.write(&format!("/root/{name}"), k3s(version));
+    }
+    host.write("/root/page", "<html>Not Found</html>\n");
+    host.write("/root/installer", "#!/bin/sh\n# INSTALL_K3S_VERSION\ntouch /run/executed\n");
+    host.write("/root/riscv", [b"\x7fELF".as_slice(), &[0; 14], &[243, 0]].concat());
+    for (arguments, words) in [
+        (&["--file", "/root/page"][..], "does not answer --version as K3s"),
+        (&["--file", "/root/installer"], "is K3s' installer script"),
+        (&["--file", "/root/riscv"], "is a program for another processor"),
+        (&["--file", "/root/none"], "/root/none: No such file"),
+        (&["--file", "/root/now", "--version", NEXT], "is K3s v1.36.3+k3s1, expected v1.37.1"),
+        (&["--file", "/root/now", "--sha256", &"0".repeat(64)], "has the SHA-256"),
+    ] {
+        let said = refused(host, arguments);
+        assert!(said.contains(words), "{said}");
+    }
+    host.shell("test ! -e /run/executed");
+    let as_user = "setpriv --reuid=65534 k3s-server k3s install --file /etc/hostname";
+    let (_, said) = host.command(&["sh", "-c", as_user]);
+    assert!(said.contains("run this as root: sudo k3s-server k3s install"), "{said}");
+
+    // An owner's K3s and kubectl, and what a power cut has left of an installation.
+    host.shell("install /root/old /usr/local/bin/k3s && install /bin/true /usr/bin/crictl");
+    let said = refused(host, &["--file", "/root/now"]);
+    assert!(said.contains("a K3s v1.35.2+k3s1 that k3s-server did not install"), "{said}");
+    assert!(said.contains("add --replace to overwrite it"), "{said}");
+    host.write("/usr/local/bin/.k3s.new", "half");
+    host.write(CONFIG, "cluster-init: yes please\n");
+    let replace = ["k3s-server", "k3s", "install", "--file", "/root/now", "--replace"];
+    let (status, said) = host.command(&replace);
+    assert!(status == 1 && said.contains("k3s-server.service has failed"), "{said}");
+    assert!(said.contains("` names, and run this again") && said.contains("crictl stays"));
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    assert!(host.run(&replace).contains("K3s runs"));
+    assert_eq!(host.shell("ls -A /usr/local/bin"), "ctr\nk3s\nkubectl\n");
+    assert_eq!(property(host, K3S, "ActiveState"), "active");
+
+    let first = property(host, K3S, "MainPID");
+    assert!(install(host, &["--file", "/root/now"]).contains("is installed already"));
+    let said = refused(host, &["--file", "/root/old"]);
+    assert!(said.contains("or add --replace to do it anyway"), "{said}");
+    assert_eq!(property(host, K3S, "MainPID"), first);
+    assert!(install(host, &["--file", "/root/next"]).contains("K3s runs"));
+    assert_ne!(property(host, K3S, "MainPID"), first);
+    assert!(install(host, &["--file", "/root/old", "--replace"]).contains("K3s runs"));
+}
+
+#[test]
+fn image_pins_the_release_that_the_command_installs() {
+    let root = super::layout::root();
+    let script = fs::read_to_string(root.join("image/k3s")).unwrap();
+    let source = fs::read_to_string(root.join("src/appliance/installer/release.rs")).unwrap();
+    let value = |name: &str| script.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    assert_eq!(value("VERSION="), PINNED.to_string());
+    assert!(source.contains(value("SHA256=")));
+}
