@@ -125,3 +125,16 @@ fn removed_leader_hands_over_first() {
     until("two members", || members(cluster.any()).len() == 2);
     cluster.serves("two");
 }
+
+#[test]
+fn member_that_removes_itself_hears_that_it_has_worked() {
+    let mut cluster = Cluster::of(4, "");
+    for (leads, left) in [(true, 3), (false, 2)] {
+        let at = if leads { cluster.leader() } else { cluster.followers()[0] };
+        let machine = &mut cluster.machines[at];
+        let said = machine.run(&["member", "remove", &machine.name, "--yes"]);
+        assert!(said.contains("is no member any more"), "{said}");
+        assert_eq!(machine.ended().0, CONFIGURATION);
+        cluster.settled(left);
+    }
+}

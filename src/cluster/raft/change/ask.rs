@@ -139,7 +139,7 @@ impl Node {
         last: &mut ChangeError,
     ) -> Result<(), ChangeError> {
         let mut trail = Trail::new(self.watch_status());
-        let (mut turn, mut may_be_done) = (0, false);
+        let (mut turn, mut may_be_done, mut is_unknown) = (0, false, false);
         loop {
             let mut named = None;
             let result = match trail.target() {
@@ -161,12 +161,19 @@ impl Node {
                 {
                     return Ok(());
                 }
+                // The leader ends the connections of a node that it removes, before it answers.
+                Err(ChangeError::TimedOut) if self.is_leaving(change) => {
+                    (may_be_done, is_unknown) = (true, true);
+                    if !trail.missed(None).await {
+                        return Err(ChangeError::Stopped);
+                    }
+                }
                 Err(again @ (ChangeError::NoLeader | ChangeError::Busy)) => {
                     if again == ChangeError::NoLeader && !self.follows_another() {
                         turn += 1;
                         named = named.or_else(|| self.another(turn));
                     }
-                    *last = again;
+                    *last = if is_unknown { ChangeError::TimedOut } else { again };
                     may_be_done = true;
                     if !trail.missed(named).await {
                         return Err(ChangeError::Stopped);
@@ -175,6 +182,11 @@ impl Node {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Whether the change takes this node out.
+    fn is_leaving(&self, change: &Change) -> bool {
+        matches!(change, Change::Remove(id, _) | Change::Replace { old: id, .. } if *id == self.id())
     }
 
     fn follows_another(&self) -> bool {
@@ -192,8 +204,7 @@ impl Node {
 
     async fn wait_visible(&self, change: &Change) -> Result<(), ChangeError> {
         // A node that has left is sent nothing any more, not even that.
-        if matches!(change, Change::Remove(id, _) | Change::Replace { old: id, .. } if *id == self.id())
-        {
+        if self.is_leaving(change) {
             return Ok(());
         }
         let mut status = self.watch_status();
@@ -222,6 +233,11 @@ impl Node {
         match answer {
             Ok(bytes) => read_reply(wire::ChangeMembersReply::decode(bytes).unwrap_or_default()),
             Err(CallError::Interrupted(_)) => Err(ChangeError::TimedOut),
+            Err(CallError::Refused(Refused::Removed(why)))
+                if self.is_leaving(change) && !Leaving::was_reset(&why) =>
+            {
+                Ok(())
+            }
             Err(CallError::Refused(Refused::NotLeader(leader))) => {
                 *named = leader;
                 Err(ChangeError::NoLeader)
