@@ -38,7 +38,7 @@ pub struct NodeStatus {
     pub log: wal::Stats,
     /// What was handed to the card today.
     pub written: Written,
-    /// The last error in the journal since the start.
+    /// The last error in the journal that is not over.
     pub last_error: Option<Trouble>,
     /// What the owner should know for as long as this server runs.
     pub notice: Option<String>,
@@ -46,6 +46,8 @@ pub struct NodeStatus {
     pub backups: backups::Seen,
     /// Why writes wait, if they have for a while.
     pub outage: Option<Outage>,
+    /// Broken links to and from this server.
+    pub broken_links: Vec<raft::BrokenLink>,
 }
 
 /// Writes wait: since when, and for which servers.
@@ -155,6 +157,7 @@ impl NodeStatus {
     pub fn of(node: &Node) -> Self {
         Self {
             outage: Outage::of(node),
+            broken_links: node.broken_links(),
             status: status(node),
             raft: node.stats(),
             log: node.wal().stats(),

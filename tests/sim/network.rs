@@ -40,6 +40,9 @@ const PATIENCE: Duration = Duration::from_secs(4);
 /// How long it takes to find out that a host does not answer.
 const KNOCKING: Duration = Duration::from_millis(250);
 
+/// Largest message that passes a link which loses large packets.
+const PACKET_BYTES: usize = 1_400;
+
 /// Messages of one stream that are under way at a time.
 const WINDOW: usize = 64;
 
@@ -82,6 +85,10 @@ struct State {
     random: Random,
     weather: Weather,
     cuts: BTreeSet<(u64, u64)>,
+    /// Directions that lose large packets.
+    narrow: BTreeSet<(NodeId, NodeId)>,
+    /// Nodes behind a firewall: they call, and cannot be called.
+    closed: BTreeSet<NodeId>,
     listeners: BTreeMap<u64, (u64, Arc<dyn Answer>)>,
     alive: BTreeMap<u64, u64>,
     /// Hosts that are off.
@@ -97,6 +104,8 @@ impl Network {
             random: world.random(),
             weather: Weather::default(),
             cuts: BTreeSet::new(),
+            narrow: BTreeSet::new(),
+            closed: BTreeSet::new(),
             listeners: BTreeMap::new(),
             alive: BTreeMap::new(),
             off: BTreeSet::new(),
@@ -158,9 +167,30 @@ impl Network {
         self.lock().cuts.insert((from.get(), to.get()));
     }
 
+    /// Only small messages go from one to the other.
+    pub(crate) fn lose_large(&self, from: NodeId, to: NodeId) {
+        self.lock().narrow.insert((from, to));
+    }
+
+    /// No request reaches this node. Answers to its own requests do.
+    pub(crate) fn close_port(&self, node: NodeId) {
+        self.lock().closed.insert(node);
+    }
+
+    fn is_closed(&self, node: NodeId) -> bool {
+        self.lock().closed.contains(&node)
+    }
+
+    fn is_too_large(&self, from: NodeId, to: NodeId, bytes: usize) -> bool {
+        PACKET_BYTES < bytes && self.lock().narrow.contains(&(from, to))
+    }
+
     /// All links work again.
     pub(crate) fn heal(&self) {
-        self.lock().cuts.clear();
+        let mut state = self.lock();
+        state.cuts.clear();
+        state.narrow.clear();
+        state.closed.clear();
     }
 
     /// Messages delivered so far.
@@ -251,7 +281,9 @@ impl Network {
         request: Bytes,
     ) -> Option<Result<Bytes, Refused>> {
         let arrived = self.carry(from.node, callee.node).await;
-        if !arrived || !self.is_alive(callee) {
+        let is_dropped =
+            self.is_closed(callee.node) || self.is_too_large(from.node, callee.node, request.len());
+        if !arrived || is_dropped || !self.is_alive(callee) {
             return None;
         }
         let reply = answer.answer(from.node, method, request.clone()).await;
@@ -282,7 +314,10 @@ impl Network {
             return unreachable("nobody listens");
         };
         trace!(self.world, "open {} -> {to} {method:?}", from.node);
-        if !self.carry(from.node, to).await || !self.carry(to, from.node).await {
+        if self.is_closed(to)
+            || !self.carry(from.node, to).await
+            || !self.carry(to, from.node).await
+        {
             sleep(PATIENCE).await;
             return unreachable("no connection in time");
         }
@@ -290,8 +325,8 @@ impl Network {
             return unreachable("connection reset");
         }
         let resets = self.resets(from.node, to);
-        let there = Link { network: self.clone(), from, to: callee, resets };
-        let back = Link { network: self.clone(), from: callee, to: from, resets };
+        let there = Link { network: self.clone(), from, to: callee, callee: to, resets };
+        let back = Link { network: self.clone(), from: callee, to: from, callee: to, resets };
         let (ask, asked) = mpsc::channel(WINDOW);
         let (reply, replies) = mpsc::channel(WINDOW);
         let promises = self.promises.stream(callee.node, method);
@@ -373,6 +408,8 @@ struct Link {
     network: Network,
     from: Incarnation,
     to: Incarnation,
+    /// The end that was called.
+    callee: NodeId,
     /// [`Network::resets`] when it was made.
     resets: u64,
 }
@@ -405,7 +442,8 @@ impl Link {
     async fn deliver(self, mut arriving: mpsc::Receiver<(Instant, Item)>, out: mpsc::Sender<Item>) {
         while let Some((at, item)) = arriving.recv().await {
             sleep_until(at).await;
-            if !self.gets_through().await {
+            let bytes = if let Item::Message(Ok(bytes)) = &item { bytes.len() } else { 0 };
+            if !self.gets_through(bytes).await {
                 return;
             }
             if let Item::Message(Ok(bytes)) = &item {
@@ -425,8 +463,8 @@ impl Link {
     }
 
     /// TCP repeats what was lost, for a while.
-    async fn gets_through(&self) -> bool {
-        let Self { network, from, to, resets } = self;
+    async fn gets_through(&self, bytes: usize) -> bool {
+        let Self { network, from, to, callee, resets } = self;
         let patience = Instant::now() + PATIENCE;
         loop {
             if !network.is_alive(*from) || !network.is_alive(*to) {
@@ -435,7 +473,9 @@ impl Link {
             if network.resets(from.node, to.node) != *resets {
                 return false;
             }
-            if !network.is_cut(from.node, to.node) && !network.loses() {
+            let is_dropped =
+                network.is_closed(*callee) || network.is_too_large(from.node, to.node, bytes);
+            if !is_dropped && !network.is_cut(from.node, to.node) && !network.loses() {
                 return true;
             }
             if patience < Instant::now() {

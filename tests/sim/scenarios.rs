@@ -18,6 +18,7 @@
 //! | leadership is offered to a node that cannot take it, and no node takes writes | `leadership_offered_to_a_dead_node_comes_back` |
 
 mod leader;
+mod links;
 mod owner;
 
 use std::time::Duration;
@@ -48,6 +49,12 @@ pub(crate) const NAMES: &[&str] = &[
     "a_leader_whose_card_forgot_elects_nobody_who_lacks_its_entries",
     "a_leader_that_is_cut_off_answers_no_reads",
     "a_leader_that_is_there_keeps_its_place",
+    "a_leader_of_3_that_loses_large_packets_resigns",
+    "a_leader_of_5_that_loses_large_packets_resigns",
+    "a_leader_of_3_behind_a_firewall_resigns",
+    "a_leader_of_5_behind_a_firewall_resigns",
+    "a_leader_stays_if_its_followers_cannot_elect",
+    "a_leader_stays_while_the_cards_of_a_quorum_pause",
     "a_killed_leader_of_3_is_replaced_at_once",
     "a_killed_leader_of_5_is_replaced_at_once",
     "a_leader_of_3_that_is_switched_off_is_replaced_soon",
@@ -166,7 +173,7 @@ async fn scenario(name: String, world: World) {
             scene.founders_image(Back::Running).await
         }
         "two_old_images_of_three_serve_nobody" => scene.two_old_images().await,
-        _ => Ok(()),
+        other => scene.of_links(other).await,
     };
     if let Err(what) = done {
         world.violation(|| format!("{name}: {what}"));

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::api::{Api, wrong_reply};
 use super::error::store_failed;
 use k3s_server_base::announce;
+use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::backups::Seen;
 use k3s_server_base::metrics::process;
@@ -25,12 +26,13 @@ use k3s_server_base::proto::node::admin_server::Admin;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::cluster_reply::Result as Answer;
 use k3s_server_base::proto::node::{
-    BackupStatus, BackupsReply, BackupsRequest, ChangeFlagReply, ChangeFlagRequest, ClusterChange,
-    FlagsReply, FlagsRequest, KnownNode, NodesReply, NodesRequest, ServerStatus,
+    BackupStatus, BackupsReply, BackupsRequest, BrokenLink, ChangeFlagReply, ChangeFlagRequest,
+    ClusterChange, FlagsReply, FlagsRequest, KnownNode, NodesReply, NodesRequest, ServerStatus,
     ServerStatusRequest, SetFlag,
 };
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
+use k3s_server_cluster::raft;
 use k3s_server_cluster::status::NodeStatus;
 use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, change, line};
 use k3s_server_store::apply::{self, Reply};
@@ -148,6 +150,15 @@ fn seconds(time: SystemTime) -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
+fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clock) -> BrokenLink {
+    let last_seen = broken.last_seen.and_then(|at| clock.wall().checked_sub(clock.now() - at));
+    BrokenLink {
+        what: broken.link.sentence(status),
+        remedy: broken.link.remedy().to_owned(),
+        last_seen: last_seen.map_or(0, seconds),
+    }
+}
+
 fn backup_status(seen: Seen) -> BackupStatus {
     let (overdue_secs, trouble) = (seen.overdue.as_secs(), seen.trouble.unwrap_or_default());
     let Some(newest) = seen.newest else {
@@ -203,6 +214,7 @@ impl Admin for AdminService {
         let alarm =
             |(member, kind): &(NodeId, AlarmType)| format!("{} ({member})", kind.as_str_name());
         let (status, outage) = (&node_status.status, node_status.outage.as_ref());
+        let link = |broken| broken_link(broken, status, &*parts.env.clock);
         Ok(Response::new(ServerStatus {
             cluster: status.cluster.get(),
             node: status.node.get(),
@@ -231,7 +243,7 @@ impl Admin for AdminService {
             notice: node_status.notice.unwrap_or_default(),
             writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),
             writes_wait_remedy: outage.map_or_else(String::new, |one| one.remedy().to_owned()),
-            broken_links: Vec::new(),
+            broken_links: node_status.broken_links.iter().map(link).collect(),
             pid: std::process::id(),
             resident_bytes: process.resident_bytes.unwrap_or(0),
             backups: Some(backup_status(node_status.backups)),

@@ -49,6 +49,7 @@ use k3s_server_store::apply::LeaseChange;
 use k3s_server_store::mvcc::RevisionEvents;
 
 pub use change::{ChangeError, Leaving};
+pub use leadership::links::{BrokenLink, Link, LinkFault};
 pub use leadership::quorum_loss::QuorumLoss;
 pub use node::{Node, Options, Parts, StartError, StopError};
 pub use quorum::QuorumNumbers;

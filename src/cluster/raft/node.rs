@@ -17,8 +17,10 @@ use tokio::task::JoinHandle;
 use super::leadership::check_quorum::CheckQuorum;
 use super::leadership::failover::{Failover, LeaderMonitor};
 use super::leadership::lead;
+use super::leadership::link_check::LinkCheck;
 use super::leadership::quorum_loss::Silences;
 use super::leadership::vote_guard::{self, VoteGuard};
+use super::replication::delivery::Deliveries;
 use super::replication::network::Peers;
 use super::replication::notice::Askers;
 use super::requests::read::{self, Reader};
@@ -118,12 +120,14 @@ pub(super) struct Shared {
     /// Its clients' writes on their way to the leader.
     relay: Relay,
     askers: Askers,
+    deliveries: Deliveries,
     checkpoint_requests: mpsc::UnboundedSender<CheckpointRequest>,
     reads: mpsc::Sender<read::Request>,
     vote_guard: VoteGuard,
     room: Room,
     silences: Silences,
     failover: Failover,
+    link_check: LinkCheck,
     /// A reader for each write under way here as the leader; the writer hands over. What is under
     /// way when another one is elected has an unknown outcome.
     offers: Arc<RwLock<()>>,
@@ -214,13 +218,14 @@ impl Node {
         let machine = StateMachine::new(
             store.clone(),
             wal.clone(),
-            Arc::clone(&mark),
+            mark.clone(),
             followers,
-            Arc::clone(&counters),
+            counters.clone(),
         );
-        let check_quorum = CheckQuorum::new(limits::leader_silent_max(options.election_max));
+        let silent_max = limits::leader_silent_max(options.election_max);
+        let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
-        let askers = peers.askers();
+        let (askers, deliveries) = (peers.askers(), peers.deliveries());
         let raft = Raft::new(id.get(), config, peers, log_store, machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -257,13 +262,15 @@ impl Node {
             mark,
             relay: Relay::new(Arc::clone(&transport), leader),
             askers,
+            deliveries,
             transport,
             checkpoint_requests,
             reads,
             vote_guard,
             room: Room::default(),
-            silences: Silences::new(limits::leader_silent_max(options.election_max)),
+            silences: Silences::new(silent_max),
             failover: Failover::default(),
+            link_check: LinkCheck::new(silent_max),
             offers: Arc::default(),
             stopping: AtomicBool::default(),
             tasks,
@@ -283,6 +290,7 @@ impl Node {
             clock: Arc::clone(&clock),
             transport: Arc::clone(self.transport()),
             host_silent: limits::host_silent(options.election_min),
+            resigned: self.failover().resigned(),
         };
         tokio::spawn(monitor.run(self.watch_status()));
         tokio::spawn(welcome(node.clone(), self.transport().greetings()));
@@ -416,6 +424,14 @@ impl Node {
 
     pub(super) fn room(&self) -> &Room {
         &self.shared.room
+    }
+
+    pub(super) fn deliveries(&self) -> &Deliveries {
+        &self.shared.deliveries
+    }
+
+    pub(super) fn link_check(&self) -> &LinkCheck {
+        &self.shared.link_check
     }
 
     pub(super) fn failover(&self) -> &Failover {

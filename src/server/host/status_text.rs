@@ -41,6 +41,9 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
         let millis = node_status.barrier_seconds(0.99) * 1e3;
         said.push_str(&format!(", card p99 {millis:.0} ms"));
     }
+    for broken in node_status.broken_links.iter().filter(|broken| broken.last_seen.is_none()) {
+        said.push_str(&format!("; {}", broken.link.sentence(status)));
+    }
     if let Some(notice) = &node_status.notice {
         said.push_str(&format!("; {notice}"));
     }

@@ -15,7 +15,7 @@ use super::plan::{Change, ChangeError, Leaving, Plan, Roster, leaving, plan};
 use super::wire::{reply, wanted};
 use crate::raft::Node;
 use crate::raft::quorum::QuorumNumbers;
-use crate::raft::replication::wire::{decode_following_reply, encode_following};
+use crate::raft::replication::wire::{LeaderNews, decode_following_reply, encode_following};
 use crate::raft::requests::forward::asked_timeout;
 use crate::raft::storage::room::Health;
 use crate::raft::transport::{Method, Refused};
@@ -242,8 +242,17 @@ impl Node {
     /// The members that answer now, this node included, and for how long each one's card has kept
     /// an fsync waiting. As leader.
     pub(in crate::raft) async fn probe(&self, roster: &Roster) -> BTreeMap<NodeId, Health> {
-        let room = self.room().has_majority(self.env().clock.now());
-        let request = encode_following(roster.vote, roster.find(self.id()).ok(), room);
+        self.probe_telling(roster, false).await
+    }
+
+    /// Tells the followers to elect another leader.
+    pub(in crate::raft) async fn tell_resignation(&self, roster: &Roster) {
+        self.probe_telling(roster, true).await;
+    }
+
+    async fn probe_telling(&self, roster: &Roster, resigns: bool) -> BTreeMap<NodeId, Health> {
+        let news = LeaderNews { room: self.room().has_majority(self.env().clock.now()), resigns };
+        let request = encode_following(roster.vote, roster.find(self.id()).ok(), news);
         let others = roster.members.iter().filter(|member| member.id != self.id());
         let answers = others.map(|member| {
             let call = self.transport().call(member, Method::Following, request.clone(), PROBE);

@@ -77,6 +77,11 @@ impl Leaving {
         words.starts_with(RESET_TO)
     }
 
+    /// Whether a node that is retired in these words has lost its place to a new node of its name.
+    pub fn was_replaced(words: &str) -> bool {
+        words.starts_with(REPLACED_BY)
+    }
+
     /// Whether one that is retired in these words may join again by itself.
     pub fn may_join_again(words: &str) -> bool {
         words == Self::GivenUp.words() || words == Self::SetAside.words()
@@ -84,6 +89,7 @@ impl Leaving {
 }
 
 const RESET_TO: &str = "the cluster was reset to ";
+const REPLACED_BY: &str = "replaced by ";
 
 /// What is wanted.
 #[derive(Clone, Debug, PartialEq)]
@@ -232,7 +238,7 @@ fn plan_replacement(
     roster: &Roster,
 ) -> Result<Option<Plan>, ChangeError> {
     let (leaving, coming) = (roster.find(old).ok(), roster.find(new)?);
-    let retires = Some((old, format!("replaced by {new}")));
+    let retires = Some((old, format!("{REPLACED_BY}{new}")));
     match leaving {
         None if coming.learner => plan(&Change::Promote(new), roster),
         None => Ok(None),

@@ -63,15 +63,28 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// The leader that this node has lost, as far as it knows.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Failover(Mutex<Option<Vote>>);
+pub(in crate::raft) struct Failover {
+    lost: Mutex<Option<Vote>>,
+    /// Wakes each time that a leader resigns.
+    resigned: watch::Sender<Option<Vote>>,
+}
 
 impl Failover {
+    /// This leader asks its followers to elect another one.
+    pub(in crate::raft) fn leader_resigns(&self, leader: Vote) {
+        self.resigned.send_replace(Some(leader));
+    }
+
+    pub(in crate::raft) fn resigned(&self) -> watch::Receiver<Option<Vote>> {
+        self.resigned.subscribe()
+    }
+
     fn note(&self, lost: Option<Vote>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = lost;
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
     }
 
     fn lost(&self) -> Option<Vote> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -111,13 +124,16 @@ fn followed(status: &Status) -> Option<Vote> {
 enum Loss {
     Process,
     Host,
+    /// Its links: it has resigned (`link_check`).
+    Links,
 }
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Process => "process",
-            Self::Host => "host",
+            Self::Process => "process is gone",
+            Self::Host => "host is gone",
+            Self::Links => "links are broken",
         })
     }
 }
@@ -131,6 +147,7 @@ pub(in crate::raft) struct LeaderMonitor {
     ///
     /// [`limits::host_silent`]: crate::limits::host_silent
     pub(in crate::raft) host_silent: Duration,
+    pub(in crate::raft) resigned: watch::Receiver<Option<Vote>>,
 }
 
 impl LeaderMonitor {
@@ -159,10 +176,10 @@ impl LeaderMonitor {
                         self.transport.hang_up(lost.node);
                     }
                     if filled {
-                        tracing::info!(leader = %lost.node, "the leader's {how} is gone");
+                        tracing::info!(leader = %lost.node, "the leader's {how}");
                     } else {
                         // A lone survivor finds that again and again; `quorum_loss` says it once.
-                        tracing::debug!(leader = %lost.node, "the leader's {how} is gone; no successor was elected");
+                        tracing::debug!(leader = %lost.node, "the leader's {how}; no successor was elected");
                     }
                 }
             }
@@ -175,7 +192,20 @@ impl LeaderMonitor {
         tokio::select! {
             () = self.transport.gone(leader.node) => (leader, Loss::Process),
             () = self.is_off(leader.node, rest) => (leader, Loss::Host),
+            () = self.resigns(leader) => (leader, Loss::Links),
         }
+    }
+
+    /// Completes when this leader resigns from now on: it takes writes again if no election follows.
+    async fn resigns(&self, leader: Vote) {
+        let mut resigned = self.resigned.clone();
+        resigned.mark_unchanged();
+        while resigned.changed().await.is_ok() {
+            if *resigned.borrow() == Some(leader) {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Completes when nothing was heard of the leader, and its host answers nothing either: a busy

@@ -11,7 +11,7 @@
 //!
 //! What to do: `duties`. How members are changed: `change`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use super::duties::{Duties, Duty, Peer, View, is_backed, successor};
 use crate::raft::change::{Change, ChangeError, Leaving, Roster};
 use crate::raft::node::Shared;
 use crate::raft::quorum::majority;
+use crate::raft::storage::room::Health;
 use crate::raft::{Node, ProposeError, Role, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
@@ -111,13 +112,17 @@ impl Node {
 
     async fn look_and_act(&self, duties: &mut Duties) {
         let Ok(roster) = self.roster().await else { return };
-        if !roster.settled {
-            self.wal().set_backed(false);
-            let there = self.probe(&roster).await.into_keys().collect();
-            self.hear(&roster.voters(), &there, true);
+        let alive = self.probe(&roster).await;
+        self.check_links_of_leader(&roster, &alive);
+        if self.resign_if_cut_off(&roster, &alive).await {
             return;
         }
-        let view = match self.view(&roster).await {
+        if !roster.settled {
+            self.wal().set_backed(false);
+            self.hear_of(&roster, &alive);
+            return;
+        }
+        let view = match self.view_of(&roster, &alive) {
             Ok(view) => view,
             Err(error) => {
                 tracing::warn!(%error, "the leader cannot read who was started");
@@ -125,6 +130,7 @@ impl Node {
             }
         };
         self.take_notice(&roster, &view);
+        self.hear_of(&roster, &alive);
         self.wal().set_backed(is_backed(&view));
         for duty in duties.decide(self.env().clock.now(), &view) {
             match tokio::time::timeout(DUTY, self.carry_out(duty, &roster)).await {
@@ -138,9 +144,9 @@ impl Node {
     /// Whether a quorum is there, and has room on its cards.
     fn take_notice(&self, roster: &Roster, view: &View) {
         let there = view.peers.iter().filter(|peer| peer.stalled.is_some());
-        let has_room = there.clone().filter(|peer| !peer.full).map(|peer| peer.id);
+        let has_room = there.filter(|peer| !peer.full).map(|peer| peer.id);
         let others: BTreeSet<NodeId> = has_room.collect();
-        let there: BTreeSet<NodeId> = there.map(|peer| peer.id).chain([self.id()]).collect();
+
         let voters = roster.voters();
         let others = voters.intersection(&others).count();
         let all = others + usize::from(!view.full && voters.contains(&self.id()));
@@ -148,12 +154,25 @@ impl Node {
         if needed <= all {
             self.room().note(self.env().clock.now(), needed <= others);
         }
-        self.hear(&voters, &there, true);
+    }
+
+    /// Writes wait as long for a voter that gets no entries as for one that is off.
+    fn hear_of(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
+        let there = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
+        self.hear(&roster.voters(), &there, true);
     }
 
     /// What the duties are decided on.
     async fn view(&self, roster: &Roster) -> Result<View, k3s_server_store::mvcc::StoreError> {
-        let (matched, alive) = (self.matched(), self.probe(roster).await);
+        self.view_of(roster, &self.probe(roster).await)
+    }
+
+    fn view_of(
+        &self,
+        roster: &Roster,
+        alive: &BTreeMap<NodeId, Health>,
+    ) -> Result<View, k3s_server_store::mvcc::StoreError> {
+        let matched = self.matched();
         let others = roster.members.iter().filter(|member| member.id != self.id());
         let peers = others.map(|member| Peer {
             id: member.id,

@@ -4,6 +4,7 @@
 //! when the leader's process or host is gone. `check_quorum` silences a leader that no quorum
 //! answers; [`quorum_loss`] tells which voters are missing. `vote_guard` protects entries that a
 //! former leader lost from its card.
+//! `links` decides which links are broken although heartbeats pass, and `link_check` acts on it.
 
 pub mod quorum_loss;
 
@@ -11,4 +12,6 @@ pub(super) mod check_quorum;
 pub(super) mod duties;
 pub(super) mod failover;
 pub(super) mod lead;
+pub(super) mod link_check;
+pub(super) mod links;
 pub(super) mod vote_guard;

@@ -119,6 +119,10 @@ impl Node {
             && self.leader_silent_for().await.is_none_or(|silent| silent < silent_max);
         if led || status.role == Role::Learner || voters.is_empty() {
             self.hear(&voters, &voters, true);
+            match status.leader.filter(|_| led) {
+                Some(leader) => self.check_links_to(leader, status).await,
+                None => self.check_links_from(std::iter::empty()),
+            }
             return;
         }
         let others = status.members.iter().filter(|one| !one.learner && one.id != self.id());
@@ -128,10 +132,13 @@ impl Node {
             async move {
                 let answer = tokio::time::timeout(PROBE, call).await;
                 let is_there = matches!(answer, Ok(Ok(_) | Err(CallError::Refused(_))));
-                is_there.then_some(member.id)
+                is_there.then_some((member.id, matches!(answer, Ok(Ok(_)))))
             }
         });
-        let there = join_all(answers).await.into_iter().flatten().chain([self.id()]).collect();
+        let answers: Vec<(NodeId, bool)> = join_all(answers).await.into_iter().flatten().collect();
+        // Only a leader with a quorum confirms a read.
+        self.check_links_from(answers.iter().filter(|(_, leads)| *leads).map(|(id, _)| *id));
+        let there = answers.iter().map(|(id, _)| *id).chain([self.id()]).collect();
         self.hear(&voters, &there, false);
     }
 }

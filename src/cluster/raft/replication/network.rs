@@ -30,6 +30,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
 use openraft::{OptionalSend, RaftNetworkFactory};
 
+use super::delivery::Deliveries;
 use super::notice::{self, Askers};
 use super::pipeline;
 use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
@@ -54,6 +55,7 @@ pub(in crate::raft) struct Peers {
     counters: Arc<Counters>,
     check_quorum: CheckQuorum,
     askers: Askers,
+    deliveries: Deliveries,
 }
 
 impl Peers {
@@ -63,7 +65,13 @@ impl Peers {
         counters: Arc<Counters>,
         check_quorum: CheckQuorum,
     ) -> Self {
-        Self { transport, id, counters, check_quorum, askers: Askers::default() }
+        let (askers, deliveries) = (Askers::default(), Deliveries::default());
+        Self { transport, id, counters, check_quorum, askers, deliveries }
+    }
+
+    /// What is under way on these connections.
+    pub(in crate::raft) fn deliveries(&self) -> Deliveries {
+        self.deliveries.clone()
     }
 
     /// The followers that these connections send every notice.
@@ -164,7 +172,9 @@ impl Peer {
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
         let least = if is_lasting { pipeline::PATIENCE } else { Duration::ZERO };
         let setup = option.soft_ttl().max(least);
-        let open = pipeline::open(&*self.peers.transport, &self.to, input, is_lasting, setup);
+        let (transport, delivery) =
+            (&*self.peers.transport, self.peers.deliveries.stream(self.to.id));
+        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, setup);
         let timed_out = self.timed_out(RPCTypes::AppendEntries, setup);
         match tokio::time::timeout(setup, open).await {
             Ok(replies) => replies.map_err(rpc_error),
@@ -257,6 +267,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         // A transfer takes as long as it takes; `send` notices when nothing moves.
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.peers.deliveries.snapshot_begins(self.to.id);
         let sent = {
             let Peers { transport, counters, .. } = &self.peers;
             snapshot::send(&**transport, &self.to, vote, snapshot, cancel, counters).await
@@ -267,6 +278,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             }
             snapshot::SendError::Streaming(error) => error,
         })?;
+        self.peers.deliveries.snapshot_arrived(self.to.id);
         Ok(SnapshotResponse::new(vote))
     }
 }

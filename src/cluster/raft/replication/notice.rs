@@ -37,6 +37,11 @@ impl Askers {
         self.lock().insert(follower, Instant::now());
     }
 
+    /// Whether a read or a write of this follower has arrived within that time.
+    pub(in crate::raft) fn has_asked(&self, follower: NodeId, within: Duration) -> bool {
+        self.lock().get(&follower).is_some_and(|asked| asked.elapsed() < within)
+    }
+
     fn has(&self, follower: NodeId, now: Instant) -> bool {
         self.lock().get(&follower).is_some_and(|asked| now < *asked + ASKING)
     }

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::delivery::Delivery;
 use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
 use super::wire::{self, Append, AppendReply, Appended};
 use crate::raft::Member;
@@ -77,12 +78,14 @@ pub(in crate::raft) async fn open(
     transport: &dyn Transport,
     to: &Member,
     input: BoxStream<Append>,
+    delivery: Delivery,
     is_lasting: bool,
     soft_ttl: Duration,
 ) -> Result<BoxStream<Result<Appended, RpcError>>, CallError> {
     let (queue, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
-    let mut outgoing = Outgoing { source: Some((input, queue)), unanswered: Unanswered::default() };
+    let mut outgoing =
+        Outgoing { source: Some((input, queue)), unanswered: Unanswered::default(), delivery };
     let mut opening = if is_lasting {
         transport.lasting_stream(to, StreamMethod::Append, requests)
     } else {
@@ -110,6 +113,7 @@ struct Outgoing {
     /// Where they come from and go to, until they end.
     source: Option<(BoxStream<Append>, mpsc::Sender<Bytes>)>,
     unanswered: Unanswered,
+    delivery: Delivery,
 }
 
 impl Outgoing {
@@ -125,6 +129,7 @@ impl Outgoing {
         {
             let message = wire::encode_append(&request);
             self.unanswered.sent(Instant::now(), message.len());
+            self.delivery.sent(!request.entries.is_empty());
             place.send(message);
             return;
         }
@@ -156,11 +161,15 @@ impl Open {
                 Ok(reply) => reply,
                 Err(error) => return Some(Err(rpc_error(error))),
             };
-            let unanswered = &mut self.outgoing.unanswered;
+            let Outgoing { unanswered, delivery, .. } = &mut self.outgoing;
             match wire::decode_append_reply(reply) {
-                Ok(AppendReply::Working) => unanswered.working(Instant::now()),
+                Ok(AppendReply::Working) => {
+                    unanswered.working(Instant::now());
+                    delivery.working();
+                }
                 Ok(AppendReply::Done(appended)) => {
                     unanswered.answered(Instant::now());
+                    delivery.answered();
                     return Some(Ok(appended));
                 }
                 Err(error) => return Some(Err(not_understood(error))),

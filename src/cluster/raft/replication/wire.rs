@@ -273,16 +273,32 @@ pub(in crate::raft) fn decode_transfer_reply(
     })
 }
 
-/// Who asks, and whether a quorum has room on its cards.
-pub(in crate::raft) fn decode_following(message: Bytes) -> Result<(RaftVote, bool), Malformed> {
-    let request = wire::FollowingRequest::decode(message)?;
-    Ok((read_leader(request.vote)?, request.room))
+/// What a leader tells with its question.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::raft) struct LeaderNews {
+    /// A quorum has room on its cards.
+    pub(in crate::raft) room: bool,
+    /// The followers are to elect another leader.
+    pub(in crate::raft) resigns: bool,
 }
 
-/// `leader` says where the one who asks is, `room` that a quorum has room on its cards.
-pub(in crate::raft) fn encode_following(vote: Vote, leader: Option<&Member>, room: bool) -> Bytes {
-    let leader = leader.map(types::wire_member);
-    bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns: false })
+/// The vote of the leader that asks, and what it tells.
+pub(in crate::raft) fn decode_following(
+    message: Bytes,
+) -> Result<(RaftVote, LeaderNews), Malformed> {
+    let wire::FollowingRequest { vote, room, resigns, .. } =
+        wire::FollowingRequest::decode(message)?;
+    Ok((read_leader(vote)?, LeaderNews { room, resigns }))
+}
+
+/// `leader` says where the caller is.
+pub(in crate::raft) fn encode_following(
+    vote: Vote,
+    leader: Option<&Member>,
+    told: LeaderNews,
+) -> Bytes {
+    let (leader, LeaderNews { room, resigns }) = (leader.map(types::wire_member), told);
+    bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns })
 }
 
 /// Whether the callee follows, and how its card does.
@@ -293,14 +309,15 @@ pub(in crate::raft) fn encode_following_reply(follows: bool, health: Health) -> 
         stalled_millis,
         full: health.full,
         stopping: health.stopping,
-        misses_leader: false,
+        misses_leader: health.misses_leader,
     })
 }
 
 pub(in crate::raft) fn decode_following_reply(message: Bytes) -> Result<(bool, Health), Malformed> {
     let reply = wire::FollowingReply::decode(message)?;
     let stalled = Duration::from_millis(reply.stalled_millis);
-    Ok((reply.follows, Health { stalled, full: reply.full, stopping: reply.stopping }))
+    let wire::FollowingReply { follows, full, stopping, misses_leader, .. } = reply;
+    Ok((follows, Health { stalled, full, stopping, misses_leader }))
 }
 
 /// The first message of a snapshot stream.

@@ -54,6 +54,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::raft::quorum::{Tally, Verdict};
 use crate::raft::replication::wire;
+use crate::raft::storage::room::Health;
 use crate::raft::storage::state_machine::Raft;
 use crate::raft::transport::{CallError, Method, Refused, Transport};
 use crate::raft::types::{self, RaftVote};
@@ -176,7 +177,7 @@ impl Reader {
         if tally.verdict() == Verdict::Won || is_planted(Mutant::ReadWithoutQuorum) {
             return Round::Confirmed(index);
         }
-        let request = wire::encode_following(vote, None, false);
+        let request = wire::encode_following(vote, None, wire::LeaderNews::default());
         let mut answers: FuturesUnordered<_> = tally
             .voters()
             .into_iter()
@@ -266,6 +267,16 @@ impl Node {
         result
     }
 
+    /// Returns when everything is applied that is committed or stands in this node's log now: also
+    /// what its process before has proposed and not seen the end of.
+    pub async fn catch_up(&self, deadline: Instant) -> Result<(), ReadError> {
+        let applied = async {
+            let index = self.read_index(false).await?.max(self.status().last_index);
+            self.wait_applied(index).await.map_err(|_stopped| ReadError::Stopped)
+        };
+        tokio::time::timeout_at(deadline.into(), applied).await.unwrap_or(Err(ReadError::TimedOut))
+    }
+
     /// Confirms with a quorum that this node leads in exactly this term, and that everything
     /// acknowledged before this call is in the local store. For what the leader of that term alone
     /// may promise, as how long a lease still has.
@@ -316,13 +327,17 @@ impl Node {
         from: NodeId,
         request: Bytes,
     ) -> Result<Bytes, Refused> {
-        let (leader, room) = wire::decode_following(request)?;
+        let (leader, news) = wire::decode_following(request)?;
         wire::caller(from, &leader)?;
         let follows = self.follows(&leader).await?;
-        if follows && room {
+        if follows && news.room {
             self.room().note(self.env().clock.now(), true);
         }
-        Ok(wire::encode_following_reply(follows, self.health()))
+        if follows && news.resigns {
+            self.failover().leader_resigns(types::vote(&leader));
+        }
+        let health = Health { misses_leader: self.fails_to_reach(from), ..self.health() };
+        Ok(wire::encode_following_reply(follows, health))
     }
 
     /// Whether this node still follows that leader, from memory.

@@ -28,6 +28,8 @@ pub(in crate::raft) struct Health {
     pub(in crate::raft) full: bool,
     /// It is about to stop.
     pub(in crate::raft) stopping: bool,
+    /// Its last ping to the leader that asks had no answer.
+    pub(in crate::raft) misses_leader: bool,
 }
 
 /// What was heard last of the others' room.
@@ -84,6 +86,7 @@ impl Node {
             stalled: self.wal().stalled_for().unwrap_or_default(),
             full: self.is_full(),
             stopping: self.is_stopping(),
+            misses_leader: false,
         }
     }
 }
