@@ -4,6 +4,7 @@
 //! state of the board is read here. For a server that does not answer, its last phase, systemd's
 //! view of its unit and its identity on disk are shown.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::path::Path;
@@ -14,8 +15,8 @@ use serde_json::{Value as Json, json};
 
 use super::members::{self, Roll};
 use super::{AdminError, Format};
+use k3s_server_appliance::dbus;
 use k3s_server_appliance::dbus::units::{self, UnitState};
-use k3s_server_appliance::dbus::{self, timedate};
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::k3s::units::WORKER;
 use k3s_server_appliance::k3s::worker::is_worker;
@@ -115,11 +116,9 @@ async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), Ad
 impl Page {
     async fn gather(config: &Config, connection: &Connection) -> Self {
         let bus = dbus::connect().await;
-        let (unit, synchronized) = match &bus {
-            Some(bus) => {
-                tokio::join!(units::look(bus, units::OWN), timedate::is_synchronized(bus))
-            }
-            None => (None, None),
+        let unit = match &bus {
+            Some(bus) => units::look(bus, units::OWN).await,
+            None => None,
         };
         let has_k3s = program::is_installed();
         let k3s = match &bus {
@@ -150,7 +149,7 @@ impl Page {
             unit: unit.filter(|unit| unit.load == "loaded"),
             k3s,
             has_k3s,
-            synchronized,
+            synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
             board: hardware::look(Path::new("/"), directory),
             free_bytes: host::env().disk.free_bytes(directory).ok(),
@@ -358,6 +357,7 @@ fn running(status: &ServerStatus) -> String {
     } else if status.leader == 0 {
         line(&mut text, "leader", "NONE: writes wait");
     }
+    text.push_str(&broken_links(status));
     let lag = status.committed.saturating_sub(status.applied);
     let behind = if lag == 0 { String::new() } else { format!(" ({lag} behind)") };
     line(
@@ -400,6 +400,21 @@ fn running(status: &ServerStatus) -> String {
         // Servers before this field do not say when.
         let when = (status.last_error_at != 0).then(|| to_the_minute(status.last_error_at) + ", ");
         line(&mut text, "last error", &(when.unwrap_or_default() + &what));
+    }
+    text
+}
+
+/// Each broken link, and each remedy once.
+fn broken_links(status: &ServerStatus) -> String {
+    let mut text = String::new();
+    for link in &status.broken_links {
+        let when =
+            (link.last_seen != 0).then(|| format!("; last seen {}", to_the_minute(link.last_seen)));
+        line(&mut text, "LINK", &(link.what.clone() + &when.unwrap_or_default()));
+    }
+    let remedies: BTreeSet<&str> = status.broken_links.iter().map(|link| &*link.remedy).collect();
+    for remedy in remedies {
+        line(&mut text, "fix", remedy);
     }
     text
 }
@@ -470,6 +485,11 @@ fn server_json(status: &ServerStatus) -> Json {
         "written_today_bytes": status.written,
         "written_since": status.written_since,
         "alarms": status.alarms,
+        "broken_links": status.broken_links.iter().map(|link| json!({
+            "what": link.what,
+            "fix": link.remedy,
+            "last_seen": (link.last_seen != 0).then_some(link.last_seen),
+        })).collect::<Vec<_>>(),
         "notice": (!status.notice.is_empty()).then(|| status.notice.clone()),
         "last_error": (!status.last_error.is_empty()).then(|| status.last_error.clone()),
         "last_error_at": (status.last_error_at != 0).then_some(status.last_error_at),

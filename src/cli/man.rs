@@ -415,7 +415,7 @@ pub const PROPERTIES: &[(&str, &str)] = &[
         "Members",
         "All members: id, name, role (leader, voter, learner), addresses for servers, addresses for clients.",
     ),
-    ("Clock", "unset, plausible, or synchronized (timedated says so)."),
+    ("Clock", "unset, plausible, or synchronized (it follows a time server)."),
     ("LastError", "The last error in this process' journal; empty: none."),
     ("LastBackup", "The cluster's newest backup; empty: none is known."),
     ("BackupTrouble", "Why the last attempt to make a backup failed; empty: it did not."),

@@ -29,7 +29,7 @@ use tracing_subscriber::layer::Context;
 
 use crate::telemetry::http2::Heard;
 use k3s_server_base::env::Clock;
-use k3s_server_base::events::{fields, trouble};
+use k3s_server_base::events::{EventId, fields, trouble};
 
 /// Lines of one text that are written in a window.
 const BURST: u32 = 5;
@@ -77,6 +77,13 @@ impl Window {
 struct Text {
     message: String,
     id: Option<String>,
+}
+
+impl Text {
+    fn event(&self) -> Option<EventId> {
+        let number = u128::from_str_radix(self.id.as_deref()?, 16).ok()?;
+        EventId::ALL.iter().copied().find(|event| event.number() == number)
+    }
 }
 
 impl Visit for Text {
@@ -152,6 +159,7 @@ impl Repeats {
     pub fn tell(&self, all: bool) {
         self.heard.tell();
         let now = self.clock.now();
+        trouble::expire(now);
         let mut over = Vec::new();
         self.texts().retain(|key, window| {
             let is_over = all || window.is_over(now);
@@ -197,8 +205,10 @@ impl<S: Subscriber> Layer<S> for Repeats {
         }
         let mut text = Text::default();
         event.record(&mut text);
-        if level == Level::ERROR {
-            trouble::remember(&text.message, self.clock.wall());
+        match (level, text.event()) {
+            (Level::ERROR, event) => trouble::remember(event, &text.message, &*self.clock),
+            (_, Some(event)) => trouble::heard(event),
+            (_, None) => {}
         }
         self.admit(level, text)
     }
@@ -212,7 +222,7 @@ mod tests {
 
     use super::*;
     use k3s_server_base::announce;
-    use k3s_server_base::events::EventId;
+
     use k3s_server_base::testkit::ManualClock;
 
     #[derive(Clone, Default)]

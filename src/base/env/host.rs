@@ -16,7 +16,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg, OFlag, PosixFadviseAdvice, posix_fadvise};
+use nix::fcntl::{
+    AT_FDCWD, Flock, FlockArg, OFlag, PosixFadviseAdvice, RenameFlags, posix_fadvise, renameat2,
+};
 use nix::libc;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
@@ -87,6 +89,10 @@ impl Disk for HostDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         blocking(|| fs::rename(from, to))
+    }
+
+    fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
+        Ok(blocking(|| renameat2(AT_FDCWD, one, AT_FDCWD, other, RenameFlags::RENAME_EXCHANGE))?)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -239,6 +245,18 @@ impl Clock for HostClock {
 
     fn wall(&self) -> SystemTime {
         SystemTime::now()
+    }
+
+    /// As timedated judges it, whichever program sets the clock: the kernel raises its estimate of
+    /// the error to 16 s unless a time server keeps it down.
+    #[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
+    fn is_synchronized(&self) -> Option<bool> {
+        const UNSYNCHRONIZED_MICROS: libc::c_long = 16_000_000;
+        // SAFETY: `timex` holds only integers, so zeros are a value of it.
+        let mut state: libc::timex = unsafe { std::mem::zeroed() };
+        // SAFETY: the pointer is valid for the call. With `modes` zero, the kernel only reads.
+        Errno::result(unsafe { libc::adjtimex(&raw mut state) }).ok()?;
+        Some(state.maxerror < UNSYNCHRONIZED_MICROS)
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

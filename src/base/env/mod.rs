@@ -65,6 +65,10 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file, replacing the target. Durable after [`Disk::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Swaps the names of two files at once. Durable after [`Disk::sync_dir`]. Not every disk can.
+    fn exchange(&self, _one: &Path, _other: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Removes a file. Durable after [`Disk::sync_dir`].
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes the directory's entries durable.
@@ -129,6 +133,10 @@ pub trait Clock: Send + Sync + 'static {
     fn now(&self) -> Instant;
     /// Wall-clock time; may jump, and starts anywhere on a board without a clock chip.
     fn wall(&self) -> SystemTime;
+    /// Whether wall-clock time follows a time server; `None` where that cannot be told.
+    fn is_synchronized(&self) -> Option<bool> {
+        None
+    }
     /// Completes after `duration` of monotonic time.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }

@@ -8,13 +8,12 @@
 //! |---|---|
 //! | unset | it shows a day before this release was made |
 //! | plausible | it does not; it may still be the time of the last shutdown |
-//! | synchronized | timedated says that it follows a time server |
+//! | synchronized | the kernel says that it follows a time server |
 
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 
-use k3s_server_appliance::dbus::{Connection, timedate};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
@@ -77,7 +76,6 @@ pub(crate) async fn follow(
     shown: &watch::Sender<ClockState>,
     names: &watch::Sender<Names>,
     clock: &dyn Clock,
-    bus: Option<&Connection>,
 ) {
     let mut state = *shown.borrow();
     if state == ClockState::Unset {
@@ -89,12 +87,12 @@ pub(crate) async fn follow(
     let (wall, began) = (clock.wall(), clock.now());
     let mut pause = LOOK_FIRST;
     loop {
-        let mut now = ClockState::of(clock.wall());
-        if let Some(bus) = bus
-            && timedate::is_synchronized(bus).await == Some(true)
-        {
-            now = ClockState::Synchronized;
-        }
+        // Not timedated: each question starts it, which costs five lines in the journal.
+        let is_synchronized = clock.is_synchronized();
+        let now = match is_synchronized {
+            Some(true) => ClockState::Synchronized,
+            Some(false) | None => ClockState::of(clock.wall()),
+        };
         if now != state {
             state = now;
             shown.send_replace(now);
@@ -103,8 +101,8 @@ pub(crate) async fn follow(
             // A certificate that was made on another day may be due.
             names.send_modify(|_names| ());
         }
-        let settled =
-            state == ClockState::Synchronized || (bus.is_none() && ClockState::Unset < state);
+        let settled = state == ClockState::Synchronized
+            || (is_synchronized.is_none() && ClockState::Unset < state);
         if settled {
             return;
         }
@@ -131,9 +129,61 @@ fn tell(state: ClockState, step: &str) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+    use std::time::{Instant, UNIX_EPOCH};
+
+    use futures_util::FutureExt;
+    use k3s_server_base::env::BoxFuture;
+    use k3s_server_base::testkit::ManualClock;
 
     use super::*;
+
+    #[derive(Default)]
+    struct Kernel {
+        time: ManualClock,
+        has_time_server: AtomicBool,
+    }
+
+    impl Clock for Kernel {
+        fn now(&self) -> Instant {
+            self.time.now()
+        }
+
+        fn wall(&self) -> SystemTime {
+            self.time.wall()
+        }
+
+        fn is_synchronized(&self) -> Option<bool> {
+            Some(self.has_time_server.load(Relaxed))
+        }
+
+        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+            self.time.sleep(duration)
+        }
+    }
+
+    #[test]
+    fn clock_is_followed_until_the_kernel_has_a_time_server() {
+        let kernel = Kernel::default();
+        kernel.time.set_wall(UNIX_EPOCH + Duration::from_secs(2_000_000_000));
+        let shown = watch::Sender::new(ClockState::Plausible);
+        let names = watch::Sender::new(Names::loopback());
+        let certificates = names.subscribe();
+        let mut following = pin!(follow(&shown, &names, &kernel));
+        for _ in 0..10 {
+            assert!(following.as_mut().now_or_never().is_none());
+            kernel.time.advance(LOOK_LAST);
+        }
+        assert_eq!(*shown.borrow(), ClockState::Plausible);
+        assert!(!certificates.has_changed().unwrap());
+
+        kernel.has_time_server.store(true, Relaxed);
+
+        assert!(following.now_or_never().is_some());
+        assert_eq!(*shown.borrow(), ClockState::Synchronized);
+        assert!(certificates.has_changed().unwrap(), "they are looked at again");
+    }
 
     #[test]
     fn steps_are_told_in_words_a_person_uses() {

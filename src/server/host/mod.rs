@@ -32,6 +32,7 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
     tokio::join!(
         reload_on_hangup(&dbus_state),
         stay_on_the_bus(&dbus_state, &env),
+        clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock),
         look_at_the_board(&dbus_state)
     );
 }
@@ -57,7 +58,10 @@ async fn reload_on_hangup(dbus_state: &DbusState) {
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     while hangups.recv().await.is_some() {
         if let Err(problems) = dbus_state.read_again() {
-            tracing::error!("nothing was reloaded, the configuration has errors: {problems}");
+            announce!(
+                EventId::ConfigurationError,
+                "nothing was reloaded, the configuration has errors: {problems}"
+            );
         }
     }
 }
@@ -65,11 +69,7 @@ async fn reload_on_hangup(dbus_state: &DbusState) {
 async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
     while let Some(bus) = connect().await {
         let all = async {
-            tokio::join!(
-                answer(&bus, dbus_state),
-                guard(&bus, dbus_state),
-                clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock, Some(&bus)),
-            );
+            tokio::join!(answer(&bus, dbus_state), guard(&bus, dbus_state));
             // Nothing is left to do on a bus that let us do nothing.
             std::future::pending::<()>().await;
         };
@@ -80,7 +80,6 @@ async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
         tracing::debug!("the system bus is gone");
         env.clock.sleep(AGAIN).await;
     }
-    clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock, None).await;
 }
 
 async fn answer(bus: &Connection, dbus_state: &Arc<DbusState>) {

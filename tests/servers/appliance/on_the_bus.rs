@@ -213,34 +213,38 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
     server.stop();
 }
 
-/// Stands where timedated is.
+/// Stands where timedated is, and notes a question.
 #[derive(Clone, Default)]
 struct Timedate {
-    synchronized: Arc<AtomicBool>,
+    was_asked: Arc<AtomicBool>,
 }
 
 #[interface(name = "org.freedesktop.timedate1")]
 impl Timedate {
     #[zbus(property, name = "NTPSynchronized")]
     fn ntp_synchronized(&self) -> bool {
-        self.synchronized.load(Ordering::Relaxed)
+        self.was_asked.store(true, Ordering::Relaxed);
+        false
     }
 }
 
+/// Each question starts timedated, which writes five lines to the journal.
 #[tokio::test(flavor = "multi_thread")]
-async fn clock_counts_as_right_once_timedated_says_so() {
+async fn clock_is_judged_by_the_kernel_and_timedated_is_not_asked() {
     let Some(bus) = Bus::start() else { return };
     let connection = bus.connect().await;
     let timedate = Timedate::default();
     connection.object_server().at("/org/freedesktop/timedate1", timedate.clone()).await.unwrap();
+    // Exporting the object has read its properties.
+    timedate.was_asked.store(false, Ordering::Relaxed);
     connection.request_name("org.freedesktop.timedate1").await.unwrap();
     let mut server = Machine::configured("pi-1", "");
     let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let object = object(&connection).await;
-    until(&object, "Clock", "plausible").await;
-    timedate.synchronized.store(true, Ordering::Relaxed);
-    until(&object, "Clock", "synchronized").await;
-    server.says("the clock follows a time server");
+    let is_synchronized = k3s_server::env::host::env().clock.is_synchronized() == Some(true);
+    until(&object, "Clock", if is_synchronized { "synchronized" } else { "plausible" }).await;
+    server.program(&["status"]).env("DBUS_SYSTEM_BUS_ADDRESS", &bus.address).output().unwrap();
+    assert!(!timedate.was_asked.load(Ordering::Relaxed));
     server.stop();
 }
 
