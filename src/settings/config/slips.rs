@@ -291,6 +291,12 @@ const REASONS: &[(&str, bool, &str, &str)] = &[
         "put the whole value in double quotes",
     ),
     (
+        "aliases expanded",
+        false,
+        "the lines that refer to each other make more text than a file may hold",
+        "write the values themselves",
+    ),
+    (
         "aliases followed",
         false,
         "the lines that refer to each other make thousands of values",

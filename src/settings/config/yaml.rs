@@ -7,14 +7,15 @@
 //!
 //! # Invariants
 //!
-//! - Size, depth and the number of nodes (aliases followed) are bounded before anything is built
-//!   from them.
+//! - Size and depth are bounded before anything is built from them, and so are the number of nodes
+//!   and the bytes of their texts, aliases followed.
 //! - Scalars keep the text that was typed: `0644` is `0644` here. What it means is for the key to
 //!   say.
 //! - Keys come out in the order of the file, repeated ones too.
 //! - Only the first document counts, as in K3s; the keys of a later one are told apart, so that the
 //!   operator does not believe them in force.
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::Arc;
 
@@ -33,6 +34,10 @@ pub const FILE_BYTES_MAX: usize = 256 * 1024;
 
 /// Most nodes of a document, aliases followed.
 const NODES_MAX: usize = 20_000;
+
+/// Most bytes of the scalars of a document, aliases followed. No file has as many without aliases:
+/// an escape gives three bytes for two.
+const TEXT_BYTES_MAX: usize = 2 * FILE_BYTES_MAX;
 
 /// Deepest flow nesting given to the parser, whose work grows with depth times length.
 const FLOW_DEPTH_MAX: usize = 256;
@@ -119,6 +124,24 @@ struct Document<'a> {
     text: &'a str,
     /// Where each line begins, so that finding the place of a scalar does not walk the whole text.
     line_starts: Vec<usize>,
+    /// Of the second walk.
+    bytes: ByteCount,
+}
+
+/// Bytes of text that a walk has met.
+#[derive(Default)]
+struct ByteCount(Cell<usize>);
+
+impl ByteCount {
+    fn add<E: de::Error>(&self, text: &str) -> Result<(), E> {
+        self.0.set(self.0.get() + text.len());
+        if TEXT_BYTES_MAX < self.0.get() {
+            return Err(E::custom(format!(
+                "more than {TEXT_BYTES_MAX} bytes with aliases expanded"
+            )));
+        }
+        Ok(())
+    }
 }
 
 impl<'a> Document<'a> {
@@ -126,7 +149,7 @@ impl<'a> Document<'a> {
     fn new(file: &'a Arc<str>, text: &'a str) -> Result<Self, Problems> {
         let line_starts =
             std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        let document = Self { file, text, line_starts };
+        let document = Self { file, text, line_starts, bytes: ByteCount::default() };
         if let Some(offset) = too_deep(text) {
             return Err(Problem::error(document.origin(offset), "brackets are nested too deeply")
                 .expected("a mapping of keys to values or lists")
@@ -139,7 +162,9 @@ impl<'a> Document<'a> {
     /// The keys of one of the documents that lines of `---` make of a file; none if there are not
     /// so many.
     fn entries(&self, index: usize) -> Result<Vec<Entry>, Problems> {
-        let Some(form) = self.read(index, FormSeed { nodes: &mut 0 })? else {
+        let Some(form) =
+            self.read(index, FormSeed { nodes: &mut 0, bytes: &ByteCount::default() })?
+        else {
             return Ok(Vec::new());
         };
         let pairs = match form {
@@ -286,6 +311,8 @@ impl Form {
 /// First walk.
 struct FormSeed<'n> {
     nodes: &'n mut usize,
+    /// Saves time only: this walk does not see the text of a number.
+    bytes: &'n ByteCount,
 }
 
 impl<'de> DeserializeSeed<'de> for FormSeed<'_> {
@@ -341,13 +368,16 @@ impl<'de> Visitor<'de> for FormSeed<'_> {
         Ok(Form::Scalar(ScalarForm::Text))
     }
 
-    fn visit_str<E>(self, _: &str) -> Result<Form, E> {
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Form, E> {
+        self.bytes.add(text)?;
         Ok(Form::Scalar(ScalarForm::Text))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Form, A::Error> {
         let mut items = Vec::new();
-        while let Some(item) = access.next_element_seed(FormSeed { nodes: self.nodes })? {
+        while let Some(item) =
+            access.next_element_seed(FormSeed { nodes: self.nodes, bytes: self.bytes })?
+        {
             items.push(item);
         }
         Ok(Form::List(items))
@@ -355,8 +385,11 @@ impl<'de> Visitor<'de> for FormSeed<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Form, A::Error> {
         let mut pairs = Vec::new();
-        while let Some(key) = access.next_key_seed(FormSeed { nodes: self.nodes })? {
-            let value = access.next_value_seed(FormSeed { nodes: self.nodes })?;
+        while let Some(key) =
+            access.next_key_seed(FormSeed { nodes: self.nodes, bytes: self.bytes })?
+        {
+            let value =
+                access.next_value_seed(FormSeed { nodes: self.nodes, bytes: self.bytes })?;
             pairs.push((key, value));
         }
         Ok(Form::Map(pairs))
@@ -384,27 +417,31 @@ impl Text<'_> {
     }
 }
 
-impl<'de> Deserialize<'de> for Text<'de> {
-    fn deserialize<D: de::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct TextVisitor;
+/// Reads one scalar, and counts it before it is copied.
+#[derive(Clone, Copy)]
+struct TextSeed<'a>(&'a ByteCount);
 
-        impl<'de> Visitor<'de> for TextVisitor {
-            type Value = Text<'de>;
+impl<'de> DeserializeSeed<'de> for TextSeed<'_> {
+    type Value = Text<'de>;
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("text")
-            }
+    fn deserialize<D: de::Deserializer<'de>>(self, deserializer: D) -> Result<Text<'de>, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
 
-            fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Text<'de>, E> {
-                Ok(Text::Borrowed(text))
-            }
+impl<'de> Visitor<'de> for TextSeed<'_> {
+    type Value = Text<'de>;
 
-            fn visit_str<E>(self, text: &str) -> Result<Text<'de>, E> {
-                Ok(Text::Owned(text.to_owned()))
-            }
-        }
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("text")
+    }
 
-        deserializer.deserialize_str(TextVisitor)
+    fn visit_borrowed_str<E: de::Error>(self, text: &'de str) -> Result<Text<'de>, E> {
+        self.0.add(text).map(|()| Text::Borrowed(text))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Text<'de>, E> {
+        self.0.add(text).map(|()| Text::Owned(text.to_owned()))
     }
 }
 
@@ -439,7 +476,7 @@ impl<'de> Visitor<'de> for TextsSeed<'_> {
             if !matches!(key, Form::Scalar(_)) {
                 return Err(de::Error::custom("a key is not a single word"));
             }
-            let Some(name) = access.next_key::<Text<'de>>()? else {
+            let Some(name) = access.next_key_seed(TextSeed(&self.document.bytes))? else {
                 break;
             };
             let name = self.document.scalar(&name, &start);
@@ -470,13 +507,14 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: de::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        let seed = TextSeed(&self.document.bytes);
         match self.form {
             Form::Scalar(_) => {
-                let text = Text::deserialize(deserializer)?;
+                let text = seed.deserialize(deserializer)?;
                 Ok(Value::One(self.document.scalar(&text, self.key)))
             }
             Form::List(items) if items.iter().all(|item| matches!(item, Form::Scalar(_))) => {
-                let texts = Vec::<Text<'de>>::deserialize(deserializer)?;
+                let texts = deserializer.deserialize_seq(TextsVisitor(seed))?;
                 Ok(Value::List(
                     texts.iter().map(|text| self.document.scalar(text, self.key)).collect(),
                 ))
@@ -486,7 +524,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
                 Ok(Value::Unusable("a list inside a list, or a mapping"))
             }
             Form::Map(pairs) if pairs.iter().all(|(key, _)| matches!(key, Form::Scalar(_))) => {
-                let keys = deserializer.deserialize_map(KeysVisitor)?;
+                let keys = deserializer.deserialize_map(TextsVisitor(seed))?;
                 let scalar = |key| self.document.scalar(key, self.key);
                 Ok(Value::Mapping(keys.iter().map(scalar).collect()))
             }
@@ -502,19 +540,24 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     }
 }
 
-/// The keys of a mapping whose values do not matter.
-struct KeysVisitor;
+/// The items of a list, or the keys of a mapping whose values do not matter.
+struct TextsVisitor<'a>(TextSeed<'a>);
 
-impl<'de> Visitor<'de> for KeysVisitor {
+impl<'de> Visitor<'de> for TextsVisitor<'_> {
     type Value = Vec<Text<'de>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("keys with values")
+        f.write_str("a list, or keys with values")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Vec<Text<'de>>, A::Error> {
+        std::iter::from_fn(|| access.next_element_seed(self.0).transpose()).collect()
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Vec<Text<'de>>, A::Error> {
         let mut keys = Vec::new();
-        while let Some((key, IgnoredAny)) = access.next_entry::<Text<'de>, IgnoredAny>()? {
+        while let Some(key) = access.next_key_seed(self.0)? {
+            access.next_value::<IgnoredAny>()?;
             keys.push(key);
         }
         Ok(keys)
@@ -669,6 +712,27 @@ mod tests {
             "x: ,\n".repeat(10_000),
         ] {
             assert!(parse("f", bomb.as_bytes()).is_err(), "{:.40}", bomb);
+        }
+    }
+
+    #[test]
+    fn aliases_are_limited_by_the_bytes_that_they_stand_for() {
+        let long = "7".repeat(60_000);
+        for value in [format!("x{long}"), format!("\"\\t{long}\""), format!("0.{long}")] {
+            for (open, alias, close) in [
+                ("b: [", "*a,", "]"),
+                ("b: {", "*a : 1,", "}"),
+                ("", "b: *a\n", ""),
+                ("", "*a : 1\n", ""),
+            ] {
+                let file = |times| format!("a: &a {value}\n{open}{}{close}", alias.repeat(times));
+                assert!(parse("f", file(3).as_bytes()).is_ok(), "{value:.5} {alias}");
+                let said = parse("f", file(20).as_bytes()).unwrap_err().to_string();
+                assert!(
+                    said.contains("write the values themselves"),
+                    "{value:.5} {alias}: {said:.300}"
+                );
+            }
         }
     }
 }
