@@ -1,11 +1,7 @@
 //! The process's environment: arguments, variables, host.
 
 use std::ffi::OsString;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-
-use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::SockaddrStorage;
 
 use crate::server;
 use k3s_server_settings::config::keys::KEYS;
@@ -37,7 +33,8 @@ impl World {
         let host = Host {
             name: nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()),
             address: server::address_of_default_route(),
-            addresses: addresses(),
+            addresses: server::addresses_of_host().unwrap_or_default(),
+            interfaces: server::addresses_of_interfaces(),
             token_credential: std::env::var_os("CREDENTIALS_DIRECTORY")
                 .and_then(|directory| token_credential(Path::new(&directory))),
         };
@@ -49,16 +46,6 @@ impl World {
             width: None,
         }
     }
-}
-
-/// Those of all interfaces. What cannot be found out is not known.
-fn addresses() -> Vec<IpAddr> {
-    let all = getifaddrs().into_iter().flatten().filter_map(|one| one.address);
-    let ip = |address: SockaddrStorage| {
-        let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
-        four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
-    };
-    all.filter_map(ip).collect()
 }
 
 /// Names of the unit's credentials that may hold the token: the plain one, and the one that was

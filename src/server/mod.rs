@@ -41,7 +41,10 @@ use k3s_server_cluster::client;
 use k3s_server_settings::config::Config;
 
 pub use error::{Ended, RunError, refuse};
-pub use host::address::of_default_route as address_of_default_route;
+pub use host::address::{
+    of_default_route as address_of_default_route, of_host as addresses_of_host,
+    of_interfaces as addresses_of_interfaces,
+};
 pub use process::run;
 
 /// Reads all of a backup, and says whether it can be restored with this configuration.

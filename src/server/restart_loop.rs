@@ -119,7 +119,7 @@ impl<'a> RestartLoop<'a> {
                 if address::is_found(&self.config) =>
             {
                 clock.sleep(CLOSING_POLL).await;
-                return self.move_to(address::of_default_route()).err().map(Err);
+                return self.move_to(address::find(&self.config)).err().map(Err);
             }
             Err(error) => return Some(Err(error)),
         }

@@ -68,7 +68,7 @@ fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
             addresses: ["127.0.0.1", "192.168.1.11", "10.0.0.11"]
                 .map(|ip| ip.parse().unwrap())
                 .into(),
-            token_credential: None,
+            ..Host::default()
         },
         paths: Paths::default(),
     };

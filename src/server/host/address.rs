@@ -1,8 +1,8 @@
 //! Notices that this host has another address, and has the server start over there.
 //!
-//! Only where `node-ip` is not written: then the address was found on the host, as K3s does it, and
-//! another one is found when a router gives another one. A written address is what the operator
-//! wants, and is kept.
+//! Only where `node-ip` is not written: then the address was found on the host as K3s finds it, on
+//! `flannel-iface` or by the default route, and another one is found when a router gives another
+//! one. A written address is what the operator wants, and is kept.
 //!
 //! # Shape
 //!
@@ -13,7 +13,8 @@
 //! # Invariants
 //!
 //! - An address that the host still has is kept, whatever others it gets: a second interface, or
-//!   IPv6 addresses that change daily, do not move the server.
+//!   IPv6 addresses that change daily, do not move the server. Only an IPv6 address gives way to
+//!   an IPv4 one, which a start would take, too: at a boot, DHCP is the slower of the two.
 //! - Nothing is done for an address that is not there for a while, and the while grows if addresses
 //!   flap.
 //! - Without any address the server stays where it is: the network may come back as it was.
@@ -24,13 +25,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
 use tokio::sync::watch;
 
 use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, Interfaces, address_of_interface, needs_scope};
 
 /// How often the host is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -41,10 +44,10 @@ const SETTLE: Duration = Duration::from_secs(5);
 /// What the host has.
 #[derive(Clone, Debug, Default)]
 struct Seen {
-    /// The address from which the default route starts.
-    route: Option<IpAddr>,
-    /// Whether some interface still has the address in use. Only looked up when the route has
-    /// another one.
+    /// The address that a start would take now.
+    found: Option<IpAddr>,
+    /// Whether some interface still has the address in use. Only looked up when another one is
+    /// found.
     keeps: bool,
 }
 
@@ -64,7 +67,11 @@ impl Follow {
 
     /// Where to go on, if it is time to.
     fn see(&mut self, now: Instant, seen: &Seen) -> Option<IpAddr> {
-        let other = seen.route.filter(|route| Some(*route) != self.current && !seen.keeps);
+        let is_better =
+            |found: &IpAddr| found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
+        let other = seen
+            .found
+            .filter(|found| Some(*found) != self.current && (!seen.keeps || is_better(found)));
         let Some(other) = other else {
             self.instead = None;
             return None;
@@ -88,27 +95,47 @@ pub fn of_default_route() -> Option<IpAddr> {
         socket.connect(remote).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    from("0.0.0.0:0", "192.0.2.1:9").or_else(|| from("[::]:0", "[2001:db8::1]:9"))
+    // A router's advertisement gives a route before it gives an address.
+    let six = || from("[::]:0", "[2001:db8::1]:9").filter(|address| !needs_scope(address));
+    from("0.0.0.0:0", "192.0.2.1:9").or_else(six)
 }
 
-fn look(current: Option<IpAddr>) -> Seen {
-    let route = of_default_route();
-    let Some(current) = current.filter(|current| route != Some(*current)) else {
-        return Seen { route, keeps: false };
-    };
-    Seen { route, keeps: is_here(current) }
+/// The addresses of each interface that is up. What cannot be found out is not known.
+pub fn of_interfaces() -> Interfaces {
+    let mut interfaces = Interfaces::new();
+    for one in
+        getifaddrs().into_iter().flatten().filter(|one| one.flags.contains(InterfaceFlags::IFF_UP))
+    {
+        interfaces.entry(one.interface_name).or_default().extend(one.address.as_ref().and_then(ip));
+    }
+    interfaces
+}
+
+/// The addresses of all interfaces, if they can be found out.
+pub fn of_host() -> Option<Vec<IpAddr>> {
+    Some(getifaddrs().ok()?.filter_map(|one| ip(&one.address?)).collect())
+}
+
+fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
+    four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
+}
+
+/// The address that a server without `node-ip` has on this host now.
+pub(crate) fn find(config: &Config) -> Option<IpAddr> {
+    match config.text("flannel-iface") {
+        "" => of_default_route(),
+        name => address_of_interface(&of_interfaces(), name),
+    }
+}
+
+fn look(found: Option<IpAddr>, current: Option<IpAddr>) -> Seen {
+    Seen { found, keeps: current.filter(|current| found != Some(*current)).is_some_and(is_here) }
 }
 
 /// Whether some interface of this host has the address. What cannot be asked for counts as there.
 pub fn is_here(wanted: IpAddr) -> bool {
-    wanted.is_loopback()
-        || getifaddrs().map_or(true, |all| {
-            all.filter_map(|one| one.address).any(|address| {
-                let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
-                let six = address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip()));
-                four.or(six) == Some(wanted)
-            })
-        })
+    wanted.is_loopback() || of_host().is_none_or(|all| all.contains(&wanted))
 }
 
 /// Says which written addresses this host does not have: the server cannot be reached there before
@@ -157,7 +184,7 @@ impl Follower {
             if !is_found(&config) {
                 continue;
             }
-            if let Some(to) = follow.see(clock.now(), &look(current)) {
+            if let Some(to) = follow.see(clock.now(), &look(find(&config), current)) {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());
                 announce!(
                     EventId::MembersChanged,
@@ -192,7 +219,7 @@ mod tests {
     }
 
     fn at(last: u8) -> Seen {
-        Seen { route: Some(ip(last)), keeps: false }
+        Seen { found: Some(ip(last)), keeps: false }
     }
 
     #[test]
@@ -206,6 +233,8 @@ mod tests {
             seen.iter().find_map(|(second, seen)| follow.see(secs(*second), seen))
         };
         let here = Some(ip(1));
+        let six = "2001:db8::5".parse().ok();
+        let only_six = || Seen { found: six, keeps: true };
         for (what, seen, current, expected) in [
             ("it stays", vec![(0, at(1)), (60, at(1))], here, None),
             ("it moves", vec![(0, at(2)), (4, at(2)), (5, at(2))], here, Some(ip(2))),
@@ -213,6 +242,8 @@ mod tests {
             ("there and back", vec![(0, at(2)), (4, at(1)), (5, at(2)), (9, at(2))], here, None),
             ("another one each time", vec![(0, at(2)), (4, at(3)), (8, at(2))], here, None),
             ("a second interface", vec![(0, keeps(2)), (60, keeps(2))], here, None),
+            ("IPv4 comes after IPv6", vec![(0, keeps(2)), (5, keeps(2))], six, Some(ip(2))),
+            ("not the other way", vec![(0, only_six()), (60, only_six())], here, None),
             ("no network", vec![(0, nothing()), (600, nothing())], here, None),
             ("lost in between", vec![(0, at(2)), (3, nothing()), (5, at(2))], here, None),
             ("the first one comes late", vec![(0, at(2)), (5, at(2))], None, Some(ip(2))),
@@ -223,8 +254,7 @@ mod tests {
 
     #[test]
     fn an_address_that_some_interface_has_is_kept_and_one_that_none_has_is_not() {
-        let kept = look(Some("127.0.0.1".parse().unwrap()));
-        assert!(kept.keeps || kept.route == Some("127.0.0.1".parse().unwrap()), "{kept:?}");
-        assert!(!look(Some("203.0.113.77".parse().unwrap())).keeps);
+        assert!(look(None, "127.0.0.1".parse().ok()).keeps);
+        assert!(!look(None, "203.0.113.77".parse().ok()).keeps);
     }
 }

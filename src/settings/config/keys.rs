@@ -281,14 +281,14 @@ pub static KEYS: &[Key] = &[
     // Agent: networking.
     Key::new("node-ip", K::Address, G::AgentNetworking, "Addresses of this node; the first one decides the IP family").agent()
         .short('i')
-        .default_note("that of the default route")
+        .default_note("that of flannel-iface, else that of the default route")
         .split()
         .both(),
     Key::new("node-external-ip", K::Address, G::AgentNetworking, "Addresses at which others reach this node").agent().split().both(),
     Key::new("node-internal-dns", K::Text, G::AgentNetworking, "Inner DNS names of this node").agent().many(),
     Key::new("node-external-dns", K::Text, G::AgentNetworking, "Outer DNS names of this node").agent().many(),
     Key::new("resolv-conf", K::Path, G::AgentNetworking, "resolv.conf for the kubelet").agent().env(&["K3S_RESOLV_CONF"]),
-    Key::new("flannel-iface", K::Text, G::AgentNetworking, "Network interface for flannel").agent(),
+    Key::new("flannel-iface", K::Text, G::AgentNetworking, "Network interface for flannel").agent().both(),
     Key::new("flannel-conf", K::Path, G::AgentNetworking, "flannel's configuration file").agent(),
     Key::new("flannel-cni-conf", K::Path, G::AgentNetworking, "flannel's CNI configuration file").agent(),
     Key::new("vpn-auth", K::Secret, G::AgentNetworking, "Credentials of a VPN provider").agent().env(&["K3S_VPN_AUTH"]),

@@ -19,6 +19,7 @@
 //!
 //! Comparison with the other servers (`critical_flags`), the meaning of a token (`join`).
 
+mod address;
 mod backups;
 mod check;
 mod cidr;
@@ -54,6 +55,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
 
+pub use address::{Interfaces, address_of_interface, needs_scope};
 pub use backups::{Backups, is_file_name};
 pub use cidr::{Cidr, Family, default_dns};
 pub use dropins::{Paths, Source};
@@ -84,6 +86,8 @@ pub struct Host {
     pub address: Option<IpAddr>,
     /// Addresses of all interfaces; none if they are not known.
     pub addresses: Vec<IpAddr>,
+    /// Those of the interfaces that are up; none if they are not known.
+    pub interfaces: Interfaces,
     /// The file in which systemd hands the token over (`LoadCredential=`), if it does.
     pub token_credential: Option<PathBuf>,
 }

@@ -45,7 +45,7 @@ impl Check<'_> {
     fn networks_of_ipv6_host(&mut self, host: &Host) {
         let said = ["node-ip", "cluster-cidr", "service-cidr"];
         let silent = said.iter().all(|name| self.settings.items(name).is_empty());
-        if let Some(IpAddr::V6(address)) = host.address
+        if let Some(IpAddr::V6(address)) = self.found_address(host)
             && silent
         {
             self.problems.push(

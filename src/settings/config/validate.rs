@@ -8,7 +8,6 @@
 //! - `Values` exist only for settings without an error.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,6 +42,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     let datastore_arguments = check.datastore(host);
     check.contradictions();
     let backups = check.backups();
+    check.own_address(host);
     check.absent_addresses(host);
     check.certificate_names(host, &node_name);
     let etcd = etcd_args::read(settings.items("etcd-arg"), &mut check.problems);
@@ -118,12 +118,6 @@ impl Check<'_> {
                 }
             }
         }
-    }
-
-    /// Configured, else detected.
-    pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
-        let configured = self.addresses("node-ip");
-        if configured.is_empty() { host.address.into_iter().collect() } else { configured }
     }
 
     /// Addresses that are written and that this host does not have: the ports there cannot be
@@ -333,7 +327,7 @@ fn empty(key: &Key) -> Result<(), Wrong> {
     if key.default.is_empty() {
         return Ok(());
     }
-    let ends_k3s = matches!(key.kind, Kind::Bool | Kind::Int(..) | Kind::Duration | Kind::Schedule);
+    let ends_k3s = matches!(key.kind, Kind::Bool | Kind::Int(..) | Kind::Duration);
     let severity = if ends_k3s { Severity::Error } else { Severity::Warning };
     Err(Wrong::new("is empty", "a value")
         .advice("remove the line to get the default")

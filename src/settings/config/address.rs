@@ -1,0 +1,158 @@
+//! Chooses this server's addresses as K3s chooses those of its node: `node-ip`, else the address of
+//! `flannel-iface`, else that of the default route.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::check::Check;
+use super::problem::Problem;
+use super::{Host, kinds};
+
+/// The addresses of each interface that is up, by its name.
+pub type Interfaces = BTreeMap<String, Vec<IpAddr>>;
+
+/// Whether an address means something only together with an interface: no port can be opened there,
+/// and no other server can be told of it.
+pub const fn needs_scope(address: &IpAddr) -> bool {
+    matches!(address, IpAddr::V6(six) if six.is_unicast_link_local())
+}
+
+/// Those that K3s considers, IPv4 first.
+fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
+    let is_global = |address: &IpAddr| {
+        let is_link_local = matches!(address, IpAddr::V4(four) if four.is_link_local());
+        !(is_link_local || needs_scope(address) || address.is_loopback())
+    };
+    let mut global: Vec<IpAddr> =
+        interfaces.get(name).into_iter().flatten().copied().filter(is_global).collect();
+    global.sort_by_key(IpAddr::is_ipv6);
+    global
+}
+
+/// The address that K3s gives its etcd for this `flannel-iface`.
+pub fn address_of_interface(interfaces: &Interfaces, name: &str) -> Option<IpAddr> {
+    global_addresses(interfaces, name).first().copied()
+}
+
+impl Check<'_> {
+    /// Configured, else detected.
+    pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
+        let mut written = self.addresses("node-ip");
+        if written.is_empty() {
+            return self.found_address(host).into_iter().collect();
+        }
+        written.retain(|address| !needs_scope(address));
+        written
+    }
+
+    /// Never by the default route while the interface has no address: that network was not meant.
+    pub(super) fn found_address(&self, host: &Host) -> Option<IpAddr> {
+        match self.text("flannel-iface") {
+            "" => host.address,
+            name => address_of_interface(&host.interfaces, name),
+        }
+    }
+
+    /// Says what keeps the settings from giving this server its address.
+    pub(super) fn own_address(&mut self, host: &Host) {
+        self.link_local_addresses();
+        let name = self.text("flannel-iface").to_owned();
+        if name.is_empty()
+            || !self.settings.items("node-ip").is_empty()
+            || host.interfaces.is_empty()
+        {
+            return;
+        }
+        let origin = self.settings.origin("flannel-iface");
+        let problem = match global_addresses(&host.interfaces, &name)[..] {
+            [] => {
+                let has_one = |name: &&String| address_of_interface(&host.interfaces, name).is_some();
+                let usable: Vec<&str> = host.interfaces.keys().filter(has_one).map(String::as_str).collect();
+                Problem::warning(origin, "flannel-iface has no address yet; other servers reach this one when it has")
+                    .found(name)
+                    .expected(format!("an interface that is up and has an address ({})", usable.join(", ")))
+                    .fix("correct `flannel-iface`, or bring the interface up")
+            }
+            [first, second @ IpAddr::V4(_), ..] => {
+                Problem::warning(origin, "flannel-iface has several IPv4 addresses; this server takes the first, and K3s does not start")
+                    .found(format!("{first} and {second}"))
+                    .fix(format!("write `node-ip: {first}`, or the other one"))
+            }
+            _ => return,
+        };
+        self.problems.push(problem);
+    }
+
+    /// K3s' etcd uses the first address only, so a second one may be of any kind there.
+    fn link_local_addresses(&mut self) {
+        for (index, item) in self.settings.items("node-ip").iter().enumerate() {
+            if !kinds::address(&item.text).is_ok_and(|address| needs_scope(&address)) {
+                continue;
+            }
+            let origin = item.origin.clone();
+            let problem = if index == 0 {
+                Problem::error(origin, "node-ip begins with a link-local address")
+                    .expected("an address at which other servers reach this one")
+                    .fix("write such an address first in `node-ip`; `ip address` lists them")
+            } else {
+                Problem::note(
+                    origin,
+                    "node-ip has a link-local address; K3s gets it, and the datastore does not listen there",
+                )
+            };
+            self.problems.push(problem.found(&item.text));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Paths, Problems, Request, Severity, Source, Variables, resolve};
+
+    /// This server's addresses, and the severity of what is said of them.
+    fn chosen(file: &str) -> (String, Vec<Severity>) {
+        let ips = |ips: &[&str]| ips.iter().map(|ip| ip.parse().unwrap()).collect();
+        let interfaces = [
+            ("eth0", ips(&["192.0.2.10"])),
+            ("wg0", ips(&["fe80::1", "fd08::1", "169.254.3.4", "10.8.0.1"])),
+            ("wg6", ips(&["fe80::2", "fd08::2"])),
+            ("two", ips(&["10.9.0.7", "10.9.0.1"])),
+            ("bare", ips(&["fe80::3"])),
+        ];
+        let interfaces = interfaces.map(|(name, ips)| (name.to_owned(), ips)).into();
+        let host = Host { address: "192.0.2.10".parse().ok(), interfaces, ..Host::default() };
+        let request = Request {
+            command_line: Vec::new(),
+            environment: Variables::default(),
+            host,
+            paths: Paths::default(),
+        };
+        let source = Source { name: "config.yaml".to_owned(), bytes: file.into(), mode: 0o600 };
+        let (ips, problems) = match resolve(&[source], Problems::default(), &request) {
+            Ok(loaded) => (loaded.config.node_ips.clone(), loaded.problems),
+            Err(problems) => (Vec::new(), problems),
+        };
+        let ips: Vec<String> = ips.iter().map(ToString::to_string).collect();
+        (ips.join(","), problems.iter().map(|problem| problem.severity).collect())
+    }
+
+    #[test]
+    fn address_is_chosen_as_k3s_chooses_it() {
+        use Severity::{Error, Note, Warning};
+        for (file, addresses, said) in [
+            ("", "192.0.2.10", &[][..]),
+            ("flannel-iface: wg0", "10.8.0.1", &[]),
+            ("flannel-iface: wg0\nnode-ip: 192.0.2.10", "192.0.2.10", &[]),
+            ("flannel-iface: wg6", "fd08::2", &[Warning]),
+            ("flannel-iface: two", "10.9.0.7", &[Warning]),
+            ("flannel-iface: bare", "", &[Warning]),
+            ("flannel-iface: absent", "", &[Warning]),
+            ("node-ip: 192.0.2.10,fe80::10", "192.0.2.10", &[Note]),
+            ("node-ip: 192.0.2.10,fd08::1", "192.0.2.10,fd08::1", &[]),
+            ("node-ip: fe80::10,192.0.2.10", "", &[Error]),
+        ] {
+            assert_eq!(chosen(file), (addresses.to_owned(), said.to_vec()), "{file}");
+        }
+    }
+}
