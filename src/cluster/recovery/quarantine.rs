@@ -8,7 +8,7 @@
 //! ```text
 //! 1  contacts      the members, while the state can still be read
 //! 2  node.json     a new node id, "setting aside": from here on there is no way back
-//! 3  quarantine-<old id>-<epoch>/   everything that belongs to the old id is moved there, file by file
+//! 3  quarantine-<old id>-<new id>/   everything that belongs to the old id is moved there, file by file
 //! 4  node.json     "joining", in the place of the old id
 //! ```
 //!
@@ -79,7 +79,6 @@ async fn begin_as(
     identity: Identity,
     phase: Phase,
 ) -> Result<Identity, AdoptError> {
-    // The card goes on counting: the number tells its quarantines apart.
     let next = Identity { node: random_node(env), phase, ..identity };
     next.store(env, dir).await?;
     Ok(next)
@@ -95,7 +94,8 @@ pub async fn finish(
 ) -> Result<(Identity, Option<PathBuf>), AdoptError> {
     let (replaces, aside) = match identity.phase {
         Phase::SettingAside { replaces } => {
-            (replaces, aside(env, dir, &format!("{replaces}-{}", identity.epoch))?)
+            // The same at every start that goes on with it, and another if the image comes back.
+            (replaces, dir.join(format!("{QUARANTINE}{replaces}-{}", identity.node)))
         }
         Phase::GivenUp { replaces } => (replaces, dir.join(GIVEN_UP)),
         Phase::Founding | Phase::Joining { .. } | Phase::Member => return Ok((identity, None)),
@@ -105,20 +105,6 @@ pub async fn finish(
     let joining = Identity { phase, ..identity };
     joining.store(env, dir).await?;
     Ok((joining, Some(aside)))
-}
-
-/// The directory for one quarantine. The epoch may have been counted on by a start that was cut:
-/// then the directory that it began is gone on with.
-fn aside(env: &Env, dir: &Path, name: &str) -> Result<PathBuf, AdoptError> {
-    let (id, _) = name.rsplit_once('-').unwrap_or((name, ""));
-    let begun = format!("{QUARANTINE}{id}-");
-    for path in env.disk.list(dir).map_err(failed(dir))? {
-        let found = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-        if found.starts_with(&begun) {
-            return Ok(dir.join(found));
-        }
-    }
-    Ok(dir.join(format!("{QUARANTINE}{name}")))
 }
 
 /// Moves everything that belongs to the old id. File by file: what was moved already is not there
@@ -176,7 +162,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use k3s_server_base::env::Open;
+    use k3s_server_base::env::{Open, small_file};
     use k3s_server_base::proto::node::LogId;
     use k3s_server_base::testkit::disk::{Fate, Fault, random};
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
@@ -232,10 +218,7 @@ mod tests {
             let found: Vec<_> = contents.iter().filter(|(path, _)| path.ends_with(name)).collect();
             assert_eq!(found.len(), 1, "{name}: {found:?}");
             let (path, bytes) = found[0];
-            assert!(
-                path.starts_with("db/quarantine-a-7") || path.starts_with("db/quarantine-a-8"),
-                "{path:?}"
-            );
+            assert!(path.starts_with(format!("db/quarantine-a-{}", identity.node)), "{path:?}");
             assert_eq!(bytes, name.as_bytes());
         }
         for name in KEPT {
@@ -249,7 +232,7 @@ mod tests {
         let dir = Path::new(DIR);
         let next = testkit::wait(begin(&env, dir, identity, &told())).unwrap();
         let (next, aside) = testkit::wait(finish(&env, dir, next)).unwrap();
-        assert_eq!(aside, Some(dir.join("quarantine-a-7")));
+        assert_eq!(aside, Some(dir.join(format!("quarantine-a-{}", next.node))));
         check_moved(&disk, next);
         assert_eq!(testkit::wait(finish(&env, dir, next)).unwrap(), (next, None));
     }
@@ -321,5 +304,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn same_image_set_aside_twice_keeps_both() {
+        let (disk, env, identity) = world(1);
+        let dir = Path::new(DIR);
+        for round in ["first", "second"] {
+            testkit::wait(small_file::replace(&env, &dir.join(STATE), round.as_bytes())).unwrap();
+            testkit::wait(begin(&env, dir, identity, &told())).unwrap();
+            start(&env);
+        }
+        let states = contents(&disk).into_iter().filter(|(path, _)| path.ends_with(STATE));
+        let mut states: Vec<Vec<u8>> = states.map(|(_, bytes)| bytes).collect();
+        states.sort();
+        assert_eq!(states, [&b"first"[..], b"second"]);
     }
 }
