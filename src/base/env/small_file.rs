@@ -8,14 +8,66 @@ use crate::env::{Disk, Env, Open};
 /// Far more than any of these files ever holds; a larger one is not ours.
 pub const BYTES_MAX: u64 = 64 * 1024;
 
-fn unfinished(path: &Path) -> PathBuf {
+/// Length of a new spare: one block, too much for a file system to keep it in the inode.
+const SPARE_BYTES: usize = 4096;
+
+fn beside(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(".new");
+    name.push(ending);
     PathBuf::from(name)
+}
+
+fn unfinished(path: &Path) -> PathBuf {
+    beside(path, ".new")
+}
+
+fn spare(path: &Path) -> PathBuf {
+    beside(path, ".spare")
+}
+
+fn dir_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("."))
+}
+
+/// Keeps a block with which [`replace`] works for this file on a full card, any number of times.
+///
+/// Giving room back would not do: where root has filled the card into ext4's reserve, a freed block
+/// is no other user's.
+pub async fn keep_spare(env: &Env, path: &Path) -> io::Result<()> {
+    let spare = spare(path);
+    if env.disk.exists(&spare)? {
+        return Ok(());
+    }
+    replace_by_new(env, &spare, &[b'\n'; SPARE_BYTES]).await
 }
 
 /// Writes the file with mode 0600: durable under its name when this returns, or not there at all.
 pub async fn replace(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    match replace_by_new(env, path, bytes).await {
+        Err(full) if matches!(full.kind(), StorageFull | QuotaExceeded) => {
+            // Without a spare, the full card is what the operator has to hear of.
+            replace_by_spare(env, path, bytes).await.map_err(|_no_spare| full)
+        }
+        replaced => replaced,
+    }
+}
+
+/// Allocates nothing: the spare is overwritten in place, and the old file becomes the spare.
+async fn replace_by_spare(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let spare = spare(path);
+    let file = env.disk.open(&spare, Open::Write)?;
+    remove_unfinished(&*env.disk, path)?;
+    // A process that crashed may have left an exchange that a power cut would still undo.
+    env.disk.sync_dir(dir_of(path))?;
+    file.write_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync().await?;
+    env.disk.exchange(&spare, path)?;
+    env.disk.sync_dir(dir_of(path))
+}
+
+async fn replace_by_new(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = unfinished(path);
     if env.disk.exists(&temporary)? {
         env.disk.remove(&temporary)?;
@@ -24,7 +76,7 @@ pub async fn replace(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_at(bytes, 0)?;
     file.sync().await?;
     env.disk.rename(&temporary, path)?;
-    env.disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
+    env.disk.sync_dir(dir_of(path))
 }
 
 /// The file's bytes; `None` if there is no such file.

@@ -13,8 +13,10 @@
 mod ledger;
 mod storage;
 
+mod broken_links;
 mod failures;
 mod flags;
+mod full_cards;
 mod healing;
 mod identity;
 mod joining;

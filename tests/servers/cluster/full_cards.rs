@@ -1,0 +1,115 @@
+//! Cards that another program fills, and power cuts while they are full.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::cluster::Cluster;
+use crate::support::machine::{Machine, until};
+use crate::support::process::Ran;
+
+const REFUSED: &str = "writes are refused until there is room";
+
+/// A small file system in memory.
+struct Card(PathBuf);
+
+impl Card {
+    /// Moves a machine's data onto a new one. `None` where this host allows no mounts.
+    fn of(machine: &mut Machine) -> Option<Self> {
+        let at = machine.dir.join("card");
+        fs::create_dir(&at).unwrap();
+        let mounted = Ran::of(
+            Command::new("mount").args(["-t", "tmpfs", "-o", "size=140m", "card"]).arg(&at),
+        );
+        if mounted.status != 0 {
+            println!("skipped: no file system of its own to be had here: {}", mounted.said());
+            return None;
+        }
+        let card = Self(at);
+        machine.stop();
+        machine.image(&card.db());
+        machine.insert(card.db());
+        machine.configure("");
+        machine.up();
+        Some(card)
+    }
+
+    fn db(&self) -> PathBuf {
+        self.0.join("db")
+    }
+
+    /// To the last block.
+    fn fill(&self) {
+        let path = self.0.join("other");
+        let mut file = fs::File::options().create(true).append(true).open(path).unwrap();
+        let chunk = vec![0; 1 << 20];
+        while file.write_all(&chunk).is_ok() {}
+    }
+
+    fn free(&self) {
+        fs::remove_file(self.0.join("other")).unwrap();
+    }
+}
+
+impl Drop for Card {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
+    }
+}
+
+fn writes_go_on(machine: &Machine) {
+    until("writes go on", || machine.etcdctl(&["put", "room", "again"]).0 == 0);
+}
+
+fn alarms(machine: &Machine) -> usize {
+    machine.ctl(&["alarm", "list"]).matches("NOSPACE").count()
+}
+
+#[test]
+fn alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_board_stays_off() {
+    let mut cluster = Cluster::of(3, "");
+    let cards: Option<Vec<Card>> = cluster.machines.iter_mut().map(Card::of).collect();
+    let Some(cards) = cards else { return };
+    for returning in [3, 2] {
+        cards.iter().for_each(Card::fill);
+        until("three alarms", || alarms(&cluster.machines[0]) == 3);
+        cluster.machines.iter_mut().for_each(Machine::kill);
+        cards.iter().for_each(Card::free);
+
+        cluster.machines[..returning].iter_mut().for_each(Machine::start);
+
+        for machine in &mut cluster.machines[..returning] {
+            machine.ready();
+        }
+        writes_go_on(&cluster.machines[0]);
+        assert_eq!(alarms(&cluster.machines[0]), 0);
+    }
+}
+
+#[test]
+fn card_without_a_free_block_starts_again_and_again_and_status_forgets_the_error() {
+    let mut cluster = Cluster::of(1, "");
+    let machine = &mut cluster.machines[0];
+    let Some(card) = Card::of(machine) else { return };
+    machine.put("kept", "yes");
+    let exists = |name: &str| Path::exists(&card.db().join(name));
+    until("a spare block", || exists("node.json.spare"));
+    for _ in 0..3 {
+        card.fill();
+        until("the ballast is given back", || !exists("ballast"));
+        machine.kill();
+        card.fill();
+
+        machine.up();
+
+        assert_eq!(machine.value("kept"), "yes");
+    }
+    machine.says(REFUSED);
+    assert!(machine.run(&["status"]).contains("last error"));
+
+    card.free();
+
+    writes_go_on(machine);
+    until("no last error", || !machine.run(&["status"]).contains("last error"));
+}
