@@ -1,6 +1,6 @@
 //! The `k3s-server` program.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k3s_server::admin::check::{NotAsked, Sources, Verdict, ask_cluster, refusal};
 use k3s_server::admin::{self, Action, AdminError};
-use k3s_server::cli::{self, Failure, Format, Programs, RepairArguments, WalArguments};
+use k3s_server::cli::{self, Failure, Format, Programs, RepairArguments, WalArguments, confirm};
 use k3s_server::client::{self, Connection};
 use k3s_server::config::{Config, Loaded};
 use k3s_server::data_dir;
@@ -185,18 +185,6 @@ fn run_worker(config: &Config) -> Result<(), Failure> {
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
     worker::run(config, &*env.clock).map_err(failed)
-}
-
-/// Asks on the terminal. Where there is none, the answer is no.
-fn confirm(question: &str) -> bool {
-    let (input, mut terminal) = (io::stdin(), io::stderr());
-    if !input.is_terminal() {
-        return false;
-    }
-    let mut answer = String::new();
-    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
-    let read = asked.and_then(|()| input.lock().read_line(&mut answer));
-    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
 }
 
 fn failed(error: impl ToString) -> Failure {

@@ -15,3 +15,5 @@ pub mod k3s;
 pub mod backup;
 pub mod doctor;
 pub mod installer;
+
+pub mod restore;

@@ -14,7 +14,7 @@ use super::options::{
 };
 use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
-    k3s_install, snapshot,
+    k3s_install, restore, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -65,6 +65,7 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         }
         Some(("import", matches)) => Command::Import(given(matches), import_request(matches)),
         Some((TAKE, matches)) => Command::ImportTake(directory(matches)),
+        Some(("restore", matches)) => Command::Restore(given(matches), restore::arguments(matches)),
         Some(("first-steps", _)) => Command::FirstSteps,
         Some(("man", matches)) => Command::Man(directory(matches)),
         Some(("etcd-snapshot", matches)) => snapshot_command(matches),
@@ -228,6 +229,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             import_parser(),
             import_take_parser(),
             snapshot::parser(),
+            restore::parser(),
             flags_parser(),
             member_parser(),
             join_parser(),

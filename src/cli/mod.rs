@@ -23,10 +23,11 @@ mod k3s_worker;
 pub mod man;
 mod options;
 mod report;
+pub mod restore;
 mod snapshot;
 mod world;
 
-use std::io::{self, Write};
+use std::io::{self, BufRead as _, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -86,6 +87,8 @@ pub enum Command {
     Import(Vec<Given>, import::Request),
     /// Do the part of that which belongs to the data directory's owner.
     ImportTake(PathBuf),
+    /// Take the whole cluster back to a backup.
+    Restore(Vec<Given>, restore::Arguments),
     /// Read all of a backup.
     BackupVerify(Vec<Given>, PathBuf),
     /// Print the version.
@@ -253,6 +256,18 @@ impl From<io::Error> for Failure {
     }
 }
 
+/// Asks on the terminal. Where there is none, the answer is no.
+pub fn confirm(question: &str) -> bool {
+    let (input, mut terminal) = (io::stdin(), io::stderr());
+    if !input.is_terminal() {
+        return false;
+    }
+    let mut answer = String::new();
+    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
+    let read = asked.and_then(|()| input.lock().read_line(&mut answer));
+    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+}
+
 /// Runs the program with the arguments, environment and streams of this process.
 pub fn run(programs: &dyn Programs) -> ExitCode {
     let (mut out, mut err) = (io::stdout(), io::stderr());
@@ -330,6 +345,9 @@ fn carry_out(
         Command::BackupVerify(given, backup) => {
             let said = programs.verify_backup(&load(given, world)?.config, &backup)?;
             Ok(writeln!(out, "{said}")?)
+        }
+        Command::Restore(given, asked) => {
+            restore::run(&load(given, world)?.config, &asked, world, out)
         }
         Command::ImportTake(directory) => programs.import_take(&directory),
         Command::Version => Ok(writeln!(out, "k3s-server version {}", env!("CARGO_PKG_VERSION"))?),

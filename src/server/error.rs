@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use k3s_server_api::etcd::ServeError;
-use k3s_server_appliance::backup::s3::BucketError;
 use k3s_server_appliance::data_dir::DataDirError;
 use k3s_server_appliance::healing::ending::HealError;
 use k3s_server_appliance::import::ImportError;
 use k3s_server_appliance::import::offer::Refusal;
+use k3s_server_appliance::restore::RestoreError;
 use k3s_server_appliance::telemetry::logging::{self, Logging, LoggingError, Output};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
@@ -91,9 +91,6 @@ pub enum RunError {
     /// The critical flags are not the cluster's.
     #[error(transparent)]
     Flags(#[from] FlagsError),
-    /// They are not those of the cluster that a backup is from.
-    #[error("{0}\nHere \"the cluster\" is that of the backup")]
-    BackupFlags(FlagsError),
     /// They could not be compared.
     #[error(transparent)]
     CompareFlags(#[from] flags::EstablishError),
@@ -120,15 +117,12 @@ pub enum RunError {
     /// `cluster-reset` could not be done.
     #[error("cluster-reset: {0}")]
     Reset(#[source] ResetError),
+    /// The backup was not restored.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
     /// `cluster-reset` is not begun.
     #[error(transparent)]
     ResetRefused(#[from] ResetRefused),
-    /// `cluster-reset-restore-path` names nothing.
-    #[error("there is no backup {}, and none of that name in {}", .0.display(), .1.display())]
-    NoBackup(PathBuf, PathBuf),
-    /// The backup is in S3, perhaps.
-    #[error("S3: {0}")]
-    S3(#[from] BucketError),
     /// Other nodes could not be answered.
     #[error("port of the other servers: {0}")]
     Peers(#[from] tonic::transport::Error),
@@ -175,10 +169,6 @@ impl RunError {
             Self::Upstream { .. } => EventId::UpstreamConflict.remedy().map(str::to_owned),
             Self::Join(error) => Some(error.remedy().to_owned()),
             Self::Import(error) => Some(error.remedy().to_owned()),
-            Self::NoBackup(..) => Some(
-                "name a file, or a backup of `k3s-server etcd-snapshot ls` that is on this server"
-                    .to_owned(),
-            ),
             Self::NotImported(refusal) => Some(refusal.fix.clone()),
             Self::Token(error) => Some(error.remedy()),
             Self::FoundingToken(error) => Some(error.remedy().to_owned()),
@@ -186,9 +176,6 @@ impl RunError {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishError::Flags(error)) => {
                 error.remedy().map(str::to_owned)
             }
-            Self::BackupFlags(_) => Some(
-                "write the backup's values, then run the restore again; a start without it goes on with the data that is here".to_owned(),
-            ),
             Self::Retired(_) => Some(
                 remedy_of_removal().to_owned(),
             ),
@@ -202,6 +189,7 @@ impl RunError {
                 "write `server` and `token` into the configuration file; or, to go on with the old data, remove {}",
                 request.display()
             )),
+            Self::Restore(error) => error.remedy(),
             Self::ResetRefused(refused) => refused.remedy().map(str::to_owned),
             Self::Incompatible(_) => {
                 Some("install a release on this server that the others' can work with; upgrade one server at a time".to_owned())
@@ -217,7 +205,6 @@ impl RunError {
             | Self::CompareFlags(_)
             | Self::Hello(_)
             | Self::Reset(_)
-            | Self::S3(_)
             | Self::Peers(_)
             | Self::Failed(_)
             | Self::Stop(_) => None,
@@ -232,11 +219,10 @@ impl RunError {
             }
             Self::Join(error) => !error.may_pass(),
             Self::Import(error) => !error.may_pass(),
-            Self::NoBackup(..) => true,
+            Self::Restore(error) => error.is_configuration(),
             Self::NotImported(refusal) => !refusal.again,
             Self::DataDir(error) if error.is_newer() => true,
             Self::Incompatible(_)
-            | Self::BackupFlags(_)
             | Self::Token(ObtainError::Token { .. })
             | Self::FoundingToken(_)
             | Self::EstablishToken(EstablishError::Founding(_) | EstablishError::Differs { .. })
@@ -266,7 +252,6 @@ impl RunError {
             | Self::CompareFlags(_)
             | Self::Hello(_)
             | Self::ResetRefused(_)
-            | Self::S3(_)
             | Self::Peers(_)
             | Self::Failed(_)
             | Self::Stop(_) => false,
@@ -307,7 +292,9 @@ pub(super) fn tell(error: &RunError) -> bool {
         );
     } else if let RunError::Upstream { .. } = error {
         announce!(EventId::UpstreamConflict, "{error}");
-    } else if let RunError::Flags(_) | RunError::BackupFlags(_) | RunError::CompareFlags(_) = error
+    } else if let RunError::Flags(_)
+    | RunError::Restore(RestoreError::Flags(_))
+    | RunError::CompareFlags(_) = error
     {
         // Each flag was told by itself; the table with all of them is printed.
         return false;

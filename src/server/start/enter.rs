@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use super::missed::Missed;
-use super::{early, founding, member, restore};
+use super::{early, founding, member};
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
 use crate::server::host::address::{self, Follower};
@@ -39,6 +39,7 @@ use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_appliance::healing::named_server::{self, Placed};
 use k3s_server_appliance::healing::rejoin::Rejoin;
 use k3s_server_appliance::healing::restored::follow;
+use k3s_server_appliance::{import, restore};
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
@@ -137,6 +138,9 @@ pub(crate) async fn enter(
     follower: &Follower,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
     let env = &context.env;
+    if let Start::Reset { restore: Some(backup) } = &config.start {
+        return Ok(ControlFlow::Break(Next::Done(restore::as_reset(config, env, backup).await?)));
+    }
     // Before the ports: they may be those of a K3s whose data is to be imported.
     founding::wait_for_k3s(config, env)?;
     let flags = Arc::new(CriticalFlags::of(config));
@@ -150,11 +154,6 @@ pub(crate) async fn enter(
     let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
     let dir = match locked.open(env, identity, &tuning).await {
         Ok(dir) => dir,
-        // What cannot be read is set aside all the same.
-        Err(error) if restore::is_wanted(config) && damaged::is_damage(&error) => {
-            depart::ask(env, &path).await?;
-            return Ok(ControlFlow::Break(Next::BeginAnew));
-        }
         Err(error) => {
             return Ok(ControlFlow::Break(damaged::refill(env, &path, identity, error).await?));
         }
@@ -187,27 +186,16 @@ async fn meet(
     tuning: Tuning,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
     let (env, identity) = (&context.env, dir.identity);
-    let alone = match compare_alone(&dir, &flags) {
-        // Those of the backup count.
-        Err(_) if restore::is_wanted(config) => true,
-        compared => compared?,
-    };
+    let alone = compare_alone(&dir, &flags)?;
     let pki = establish_pki(config, env, &dir.path, identity).await?;
     let token = establish_token(config, env, &dir, &pki).await?;
     let clients = secure(config, &pki, ports.clients)?;
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
     let contacts = join::contacts(env, &dir.path)?;
     let ties = Ties::new(config, env, &dir, &pki, &member, contacts.as_ref())?;
-    if let Start::Reset { restore } = &config.start {
+    if matches!(config.start, Start::Reset { .. }) {
         ties.refuse_needless_reset(&dir).await?;
-        let next = match restore {
-            None => reset(env, &dir, &member).await,
-            Some(backup) => {
-                let own = (&pki, &token.password);
-                restore::restore(config, env, dir, &member, own, backup).await
-            }
-        };
-        return next.map(ControlFlow::Break);
+        return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
     let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, newcomers: pki.accept(Port::Join)? };
     let incoming =
@@ -323,6 +311,13 @@ async fn identify(
     } else {
         k3s_server_cluster::recovery::reset_flag::forget(env, path)?;
     }
+    if let Some(aside) = import::restore::finish(env, path).await? {
+        announce!(
+            EventId::SetAside,
+            "a restore was finished; the old data is in {}",
+            aside.display()
+        );
+    }
     if join::undo_unfinished(env, path).await? {
         tracing::info!("undid a join that was interrupted");
     }
@@ -347,10 +342,8 @@ async fn identify(
             phases.set(Phase::Opening, "opening its log and state");
             identity
         }
-        (None, plan) => {
-            if !matches!(plan, Plan::Reset { .. }) {
-                founding::permit(config, env, path).await?;
-            }
+        (None, _) => {
+            founding::permit(config, env, path).await?;
             let identity = Identity::random(env);
             identity.store(env, path).await?;
             identity
@@ -367,10 +360,10 @@ async fn identify(
 /// `k3s-server join`, or a copied card: the old data is set aside if the configuration leads to
 /// another cluster.
 async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
-    let Some(successor) = founding::successor(config, env, path)? else {
+    if !matches!(start_plan(None, config)?, Plan::Join(_)) {
         return Err(RunError::NowhereToJoin(path.join(depart::REQUEST)));
-    };
-    let aside = depart::leave(env, path, successor).await?;
+    }
+    let aside = depart::leave(env, path, depart::Successor::Cluster).await?;
     announce!(EventId::SetAside, "the data of the former cluster is in {}", aside.display());
     Ok(())
 }
@@ -414,9 +407,7 @@ async fn establish_token(
     pki: &Pki,
 ) -> Result<Token, RunError> {
     let kept = token::load(env, &dir.path)?;
-    // One that is given for a backup is another cluster's, or of another time.
-    let source = config.token.as_ref().filter(|_| !restore::is_wanted(config));
-    let configured = match (source, &kept) {
+    let configured = match (&config.token, &kept) {
         // Not waited for: with a token of its own a node needs no file.
         (None, _) | (Some(TokenSource::File(_) | TokenSource::Credential(_)), Some(_)) => None,
         (Some(source), _) => Some(token::obtain(env, source).await?),

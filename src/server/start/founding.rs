@@ -2,14 +2,12 @@
 
 use std::path::Path;
 
-use super::restore;
 use crate::server::error::RunError;
 use k3s_server_appliance::import::beside;
 use k3s_server_appliance::import::stage::{self, Converted, Stage};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{Plan, start_plan};
-use k3s_server_cluster::recovery::depart::Successor;
 use k3s_server_cluster::token;
 use k3s_server_settings::config::Config;
 
@@ -36,19 +34,6 @@ pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
         }
         Ok(_) | Err(_) => Ok(()),
     }
-}
-
-/// What takes the place of what is here. If nothing does, that may not be set aside.
-pub(super) fn successor(
-    config: &Config,
-    env: &Env,
-    path: &Path,
-) -> Result<Option<Successor>, RunError> {
-    let replaced = matches!(stage::load(env, path)?, Some(Stage::Converted(new)) if new.replaces());
-    if replaced || restore::is_wanted(config) {
-        return Ok(Some(Successor::Backup));
-    }
-    Ok(matches!(start_plan(None, config)?, Plan::Join(_)).then_some(Successor::Cluster))
 }
 
 async fn check_token(config: &Config, env: &Env) -> Result<(), RunError> {

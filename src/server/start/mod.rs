@@ -2,9 +2,8 @@
 //!
 //! [`enter`] finds out who this node is and proves it to the others; [`settle`] takes the steps
 //! that need a running node; [`ready`] is the last of them. [`early`] refuses before anything is
-//! touched, [`founding`] has what stands before a new cluster, [`restore`] replaces the data,
-//! [`missed`] says for whom a server waits, [`damaged`] has it resynchronised by the others, and
-//! [`rejoin`] lets a node come back as another one.
+//! touched, [`founding`] has what stands before a new cluster, and [`missed`] says for whom a server
+//! waits.
 
 pub(super) mod enter;
 pub(super) mod ready;

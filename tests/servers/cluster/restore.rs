@@ -1,6 +1,8 @@
 //! A backup takes the place of a server's data: on the same board, on a new card, with the token of
 //! its time, and what becomes of the others.
 
+mod is_final;
+
 use std::fs;
 
 use crate::support::cluster::Cluster;
@@ -165,14 +167,7 @@ fn server_that_was_off_while_the_token_was_rotated_starts_with_the_new_one() {
     until("the third server has it, too", || {
         cluster.machines[2].token() == cluster.machines[0].token()
     });
-    let verify = || cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
-    let said = verify();
-    assert!(said.contains("; it needs the token that the cluster had then"), "{said}");
-    // As where data was set aside before the rotation.
-    let aside = cluster.machines[0].db_dir().join("former-1");
-    fs::create_dir(&aside).unwrap();
-    fs::write(aside.join("token"), before).unwrap();
-    let said = verify();
+    let said = cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
     assert!(said.contains("; a former token opens it"), "{said}");
 }
 

@@ -1,6 +1,8 @@
 //! K3s on the store: one file, one token, one `systemctl`. A small program stands in for K3s
 //! (`k3s-stand-in`).
 
+mod restoring;
+
 use std::fs;
 use std::path::Path;
 

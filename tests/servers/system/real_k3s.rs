@@ -8,10 +8,11 @@ use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready};
 use crate::system::story::{CONFIG, leader_of};
 
 /// What these hosts can run.
-const WITHOUT_KUBELET: &str = "disable-agent: true\nflannel-backend: none\nsnapshotter: native\n";
+pub const WITHOUT_KUBELET: &str =
+    "disable-agent: true\nflannel-backend: none\nsnapshotter: native\n";
 
 /// Waits until the API server of this host reads and writes.
-fn serves(host: &Host) {
+pub fn serves(host: &Host) {
     until(&format!("the API server of {}", host.name()), || {
         let line = "k3s kubectl get --raw /readyz && k3s kubectl annotate --overwrite \
                     namespace default served-by=$(hostname)";

@@ -1,0 +1,303 @@
+//! The steps of a restore in their order, and what is said of it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use k3s_server_base::env::Env;
+use k3s_server_base::layout::{LOCK, TLS};
+use k3s_server_base::proto::node::{Credentials, Reset};
+use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_cluster::identity::{self, Identity, Phase};
+use k3s_server_cluster::pki::{Names, Owner, Pki};
+use k3s_server_cluster::raft::Member;
+use k3s_server_cluster::recovery::depart::{self, Successor};
+use k3s_server_cluster::recovery::reset_flag;
+use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
+use k3s_server_cluster::{join, start_check};
+use k3s_server_settings::config::Config;
+
+use super::backup::{self, Backup, Request, Secrets};
+use super::cluster::{self, Cluster};
+use super::error::RestoreError;
+use super::former::Former;
+use super::here::Here;
+use super::others::{self, Answers};
+use crate::data_dir::Locked;
+use crate::import::convert::{Heir, Summary};
+use crate::import::source::Source;
+use crate::import::{ImportError, Progress, restore, stage};
+
+/// Room that a node needs beside its state: its log, and the ballast.
+const ROOM_BESIDE: u64 = 96 << 20;
+
+/// `cluster-reset-restore-path`: as in K3s, the operator sees to the other servers. Returns what to
+/// tell the operator.
+pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
+    let dir = &config.db_dir;
+    reset_flag::check(env, dir)?;
+    let request = Request::open(config, env, named).await?;
+    let restore = Restore { config, env, request: &request, followed: false };
+    let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
+    reset_flag::done(env, dir).await?;
+    Ok(format!("{}. {}", done.in_words(), reset_flag::guidance(&done.left, dir)))
+}
+
+/// `k3s-server restore`: the other servers follow by themselves. Returns what to tell the operator.
+pub async fn for_all(
+    config: &Config,
+    env: &Env,
+    request: &Request,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<String, RestoreError> {
+    let done = Restore { config, env, request, followed: true }.run(progress).await?;
+    let mut text = done.in_words();
+    let is_older =
+        |one: &&Member| done.answers.get(&one.id).is_some_and(|answer| answer.resets.is_none());
+    let (older, follow): (Vec<_>, Vec<_>) = done.left.iter().partition(is_older);
+    if !follow.is_empty() {
+        text.push_str(&format!("\nto follow as soon as they reach this server: {}", names(follow)));
+    }
+    if !older.is_empty() {
+        text.push_str(&format!("\nto follow only once they are upgraded: {}", names(older)));
+    }
+    Ok(text)
+}
+
+/// What [`for_all`] would do, or why it would not. May be asked while the server runs.
+pub async fn preview(
+    config: &Config,
+    env: &Env,
+    request: &Request,
+) -> Result<String, RestoreError> {
+    let backup = backup::read_apart(config, env, request).await?;
+    backup.check(config, true)?;
+    check_room(env, &config.db_dir, &backup)?;
+    let here = Here::glance(env, &config.db_dir)?;
+    let node = here.identity.map(|identity| identity.node).unwrap_or_default();
+    let server = server(config, node);
+    let (_, former) = succeed(&here, &backup, &server, true)?;
+    let others = former.left(&server);
+    let others = if others.is_empty() { String::new() } else { format!(", {}", names(&others)) };
+    Ok(format!(
+        "{}: {}\nIt takes the place of the data on {}{others}. Every write since the backup is taken back, and K3s starts anew.",
+        backup.path.display(),
+        backup.in_words(),
+        server.name
+    ))
+}
+
+fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
+    members.into_iter().map(name).collect::<Vec<_>>().join(", ")
+}
+
+fn server(config: &Config, id: NodeId) -> Member {
+    Member { id, name: config.node_name.clone(), ..Member::default() }
+}
+
+fn check_room(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError> {
+    let needed = backup.bytes.saturating_mul(2) + ROOM_BESIDE;
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
+    if free < needed {
+        return Err(ImportError::Room { path: dir.to_owned(), needed, free }.into());
+    }
+    Ok(())
+}
+
+/// The authority that goes on, unless a new one is needed, and what is known of its cluster here.
+fn succeed(
+    here: &Here,
+    backup: &Backup,
+    server: &Member,
+    followed: bool,
+) -> Result<(Option<Credentials>, Former), RestoreError> {
+    let origin = backup.database.origin();
+    let of_backup = match &backup.secrets {
+        Secrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
+        Secrets::None | Secrets::OfK3s(_) => None,
+    };
+    let id = |authority: &Option<Credentials>| Some(ClusterId::new(authority.as_ref()?.cluster));
+    // A damaged card may have lost the authority that the backup brings back.
+    let own = here.identity.map(|identity| identity.cluster);
+    let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
+    let has_followers = followed && !here.former.left(server).is_empty();
+    let (authority, mut former) = match cluster::choose(own, id(&of_backup), has_followers) {
+        Cluster::Both => (of_backup, here.former.clone()),
+        Cluster::Own => (here.authority.clone(), here.former.clone()),
+        Cluster::OfBackup => (of_backup, here.former.revision_only()),
+        Cluster::New => (None, here.former.revision_only()),
+    };
+    if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
+        former.add_backup(backup.database.members(), &origin.records)?;
+    }
+    Ok((authority, former))
+}
+
+/// What came of a backup.
+struct Done {
+    path: PathBuf,
+    summary: Summary,
+    aside: Option<PathBuf>,
+    left: Vec<Member>,
+    answers: Answers,
+    /// What the operator must know about the token.
+    token: &'static str,
+}
+
+impl Done {
+    fn in_words(&self) -> String {
+        let Summary { keys, revision, .. } = self.summary;
+        let aside =
+            self.aside.as_ref().map(|path| format!("; what was here is in {}", path.display()));
+        let (path, aside) = (self.path.display(), aside.unwrap_or_default());
+        format!("{keys} keys are back from {path}, at revision {revision}{aside}{}", self.token)
+    }
+}
+
+struct Restore<'a> {
+    config: &'a Config,
+    env: &'a Env,
+    request: &'a Request,
+    /// Whether the other servers are to follow by themselves.
+    followed: bool,
+}
+
+impl Restore<'_> {
+    async fn run(&self, progress: &mut dyn FnMut(Progress)) -> Result<Done, RestoreError> {
+        let (env, dir) = (self.env, &self.config.db_dir);
+        let (was_there, was_empty) =
+            (dir.exists(), env.disk.list(dir).unwrap_or_default().is_empty());
+        let locked = Locked::take(env, dir)?;
+        finish_others(env, dir).await?;
+        let here = Here::read(self.config, env, locked).await?;
+        let _locked = Locked::take(env, dir)?;
+        let prepared = self.prepare(&here, progress).await;
+        if prepared.is_err() {
+            // The error that led here is the one to tell.
+            drop(restore::remove_scratch(dir));
+            if was_empty {
+                drop(env.disk.remove(&dir.join(LOCK)));
+            }
+            if !was_there {
+                drop(fs::remove_dir(dir));
+            }
+        }
+        let done = prepared?;
+        for password in here.password.iter().chain(&self.request.given) {
+            // The configuration may have it, and so may a later backup.
+            token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
+        }
+        Ok(Done { aside: restore::replace(env, dir).await?, ..done })
+    }
+
+    /// Everything that may be refused or fail without a trace.
+    async fn prepare(
+        &self,
+        here: &Here,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Done, RestoreError> {
+        let Self { config, env, request, followed } = *self;
+        let scratch = restore::scratch(env, &config.db_dir)?;
+        let mut backup = Backup::read(config, env, request, &scratch).await?;
+        backup.check(config, followed || here.identity.is_none() && request.given.is_some())?;
+        check_room(env, &config.db_dir, &backup)?;
+        let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
+        let (authority, mut former) = succeed(here, &backup, &server(config, node), followed)?;
+        let authority = match authority {
+            Some(authority) => authority,
+            None => new_authority(env, &scratch).await?,
+        };
+        let answers = others::ask(env, &scratch, (node, &authority), &mut former).await?;
+        if !followed {
+            self.refuse_beside_quorum(here, &scratch, (node, &authority), &answers).await?;
+        }
+        let identity = next_identity(env, here, ClusterId::new(authority.cluster), &former);
+        let server = server(config, identity.node);
+        let password = backup.password().or(here.password.as_ref()).or(request.given.as_ref());
+        let password = password.cloned().unwrap_or_else(|| Password::random(env));
+        let hash = AuthorityHash::of(&authority.authority_pem);
+        let token = rotation::seal(&*env.entropy, &authority.authority_key_pem, hash, &password);
+        let (id, token) = (env.entropy.next_u64(), token.into());
+        let record = Reset { id, restored: true, followed, token, ..Reset::default() };
+        let succession = former.succession(&server, record);
+        let heir = Heir { identity, name: &server.name, succession: Some(&succession) };
+        let heir = (&heir, stage::Credentials::new(&authority, &password));
+        let source = (&*backup.path, &mut backup.database as &mut dyn Source);
+        let summary = restore::prepare(env, &config.db_dir, source, heir, progress).await?;
+        let token = about_token(here, &backup, &password);
+        let left = former.left(&server);
+        Ok(Done { path: backup.path, summary, aside: None, left, answers, token })
+    }
+
+    /// Servers that do not follow would go on as a second cluster.
+    async fn refuse_beside_quorum(
+        &self,
+        here: &Here,
+        scratch: &Path,
+        (node, authority): (NodeId, &Credentials),
+        answers: &Answers,
+    ) -> Result<(), RestoreError> {
+        let check = |members: &[Member], answers: &Answers| {
+            reset_flag::check_others(node, members, &answers.keys().copied().collect())
+        };
+        let own = here.identity.map(|identity| identity.cluster.get());
+        if own == Some(authority.cluster) && !here.members.is_empty() {
+            return Ok(check(&here.members, answers)?);
+        }
+        for membership in answers.values().filter_map(|answer| answer.membership.as_ref()) {
+            check(&start_check::members(membership), answers)?;
+        }
+        // The cluster that this server leaves for the backup's.
+        if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
+            let mut former = here.former.clone();
+            let answers = others::ask(self.env, scratch, (node, own), &mut former).await?;
+            check(&here.members, &answers)?;
+        }
+        Ok(())
+    }
+}
+
+/// Brings to an end what a power cut has interrupted here, as a start would.
+async fn finish_others(env: &Env, dir: &Path) -> Result<(), ImportError> {
+    restore::finish(env, dir).await?;
+    join::undo_unfinished(env, dir).await?;
+    if depart::has_begun(env, dir)? {
+        depart::leave(env, dir, Successor::Backup).await?;
+    }
+    Ok(())
+}
+
+async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, RestoreError> {
+    let Identity { cluster, node, .. } = Identity::random(env);
+    let (tls, names) = (scratch.join(TLS), Names::loopback());
+    let (pki, _issued) = Pki::establish(env, &tls, Owner { cluster, node }, &names).await?;
+    Ok(Credentials {
+        cluster: cluster.get(),
+        authority_pem: pki.authority_pem().to_owned().into(),
+        authority_key_pem: pki.authority_key_pem()?.unwrap_or_default().into(),
+        ..Credentials::default()
+    })
+}
+
+/// The server keeps its id where it can: the others know where to find that one.
+fn next_identity(env: &Env, here: &Here, cluster: ClusterId, former: &Former) -> Identity {
+    let stays =
+        |own: &Identity| here.is_intact && own.cluster == cluster && !former.has_left(own.node);
+    match here.identity.filter(stays) {
+        Some(own) => Identity { epoch: own.epoch + 1, phase: Phase::Founding, ..own },
+        None => {
+            Identity { cluster, node: identity::random_node(env), epoch: 0, phase: Phase::Founding }
+        }
+    }
+}
+
+fn about_token(here: &Here, backup: &Backup, password: &Password) -> &'static str {
+    if matches!(backup.secrets, Secrets::OfK3s(None)) {
+        "; K3s' data in it is encrypted with a token that is not known here, and K3s needs that one"
+    } else if here.password.as_ref().is_some_and(|before| !before.equals(password)) {
+        "; the cluster has the token of the backup's time again"
+    } else {
+        ""
+    }
+}

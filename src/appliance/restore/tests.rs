@@ -1,0 +1,84 @@
+//! A whole restore on a disk that fails at each of its steps.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use k3s_server_base::env::{Env, host};
+use k3s_server_base::layout::{RESTORING, STATE};
+use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::token;
+use k3s_server_settings::config::{self, Config, Host, Paths, Problems, Source};
+use k3s_server_store::apply;
+use k3s_server_store::mvcc::{DrainOn, Options, Store};
+
+use super::{Request, for_all};
+use crate::etcd_file::snapshot::tests::with_sum;
+use crate::import::restore;
+use crate::import::tests::{Mortal, database};
+
+fn config(place: &Path) -> Config {
+    let request = config::Request {
+        command_line: Vec::new(),
+        environment: Default::default(),
+        host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+        paths: Paths::default(),
+    };
+    let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", place.display());
+    let source = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+    config::resolve(&[source], Problems::default(), &request).unwrap().config
+}
+
+/// Whether it came to its end.
+async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
+    let request = Request::open(config, &host::env(), backup).await.unwrap();
+    for_all(config, env, &request, &mut |_| {}).await.is_ok()
+}
+
+/// What the next start finds: how many restores its data has gone through.
+async fn next_start(dir: &Path) -> usize {
+    let env = host::env();
+    restore::finish(&env, dir).await.unwrap();
+    assert!(!dir.join(RESTORING).exists());
+    if Identity::load(&env, dir).unwrap().is_none() {
+        assert!(!dir.join(STATE).exists() && token::load(&env, dir).unwrap().is_none());
+        return 0;
+    }
+    crate::k3s::take::take(dir).unwrap();
+    let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let store = Store::open(&env, &dir.join(STATE), &options).unwrap();
+    store.verify().unwrap();
+    let resets = apply::resets(&store.read().unwrap()).unwrap().len();
+    store.close().await.unwrap();
+    resets
+}
+
+/// On a new card, then over the data that this has left. Each attempt goes on from what the one
+/// before has left, and ends one step later.
+#[test]
+fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
+    let place = tempfile::tempdir().unwrap();
+    let (config, backup) = (config(place.path()), place.path().join("backup"));
+    std::fs::write(&backup, with_sum(database(9))).unwrap();
+    for is_new in [true, false] {
+        let (mut kept, mut finished) = (0, 0);
+        for steps in 0.. {
+            if is_new {
+                drop(std::fs::remove_dir_all(&config.db_dir));
+            }
+            let env =
+                Env { disk: Arc::new(Mortal(Arc::new(AtomicU64::new(steps)))), ..host::env() };
+            let before = if is_new { 0 } else { block_on(next_start(&config.db_dir)).unwrap() };
+            let is_done = block_on(restores(&config, &env, &backup)).unwrap();
+            let after = block_on(next_start(&config.db_dir)).unwrap();
+            match (after.checked_sub(before), is_done) {
+                (Some(0), false) => kept += 1,
+                (Some(1), false) => finished += 1,
+                (Some(1), true) => break,
+                _ => panic!("step {steps}: {before} restores, then {after}; done: {is_done}"),
+            }
+        }
+        assert!(20 < kept && 20 < finished, "{kept} and {finished}");
+    }
+}

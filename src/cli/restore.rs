@@ -1,0 +1,191 @@
+//! `k3s-server restore`: one command on one board.
+//!
+//! Root asks, and stops and starts the service. The backup is read by two children, which open the
+//! files that they need and then go on as the owner of the data directory: the first says what
+//! would happen while the server still runs, the second does it.
+
+use std::fs::{self, DirBuilder};
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use clap::{Arg, ArgAction, ArgMatches};
+use k3s_server_appliance::k3s::worker;
+use k3s_server_appliance::restore::{self, Request, RestoreError, unit};
+use k3s_server_base::env::account::become_owner;
+use k3s_server_base::env::host;
+use k3s_server_cluster::client;
+use k3s_server_settings::config::{self, Config, Variables};
+use nix::sys::signal::{SigSet, Signal};
+use nix::unistd::{Uid, User, chown};
+
+use super::options::{AFTER_HELP, with_keys};
+use super::{Exit, Failure, World};
+
+const STEP: &str = "step";
+const PREVIEW: &str = "preview";
+const REPLACE: &str = "replace";
+
+/// The service's account.
+const ACCOUNT: &str = "k3s-server";
+
+/// Arguments of `restore`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Arguments {
+    backup: PathBuf,
+    yes: bool,
+    /// What a child does.
+    step: Option<String>,
+}
+
+pub(super) fn parser() -> clap::Command {
+    let backup = Arg::new("backup")
+        .required(true)
+        .value_name("BACKUP")
+        .value_parser(clap::value_parser!(PathBuf))
+        .help("A file, or the name of a backup on this server or in S3");
+    with_keys(clap::Command::new("restore"), false)
+        .about("Take the whole cluster back to a backup")
+        .long_about(
+            "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
+             and restarts this server with the backup's data. The other servers and their K3s follow by themselves, \
+             those that are off when they come back. Each keeps its old data in its data directory.",
+        )
+        .arg(backup)
+        .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
+        .arg(Arg::new(STEP).long(STEP).value_parser([PREVIEW, REPLACE]).hide(true))
+        .after_help(AFTER_HELP)
+}
+
+pub(super) fn arguments(matches: &ArgMatches) -> Arguments {
+    Arguments {
+        backup: matches.get_one::<PathBuf>("backup").cloned().unwrap_or_default(),
+        yes: matches.get_flag("yes"),
+        step: matches.get_one::<String>(STEP).cloned(),
+    }
+}
+
+impl From<RestoreError> for Failure {
+    fn from(error: RestoreError) -> Self {
+        let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
+        Self { exit, text: error.to_string(), fix: error.remedy() }
+    }
+}
+
+fn failed(error: impl ToString) -> Failure {
+    Failure::failed(error.to_string())
+}
+
+/// Whether the service is the one that uses this data directory: `--config` may name another.
+fn is_of_the_unit(config: &Config, world: &World) -> bool {
+    let installed = config::load(&config::Request {
+        command_line: Vec::new(),
+        environment: Variables::default(),
+        host: world.host.clone(),
+        paths: world.paths.clone(),
+    });
+    installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
+}
+
+/// Does it.
+pub(super) fn run(
+    config: &Config,
+    arguments: &Arguments,
+    world: &World,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    if let Some(step) = &arguments.step {
+        return as_owner(config, &arguments.backup, step, out);
+    }
+    if worker::is_worker(config) {
+        return Err(Failure::configuration(
+            "this board is a worker (`agent`) and has no datastore",
+        ));
+    }
+    let (is_new, of_unit) = (!config.db_dir.exists(), is_of_the_unit(config, world));
+    if is_new && of_unit {
+        make_for_the_service(&config.db_dir)?;
+    }
+    let done = ask_and_replace(arguments, of_unit, world, out);
+    if done.is_err() && is_new {
+        // Succeeds only if it is empty.
+        drop(fs::remove_dir(&config.db_dir));
+    }
+    done
+}
+
+fn ask_and_replace(
+    arguments: &Arguments,
+    of_unit: bool,
+    world: &World,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    child(world, PREVIEW)?;
+    if !arguments.yes && !super::confirm("Restore it?") {
+        return Err(
+            failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
+        );
+    }
+    if !of_unit {
+        child(world, REPLACE)?;
+        return Ok(writeln!(out, "the restored data counts from the next start of this server")?);
+    }
+    // A terminal that goes away must not leave the service stopped.
+    SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
+    let was_wanted = unit::is_wanted();
+    unit::stop().map_err(failed)?;
+    if let Err(failure) = child(world, REPLACE) {
+        if was_wanted {
+            unit::resume().map_err(failed)?;
+        }
+        return Err(failure);
+    }
+    unit::start().map_err(|error| failed(format!("the backup is restored, but {error}")))?;
+    Ok(writeln!(out, "this server serves the restored data")?)
+}
+
+/// As `StateDirectory=` of the unit would make it.
+fn make_for_the_service(dir: &Path) -> Result<(), Failure> {
+    let in_dir = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", dir.display()));
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| in_dir(&error))?;
+    match User::from_name(ACCOUNT).ok().flatten().filter(|_| Uid::effective().is_root()) {
+        Some(user) => chown(dir, Some(user.uid), Some(user.gid)).map_err(|error| in_dir(&error)),
+        None => Ok(()),
+    }
+}
+
+/// This command once more, for one step. The child says itself what went wrong.
+fn child(world: &World, step: &str) -> Result<(), Failure> {
+    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    command.args(["restore", &format!("--{STEP}={step}")]).args(world.arguments.iter().skip(2));
+    let status = command.stdin(Stdio::null()).status().map_err(failed)?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(code) if code == i32::from(Exit::Configuration.status()) => {
+            Err(Failure::configuration(""))
+        }
+        Some(_) => Err(failed("")),
+        None => Err(failed(format!("the restore has ended early ({status})"))),
+    }
+}
+
+fn as_owner(
+    config: &Config,
+    backup: &Path,
+    step: &str,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let env = host::env();
+    let request = client::block_on(Request::open(config, &env, backup))??;
+    become_owner(&config.db_dir).map_err(failed)?;
+    let said = if step == PREVIEW {
+        client::block_on(restore::preview(config, &env, &request))??
+    } else {
+        let progress = &mut |progress| drop(writeln!(out, "{progress}"));
+        client::block_on(restore::for_all(config, &env, &request, progress))??
+    };
+    // What was done stays done, also if the terminal has gone.
+    drop(writeln!(out, "{said}"));
+    Ok(())
+}

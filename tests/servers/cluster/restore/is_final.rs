@@ -1,0 +1,289 @@
+//! A restore is final: boards with older data never displace it, `k3s-server restore` takes the
+//! other servers along, and a restore that is refused leaves nothing behind.
+
+use std::fs;
+
+use crate::support::cluster::Cluster;
+use crate::support::machine::{CONFIGURATION, Machine, until};
+
+const FIRST: &str = "cluster-init: true\ntoken: the-token-of-then\n";
+
+/// Makes a backup, and returns the path of a copy that outlives the card.
+fn save(cluster: &Cluster, name: &str) -> String {
+    let machine = &cluster.machines[0];
+    machine.run(&["etcd-snapshot", "save", "--name", name]);
+    let made = fs::read_dir(machine.db_dir().join("backups")).unwrap().map(Result::unwrap);
+    let mut made = made.filter(|file| file.file_name().to_string_lossy().starts_with(name));
+    let copy = cluster.dir().join(name);
+    fs::copy(made.next().unwrap().path(), &copy).unwrap();
+    copy.to_str().unwrap().to_owned()
+}
+
+/// By K3s' flags: status, and what it printed.
+fn reset_to(machine: &mut Machine, backup: &str) -> (i32, String) {
+    machine.start_with(&["--cluster-reset", "--cluster-reset-restore-path", backup]);
+    machine.ended()
+}
+
+fn restored(machine: &mut Machine, backup: &str) -> String {
+    let (status, said) = reset_to(machine, backup);
+    assert_eq!(status, 0, "{said}");
+    machine.up();
+    said
+}
+
+fn new_card(machine: &mut Machine, lines: &str) {
+    if machine.runs() {
+        machine.kill();
+    }
+    fs::remove_dir_all(machine.db_dir()).unwrap();
+    machine.configure(lines);
+}
+
+/// Three servers, and a backup in which `kept` is `then`. It has another value since.
+fn three() -> (Cluster, String) {
+    let cluster = Cluster::of(3, "");
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster, "older");
+    cluster.machines[0].put("kept", "since");
+    (cluster, backup)
+}
+
+fn with_its_token(cluster: &Cluster) -> String {
+    format!("cluster-init: true\ntoken: {}\n", cluster.machines[0].token())
+}
+
+/// Waits until the server answers with this value; it may be starting anew meanwhile.
+fn comes_to_have(machine: &Machine, key: &str, value: &str) {
+    until(&format!("{key} is {value} on {}", machine.name), || {
+        let (status, said) = machine.etcdctl(&["get", "--print-value-only", key]);
+        status == 0 && said.trim() == value
+    });
+}
+
+#[test]
+fn second_restore_keeps_its_data_when_the_others_return() {
+    let (mut cluster, older) = three();
+    let newer = save(&cluster, "newer");
+    cluster.machines.iter_mut().for_each(Machine::kill);
+    restored(&mut cluster.machines[0], &newer);
+    cluster.machines[0].stop();
+    let said = restored(&mut cluster.machines[0], &older);
+    assert!(said.contains("pi-2") && said.contains("pi-3"), "{said}");
+    cluster.machines[0].put("after", "acknowledged");
+
+    for other in &mut cluster.machines[1..] {
+        other.start();
+        let (status, said) = other.ended();
+        assert!(status == CONFIGURATION && said.contains("was reset to pi-1"), "{said}");
+    }
+
+    let first = &cluster.machines[0];
+    assert_eq!([first.value("kept"), first.value("after")], ["then", "acknowledged"]);
+}
+
+#[test]
+fn server_that_was_removed_before_a_restore_stays_removed() {
+    let mut cluster = Cluster::of(3, "");
+    cluster.machines[2].stop();
+    until("it is removed", || {
+        cluster.machines[0].command(&["member", "remove", "pi-3", "--yes"]).0 == 0
+    });
+    let backup = save(&cluster, "without");
+    cluster.machines[0].stop();
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    cluster.machines[0].up();
+    cluster.machines[0].put("after", "acknowledged");
+    comes_to_have(&cluster.machines[1], "after", "acknowledged");
+
+    cluster.machines[2].start();
+    let (status, said) = cluster.machines[2].ended();
+
+    assert!(status == CONFIGURATION && said.contains("removed from the cluster"), "{said}");
+    cluster.settled(2);
+    cluster.all_have("after", "acknowledged");
+}
+
+#[test]
+fn new_card_is_refused_beside_a_quorum_and_then_joins_it() {
+    let (mut cluster, backup) = three();
+    let lines = with_its_token(&cluster);
+    let joining = cluster.machines[2].joining(&cluster.machines[0]);
+    let machine = &mut cluster.machines[2];
+    new_card(machine, &lines);
+
+    let (status, said) = reset_to(machine, &backup);
+    assert!(status == CONFIGURATION && said.contains("answer and are a"), "{said}");
+    assert_eq!(reset_to(machine, "mistyped").0, CONFIGURATION);
+    let (status, said) =
+        machine.command(&["restore", &backup, "--yes", "--token=not-the-one-of-then"]);
+    assert!(status == CONFIGURATION && said.contains("another token"), "{said}");
+    let (status, said) = machine.command(&["restore", &backup]);
+    assert!(status != 0 && said.contains("not confirmed") && said.contains("pi-2"), "{said}");
+
+    assert!(!machine.db_dir().exists(), "{:?}", fs::read_dir(machine.db_dir()).map(Vec::from_iter));
+    machine.configure(&joining);
+    machine.up();
+    assert_eq!(machine.value("kept"), "since");
+}
+
+#[test]
+fn both_sides_of_a_restore_on_a_new_card_say_that_they_are_two_clusters() {
+    let (mut cluster, backup) = three();
+    let (lines, token) = (with_its_token(&cluster), cluster.machines[0].token());
+    cluster.machines.iter_mut().for_each(Machine::kill);
+    new_card(&mut cluster.machines[0], &lines);
+    let (status, said) = reset_to(&mut cluster.machines[0], &backup);
+    assert!(status == 0 && said.contains("Left behind"), "{said}");
+    cluster.machines[1..].iter_mut().for_each(Machine::start);
+    comes_to_have(&cluster.machines[1], "kept", "since");
+
+    cluster.machines[0].up();
+
+    cluster.machines.iter_mut().for_each(|machine| machine.says("two clusters"));
+    assert_eq!(cluster.machines[0].value("kept"), "then");
+    assert_eq!(cluster.machines[0].token(), token);
+}
+
+#[test]
+fn one_command_takes_along_the_server_that_runs_and_the_one_that_was_off() {
+    let (mut cluster, backup) = three();
+    let token = cluster.machines[0].token();
+    cluster.machines[0].run(&["token", "rotate"]);
+    until("all have a new token", || cluster.machines.iter().all(|one| one.token() != token));
+    cluster.machines[2].kill();
+    // Its file has `server:`.
+    let (status, said) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
+    assert!(status != 0 && said.contains("in use"), "{said}");
+    cluster.machines[1].stop();
+    for _ in 0..2 {
+        let said = cluster.machines[1].run(&["restore", &backup, "--yes"]);
+        assert!(said.contains("pi-1 (") && said.contains("pi-3 ("), "{said}");
+    }
+
+    cluster.machines[1].up();
+    cluster.machines[1].put("after", "acknowledged");
+    comes_to_have(&cluster.machines[0], "after", "acknowledged");
+    cluster.machines[2].up();
+
+    cluster.settled(3);
+    cluster.all_have("kept", "then");
+    cluster.all_have("after", "acknowledged");
+    until("all have the token of then", || cluster.machines.iter().all(|one| one.token() == token));
+    for machine in &cluster.machines {
+        let printed = machine.printed();
+        assert!(!printed.contains("two clusters") && !printed.contains("old image"), "{printed}");
+        assert!(!printed.contains("has no effect"), "{printed}");
+    }
+}
+
+/// The backup names none of the servers that there are now, and none of them knows the new card.
+#[test]
+fn quorum_that_runs_follows_a_new_card_with_a_backup_from_before_it_joined() {
+    let mut cluster = Cluster::of(1, "");
+    cluster.machines[0].put("kept", "then");
+    let (backup, lines) = (save(&cluster, "alone"), with_its_token(&cluster));
+    cluster.machines[0].put("kept", "since");
+    for at in [1, 2] {
+        cluster.add();
+        let joining = cluster.machines[at].joining(&cluster.machines[0]);
+        cluster.machines[at].configure(&joining);
+        cluster.machines[at].up();
+    }
+    cluster.settled(3);
+    new_card(&mut cluster.machines[0], &lines);
+
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    cluster.machines[0].up();
+
+    cluster.machines.iter().for_each(|machine| comes_to_have(machine, "kept", "then"));
+    cluster.settled(3);
+}
+
+/// All cards were flashed anew, and have formed a cluster before the backup was found.
+#[test]
+fn servers_follow_the_backup_of_another_cluster() {
+    let old = Cluster::of(1, "token: the-token-of-then\n");
+    old.machines[0].put("kept", "then");
+    let backup = save(&old, "old");
+    let mut cluster = Cluster::of(2, "");
+    cluster.machines[0].stop();
+
+    cluster.machines[0].run(&["restore", &backup, "--yes", "--token=the-token-of-then"]);
+    cluster.machines[0].up();
+
+    comes_to_have(&cluster.machines[1], "kept", "then");
+    until("the token of then", || cluster.machines[1].token().ends_with(":the-token-of-then"));
+}
+
+#[test]
+fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
+    let mut cluster = Cluster::of(1, "");
+    // The name that K3s gives its keys: the first digits of the password's SHA-256.
+    let name = k3s_server::k3s::bootstrap::name("the-token-of-then");
+    cluster.machines[0].put(&name, "encrypted");
+    let snapshot = save(&cluster, "snapshot");
+    as_etcd_writes_it(&snapshot);
+    let machine = &mut cluster.machines[0];
+    new_card(machine, "cluster-init: true\ntoken: not-the-one-of-then\n");
+
+    let (status, said) = reset_to(machine, &snapshot);
+    assert!(status == CONFIGURATION && said.contains("K3s' data in it is encrypted"), "{said}");
+    assert!(!machine.db_dir().exists());
+    machine.configure(FIRST);
+    restored(machine, &snapshot);
+
+    assert!(machine.token().ends_with("::server:the-token-of-then"));
+    assert_eq!(machine.value(&name), "encrypted");
+}
+
+/// Gives our own bucket a name that no program knows, and the file its new checksum.
+fn as_etcd_writes_it(path: &str) {
+    use sha2::{Digest, Sha256};
+    let mut bytes = fs::read(path).unwrap();
+    bytes.truncate(bytes.len() - 32);
+    let at = bytes.windows(10).rposition(|name| name == b"k3s-server").unwrap();
+    bytes[at + 9] = b'x';
+    let sum = Sha256::digest(&bytes);
+    bytes.extend(sum);
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn backup_from_before_a_rotation_opens_with_the_token_that_the_server_has_kept() {
+    let mut cluster = Cluster::of(1, "");
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster, "before");
+    let machine = &mut cluster.machines[0];
+    let token = machine.token();
+    machine.run(&["token", "rotate"]);
+    until("it has the new token", || machine.token() != token);
+    machine.stop();
+
+    let said = restored(machine, &backup);
+
+    assert!(said.contains("the token of the backup's time again"), "{said}");
+    assert_eq!((machine.value("kept"), machine.token()), ("then".to_owned(), token));
+}
+
+#[test]
+fn lone_server_starts_with_a_new_token_that_only_its_log_or_state_has() {
+    let mut cluster = Cluster::of(1, "token: the-token-of-then\n");
+    let file = cluster.dir().join("new-token");
+    let machine = &mut cluster.machines[0];
+    for (new, end) in
+        [("only-in-the-log", Machine::kill as fn(&mut _)), ("only-in-the-state", Machine::stop)]
+    {
+        let before = fs::read(machine.token_file()).unwrap();
+        fs::write(&file, new).unwrap();
+        machine.run(&["token", "rotate", "--new-token-file", file.to_str().unwrap()]);
+        end(machine);
+        // Whether or not the server has had the time to replace it.
+        fs::write(machine.token_file(), before).unwrap();
+        machine.configure(&format!("cluster-init: true\ntoken: {new}\n"));
+
+        machine.up();
+
+        assert!(machine.token().ends_with(new));
+    }
+}
