@@ -5,10 +5,13 @@
 use std::io;
 use std::time::Duration;
 
+use axum::body::{Body, to_bytes};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST};
+use http::{HeaderValue, Request};
+use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -20,7 +23,7 @@ use k3s_server_settings::config::Secret;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest answer that is of interest.
-const ANSWER_BYTES_MAX: u64 = 16 * 1024;
+const ANSWER_BYTES_MAX: usize = 16 * 1024;
 
 /// The K3s server of this board.
 pub struct Supervisor<'a> {
@@ -36,48 +39,49 @@ impl Supervisor<'_> {
     /// Replaces the token. K3s has written it to its own file when this returns.
     pub async fn rotate(&self, new: &Secret) -> io::Result<()> {
         let body = serde_json::json!({ "newToken": new.expose() }).to_string();
-        let answer = tokio::time::timeout(TIMEOUT, self.put("/v1-k3s/token", &body)).await??;
-        if is_success(&answer) {
-            return Ok(());
-        }
-        let told = answer.rsplit("\r\n\r\n").next().unwrap_or_default().trim();
-        Err(io::Error::other(format!("K3s does not take the new token: {told}")))
+        tokio::time::timeout(TIMEOUT, self.put("/v1-k3s/token", body)).await?
     }
 
-    async fn put(&self, path: &str, body: &str) -> io::Result<String> {
+    async fn put(&self, path: &str, body: String) -> io::Result<()> {
         let clock = CertificateClock::new(host::env().clock);
         let config = call_with_authority(self.authority, clock).map_err(io::Error::other)?;
         let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
         let stream = TcpStream::connect(("127.0.0.1", self.port)).await?;
-        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
-        let request = request(path, self.password, body);
-        stream.write_all(request.expose().as_bytes()).await?;
-        let mut answer = Vec::new();
-        let read = (&mut stream).take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await;
-        // Go's server may end the connection without a word; what it said before counts.
-        if answer.is_empty() {
-            read?;
-        }
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let stream = TokioIo::new(TlsConnector::from(config).connect(name, stream).await?);
+        let handshake = hyper::client::conn::http1::handshake(stream);
+        let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
+        let request = self.request(path, body).map_err(io::Error::other)?;
+        let call = async move {
+            let answer = sender.send_request(request).await.map_err(io::Error::other)?;
+            let status = answer.status();
+            if status.is_success() {
+                return Ok(());
+            }
+            let told = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
+            let told = String::from_utf8_lossy(&told.unwrap_or_default()).trim().to_owned();
+            Err(io::Error::other(format!("K3s does not take the new token: {told} ({status})")))
+        };
+        // What breaks the connection fails the call.
+        tokio::join!(call, connection).0
     }
-}
 
-fn request(path: &str, password: &Secret, body: &str) -> Secret {
-    let credentials = STANDARD.encode(format!("server:{}", password.expose()));
-    Secret::new(format!(
-        "PUT {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Basic {credentials}\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-        body.len()
-    ))
-}
-
-/// `HTTP/1.1 200 OK`
-fn is_success(answer: &str) -> bool {
-    answer.split(' ').nth(1).is_some_and(|status| status.starts_with('2'))
+    fn request(&self, path: &str, body: String) -> http::Result<Request<String>> {
+        let credentials = STANDARD.encode(format!("server:{}", self.password.expose()));
+        let mut authorization = HeaderValue::try_from(format!("Basic {credentials}"))?;
+        authorization.set_sensitive(true);
+        Request::put(path)
+            .header(HOST, "127.0.0.1")
+            .header(AUTHORIZATION, authorization)
+            .header(CONTENT_TYPE, "application/json")
+            .header(CONNECTION, "close")
+            .body(body)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
 
     /// K3s' side of one call: its certificate is for 127.0.0.1, and it closes without a word of
@@ -112,33 +116,23 @@ mod tests {
         for (answer, expected) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n", None),
             (
-                "HTTP/1.1 500 Internal Server Error\r\n\r\nno such token\n",
-                Some("K3s does not take the new token: no such token"),
+                "HTTP/1.1 500 Internal Server Error\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nno \r\nb\r\nsuch token\n\r\n0\r\n\r\n",
+                Some("K3s does not take the new token: no such token (500 Internal Server Error)"),
             ),
         ] {
             let (port, authority, served) = serves_once(answer).await;
             let supervisor = Supervisor { port, authority: &authority, password: &old };
             let refused = supervisor.rotate(&new).await.err().map(|error| error.to_string());
             assert_eq!(refused.as_deref(), expected);
-            assert!(served.await.unwrap().ends_with("{\"newToken\":\"new\"}"));
+            let request = served.await.unwrap();
+            assert!(request.starts_with("PUT /v1-k3s/token HTTP/1.1\r\n"), "{request}");
+            assert!(request.contains("authorization: Basic c2VydmVyOm9sZA==\r\n"), "{request}");
+            assert!(request.ends_with("{\"newToken\":\"new\"}"));
         }
         let (port, _, _served) = serves_once("").await;
         let other = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let authority = other.cert.pem().into_bytes();
         let supervisor = Supervisor { port, authority: &authority, password: &old };
         assert!(supervisor.rotate(&new).await.is_err(), "another authority than K3s'");
-    }
-
-    #[test]
-    fn request_is_the_one_that_k3s_documents() {
-        let request = request("/v1-k3s/token", &Secret::new("old"), "{\"newToken\":\"new\"}");
-
-        assert_eq!(
-            request.expose(),
-            "PUT /v1-k3s/token HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Basic c2VydmVyOm9sZA==\r\n\
-             Content-Type: application/json\r\nContent-Length: 18\r\nConnection: close\r\n\r\n{\"newToken\":\"new\"}"
-        );
-        assert!(is_success("HTTP/1.1 200 OK\r\n") && !is_success("HTTP/1.1 403 Forbidden\r\n"));
-        assert!(!is_success(""));
     }
 }
