@@ -73,7 +73,7 @@ impl Programs for Assembly {
             cluster: &cluster,
             neighbour: &neighbour,
             removed: &removed,
-            objection: &|| k3s::adopt::objection(config, &Places::default()),
+            objection: &|| objection(config),
             named: server_named,
         };
         admin::check::check(config, &sources)
@@ -147,7 +147,7 @@ impl Programs for Assembly {
         request: &import::Request,
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
-        let objection = k3s::adopt::objection(config, &Places::default());
+        let objection = objection(config);
         let objection = objection.map(|(why, fix)| Refusal { why, fix, again: false });
         import::run(config, request, objection, out).map_err(not_imported)
     }
@@ -160,6 +160,11 @@ impl Programs for Assembly {
     fn import_take(&self, directory: &Path) -> Result<(), Failure> {
         import::take(directory).map_err(not_imported)
     }
+}
+
+/// Why the data of this board's K3s cannot go on under this configuration, and what to do.
+fn objection(config: &Config) -> Option<(String, String)> {
+    k3s::differences::objection(config, &k3s::effective::Effective::read(&Places::default()))
 }
 
 fn not_imported(error: CommandError) -> Failure {

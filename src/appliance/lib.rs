@@ -9,8 +9,9 @@ pub mod supply;
 pub mod telemetry;
 
 pub mod healing;
-pub mod import;
 pub mod k3s;
+
+pub mod import;
 
 pub mod backup;
 pub mod doctor;

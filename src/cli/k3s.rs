@@ -10,13 +10,17 @@ use clap::{Arg, ArgAction, ArgMatches};
 use super::options::{given, with_keys};
 use super::{Exit, Failure, World};
 use crate::server;
+use k3s_server_appliance::import::Request;
+use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::k3s::handover::{Handover, Outcome};
 use k3s_server_appliance::k3s::rotate::{self, RotateError};
 use k3s_server_appliance::k3s::store::Tokens as _;
-use k3s_server_appliance::k3s::{Places, adopt, kubeconfig, program, units};
+use k3s_server_appliance::k3s::{
+    Places, adopt, carry, differences, finalizers, kubeconfig, program, units,
+};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_settings::config::{Config, Given};
+use k3s_server_settings::config::{Config, Given, Loaded};
 
 /// What is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +54,9 @@ const RUNTIME_DIRECTORY: &str = "/run/k3s-server-handover";
 /// How often the node is looked for, and the pause in between.
 const ROLE_TRIES: u32 = 50;
 const ROLE_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long K3s' start waits for the removal of finalizers.
+const FINALIZERS_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The parsers of these commands.
 pub fn parsers() -> [clap::Command; 2] {
@@ -139,6 +146,7 @@ pub fn run(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let places = places(world);
+    let config = &Effective::read(&places).with_data_dir(config);
     match action {
         Action::Prepare { start } => prepare(config, &places, *start, out),
         Action::ShowRole => show_role(config, &places),
@@ -161,17 +169,36 @@ pub fn run(
 /// Says where K3s' own files contradict this configuration, and which of the two counts.
 pub fn contradictions(config: &Config, world: &World, out: &mut dyn Write) -> io::Result<()> {
     let places = places(world);
-    // A file that cannot be read, or not understood, is K3s' to complain about.
-    let theirs = adopt::owners_settings(&places).unwrap_or_default();
-    let differences = adopt::differences(config, &theirs);
-    for difference in &differences {
-        writeln!(out, "{difference}")?;
+    let remarks = differences::remarks(config, &Effective::read(&places), places.is_handed_over());
+    remarks.iter().try_for_each(|remark| writeln!(out, "{remark}"))
+}
+
+/// What a first start would carry over from K3s.
+pub fn carried(loaded: &Loaded, world: &World) -> Option<carry::Carried> {
+    carry::plan(loaded, &places(world))
+}
+
+/// The configuration for an import: with K3s' settings, which are kept unless it is a dry run.
+pub fn carry_over(
+    loaded: Loaded,
+    request: &Request,
+    world: &World,
+    out: &mut dyn Write,
+) -> Result<Config, Failure> {
+    let Some(carried) = carried(&loaded, world) else { return Ok(loaded.config) };
+    match request {
+        Request::Back | Request::AfterStart => return Ok(loaded.config),
+        Request::DryRun(_) => carried.show(out)?,
+        Request::Import(_) | Request::BeforeStart => {
+            if let Err(error) = carried.keep(&places(world), out) {
+                // The import then refuses where the cluster would have other settings.
+                writeln!(out, "these settings cannot be written, and do not count: {error}")?;
+                carried.show(out)?;
+                return Ok(loaded.config);
+            }
+        }
     }
-    match (differences.is_empty(), places.is_handed_over()) {
-        (true, _) => Ok(()),
-        (false, true) => writeln!(out, "K3s on this board follows k3s-server"),
-        (false, false) => writeln!(out, "K3s on this board follows its own files"),
-    }
+    Ok(carried.loaded.config)
 }
 
 /// Whether the datastore has what K3s on this board has written. A K3s that has never run has
@@ -215,6 +242,15 @@ fn prepare(
         Failure { exit, ..Failure::failed(error.to_string()) }
     })?;
     writeln!(out, "{outcome}")?;
+    if matches!(outcome, Outcome::Server | Outcome::OwnToken(_)) {
+        let found = differences::differences(config, &Effective::read(places));
+        for difference in found.iter().filter(|one| one.is_argument) {
+            writeln!(out, "{}", differences::overruled(difference))?;
+        }
+    }
+    if outcome != Outcome::Worker {
+        remove_finalizers(&connection, out)?;
+    }
     let unit = match outcome {
         Outcome::Server | Outcome::OwnToken(_) => units::SERVER,
         Outcome::Worker => units::WORKER,
@@ -227,6 +263,18 @@ fn prepare(
     Ok(())
 }
 
+/// A failure does not keep K3s from starting: the next hand-over tries again.
+fn remove_finalizers(connection: &Connection, out: &mut dyn Write) -> io::Result<()> {
+    let mut lines = Vec::new();
+    let done = client::block_on(async {
+        let tell = &mut |line| lines.push(line);
+        let done = tokio::time::timeout(FINALIZERS_PATIENCE, finalizers::remove(connection, tell));
+        done.await.map_err(io::Error::from)?.map_err(io::Error::other)
+    })?;
+    lines.extend(done.err().map(|error| format!("finalizers of K3s' etcd may be left: {error}")));
+    lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+}
+
 /// K3s is ready some time before its node is registered.
 fn show_role(config: &Config, places: &Places) -> Result<(), Failure> {
     if config.boolean("disable-agent") {
@@ -234,13 +282,12 @@ fn show_role(config: &Config, places: &Places) -> Result<(), Failure> {
         return Ok(());
     }
     // An imported K3s keeps the name that its own file gives it.
-    let theirs = adopt::owners_settings(places).unwrap_or_default();
-    let name = theirs.get("node-name").and_then(|(_, values)| values.first());
+    let name = Effective::read(places).values("node-name").pop();
     let clock = host::env().clock;
     client::block_on(async {
         let mut last = String::new();
         for _ in 0..ROLE_TRIES {
-            match program::show_role(config, name.map(String::as_str)) {
+            match program::show_role(config, name.as_deref()) {
                 Ok(()) => return Ok(()),
                 Err(error) => last = error.to_string(),
             }

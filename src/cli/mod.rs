@@ -337,7 +337,9 @@ fn carry_out(
         Command::WalDump(arguments) => programs.wal_dump(&arguments, out),
         Command::WalRepair(arguments) => programs.wal_repair(&arguments, out),
         Command::Import(given, request) => match load(given, world) {
-            Ok(loaded) => programs.import(&loaded.config, &request, out),
+            Ok(loaded) => {
+                programs.import(&k3s::carry_over(loaded, &request, world, out)?, &request, out)
+            }
             // The start says it.
             Err(_) if matches!(request, import::Request::BeforeStart) => Ok(()),
             Err(refusal) => Err(refusal),
@@ -391,9 +393,14 @@ fn check(
         report::check(&result, None, format, out)?;
         return if is_good { Ok(()) } else { Err(Failure::configuration("")) };
     }
+    let carried = result.as_ref().ok().and_then(|loaded| k3s::carried(loaded, world));
+    if let Some(carried) = &carried {
+        result = Ok(carried.loaded.clone());
+    }
     let verdict = result.as_ref().ok().map(|loaded| programs.check(&loaded.config, server_named));
     report::check(&result, verdict.as_ref(), format, out)?;
     if let (Ok(loaded), Format::Text) = (&result, format) {
+        carried.iter().try_for_each(|carried| carried.show(out))?;
         k3s::contradictions(&loaded.config, world, out)?;
     }
     match verdict {

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::offer::{Kind, Refusal};
+use crate::k3s::{self, effective::Effective};
 use k3s_server_base::env::{Env, Open};
-use k3s_server_settings::config::keys::{DEFAULT_DATA_DIR, UPSTREAM_FILE};
+use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 
 /// Where a K3s that is not run by root keeps its data; here that of a root who told it to.
 const ROOTS_OWN: &str = "/root/.rancher/k3s";
@@ -247,8 +248,36 @@ impl Places {
 /// them otherwise.
 pub fn look(data_dir: &Path) -> io::Result<Found> {
     let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTS_OWN)];
-    let told = fs::read_to_string(UPSTREAM_FILE).ok().and_then(|text| data_dir_in(&text));
-    look_among(data_dir, others.into_iter().chain(told))
+    let places = k3s::Places::default();
+    let effective = Effective::read(&places);
+    let found = look_among(data_dir, others.into_iter().chain(effective.data_dir()))?;
+    // Other users cannot read K3s' files, so they would always be in doubt.
+    let is_open = found == Found::Nothing && nix::unistd::geteuid().is_root();
+    let Some(reason) = unseen(&effective, &places, data_dir).filter(|_| is_open) else {
+        return Ok(found);
+    };
+    Ok(Found::Refused(Refusal {
+        why: format!("there is no datastore in {}, but K3s may have one: {reason}", data_dir.display()),
+        fix: "name K3s' directory in `data-dir`, with its disk mounted; for an empty cluster, write `cluster-init-empty: true`".to_owned(),
+        again: false,
+    }))
+}
+
+/// Why K3s may have a datastore although none was found.
+fn unseen(effective: &Effective, places: &k3s::Places, data_dir: &Path) -> Option<String> {
+    if effective.names_datastore().is_some() || places.is_handed_over() {
+        return None;
+    }
+    if let Some(unread) = effective.unread.first() {
+        return Some(format!("{}: {}", unread.path.display(), unread.why));
+    }
+    if effective.is_wrapped && data_dir == Path::new(DEFAULT_DATA_DIR) {
+        return Some(format!("{} does not show its flags", effective.unit.display()));
+    }
+    // Every start of a K3s server writes this kubeconfig.
+    let has_run = places.k3s_file.with_file_name("k3s.yaml").exists();
+    let missing = effective.data_dir().filter(|dir| has_run && !dir.exists())?;
+    Some(format!("it has run before, and its {} is not there", missing.display()))
 }
 
 fn look_among(data_dir: &Path, others: impl Iterator<Item = PathBuf>) -> io::Result<Found> {
@@ -279,13 +308,6 @@ fn look_among(data_dir: &Path, others: impl Iterator<Item = PathBuf>) -> io::Res
         }
     }
     Ok(found)
-}
-
-/// `data-dir` in K3s' own configuration. Only a hint, so the usual way to write it is enough.
-fn data_dir_in(text: &str) -> Option<PathBuf> {
-    let value = text.lines().find_map(|line| line.strip_prefix("data-dir:"))?;
-    let value = value.split(" #").next().unwrap_or(value);
-    Some(value.trim().trim_matches(['"', '\'']).into())
 }
 
 /// The path of a file that SQLite keeps beside its database.
@@ -401,6 +423,24 @@ mod tests {
                 "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move DIR/server/db/state.dqlite away, start anew, and apply them"
             ],
         );
+    }
+
+    #[test]
+    fn nothing_found_proves_nothing_where_k3s_place_is_unknown_or_not_mounted() {
+        use crate::k3s::effective::tests::{Board, unit};
+        const UNIT: &str = "units/k3s.service";
+        let on_disk = unit("--data-dir $D/ssd");
+        for (files, is_unseen) in [
+            (&[(UNIT, &*on_disk)][..], false),
+            (&[(UNIT, &on_disk), ("k3s/k3s.yaml", "")], true),
+            (&[(UNIT, &on_disk), ("k3s/k3s.yaml", ""), ("ssd/agent/x", "")], false),
+            (&[(UNIT, &unit("server --data-dir /ssd"))], true),
+            (&[(UNIT, "[Service]\nExecStart=/opt/start\n")], true),
+        ] {
+            let board = Board::new(files);
+            let reason = unseen(&board.read(), &board.places(), Path::new(DEFAULT_DATA_DIR));
+            assert_eq!(reason.is_some(), is_unseen, "{files:?}");
+        }
     }
 
     #[test]

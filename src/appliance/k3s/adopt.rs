@@ -8,19 +8,18 @@
 //! - A critical flag in which K3s' files differ from the cluster is not overruled by taking over:
 //!   the owner decides first.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::config_owner::{self, owners_files};
+use super::differences::{differences, other_file};
+use super::effective::{Effective, is_written_here, texts};
 use super::settings::{self, Setting};
-use super::{FILE, Places};
-use k3s_server_settings::config::{self, Config, Key};
+use super::{FILE, Places, grant};
+use k3s_server_settings::config::{Assignment, Config, read_layer};
 
 /// Ends the names of K3s' files while they rest.
 const RESTING: &str = ".before-k3s-server";
@@ -47,7 +46,7 @@ pub enum AdoptError {
     },
     /// A file of K3s that cannot be understood.
     #[error("{0}")]
-    Unreadable(config::Problems),
+    Unreadable(String),
     /// Both files say something, and not the same.
     #[error(
         "nothing was changed, because the two configurations differ:\n{0}  fix: make them equal, or remove the key from one of them"
@@ -63,123 +62,20 @@ pub enum AdoptError {
         "{0} has `--datastore-endpoint`: remove the flag there, then run `systemctl daemon-reload` and this again"
     )]
     Unit(PathBuf),
+    /// A file of the owner would be overwritten.
+    #[error("nothing was changed, because {0} is in the way")]
+    Occupied(PathBuf),
     /// It was done before, or there is nothing to do.
     #[error("{0}")]
     Nothing(&'static str),
 }
 
-/// One key that both sides set, with the two texts. Secrets do not get here.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// K3s' name.
-    pub key: &'static str,
-    /// Here.
-    pub ours: String,
-    /// In K3s' files.
-    pub theirs: String,
-}
-
-impl std::fmt::Display for Difference {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { key, ours, theirs } = self;
-        let word =
-            |text: &str| if text.is_empty() { "not set".to_owned() } else { text.to_owned() };
-        write!(f, "{key} is {} for k3s-server and {} in K3s' own files", word(ours), word(theirs))
-    }
-}
-
-/// What K3s' own YAML files set, old values replaced by later ones as K3s does it.
-pub fn owners_settings(
-    places: &Places,
-) -> Result<BTreeMap<&'static str, (&'static Key, Vec<String>)>, config::Problems> {
-    let mut settings = BTreeMap::<_, (&'static Key, Vec<String>)>::new();
-    for path in yaml_files(places) {
-        let Ok(bytes) = fs::read(&path) else { continue };
-        let (layer, _) = config::parse_text(&path.display().to_string(), &bytes)?;
-        for one in layer.assignments {
-            let (_, values) = settings.entry(one.key.name).or_insert((one.key, Vec::new()));
-            if !one.append {
-                values.clear();
-            }
-            values.extend(one.items.into_iter().map(|item| item.text));
-        }
-    }
-    Ok(settings)
-}
-
-/// K3s' main file, then its drop-ins, ours left out.
-fn yaml_files(places: &Places) -> Vec<PathBuf> {
-    let is_ours =
-        |path: &PathBuf| *path == places.k3s_file || path.parent() == Some(&*places.dropins());
-    let ends = |path: &PathBuf| path.extension().is_some_and(|end| end == "yaml" || end == "yml");
-    let files = owners_files(places).into_iter();
-    let mut files: Vec<_> = files.filter(is_ours).filter(ends).collect();
-    files.sort_by_key(|path| (*path != places.k3s_file, path.clone()));
-    files
-}
-
-/// Keys that both configurations set differently, and critical ones that only K3s' files set. What
-/// is filled in for K3s in any case (token, datastore) is left out.
-pub fn differences(
-    config: &Config,
-    theirs: &BTreeMap<&'static str, (&'static Key, Vec<String>)>,
-) -> Vec<Difference> {
-    let mut found = Vec::new();
-    for (name, (key, values)) in theirs {
-        let ours = config.texts(name).join(",");
-        let is_set = !config.settings().items(name).is_empty();
-        let theirs = values.join(",");
-        let is_k3s = settings::is_owners(key);
-        if is_k3s && !key.is_secret() && (is_set || key.critical) && !same(&ours, &theirs) {
-            found.push(Difference { key: name, ours, theirs });
-        }
-    }
-    found
-}
-
-/// Settings of the whole cluster that K3s on this board has had otherwise than this configuration
-/// says: why its data cannot go on so, and the lines to write.
-pub fn objection(config: &Config, places: &Places) -> Option<(String, String)> {
-    // A file that cannot be understood is K3s' to complain about.
-    let theirs = owners_settings(places).unwrap_or_default();
-    let is_critical =
-        |found: &Difference| theirs.get(found.key).is_some_and(|(key, _)| key.critical);
-    let found: Vec<_> = differences(config, &theirs).into_iter().filter(is_critical).collect();
-    if found.is_empty() {
-        return None;
-    }
-    let why: Vec<String> = found.iter().map(ToString::to_string).collect();
-    let line = |one: &Difference| match one.theirs.contains(',') {
-        true => format!("`{}: [{}]`", one.key, one.theirs),
-        false => format!("`{}: {}`", one.key, one.theirs),
-    };
-    let lines: Vec<String> = found.iter().map(line).collect();
-    Some((
-        format!("the cluster of this K3s has other settings: {}", why.join("; ")),
-        format!("write {} into /etc/k3s/config.yaml, then start again", lines.join(" and ")),
-    ))
-}
-
-/// Whether two lists hold the same words, in any order.
-fn same(one: &str, other: &str) -> bool {
-    let words = |text: &str| {
-        let mut words: Vec<_> = text.split(',').map(|word| word.trim().to_owned()).collect();
-        words.sort();
-        words
-    };
-    words(one) == words(other)
-}
-
-/// Settings that only K3s' files have and that K3s needs on.
-fn only_theirs(
-    config: &Config,
-    theirs: &BTreeMap<&'static str, (&'static Key, Vec<String>)>,
-) -> Vec<Setting> {
-    let missing = theirs.iter().filter(|(name, (key, _))| {
-        let is_k3s = settings::is_owners(key) && !key.critical;
-        (is_k3s || **name == "data-dir") && config.settings().items(name).is_empty()
+/// Settings that only K3s' YAML files have and that K3s needs on. Its unit stays as it is.
+fn only_theirs(config: &Config, effective: &Effective) -> Vec<Setting> {
+    let missing = effective.files.set().filter(|(key, _)| {
+        settings::is_owners(key) && !key.critical && config.settings().items(key.name).is_empty()
     });
-    missing.map(|(name, (_, values))| Setting::new(name, values.clone())).collect()
+    missing.map(|(key, items)| Setting::new(key.name, texts(items))).collect()
 }
 
 /// See [`AdoptError`] for what keeps it from happening. `holds`: whether the data of this K3s is in
@@ -196,24 +92,33 @@ pub fn adopt(
     if !holds {
         return Err(AdoptError::Elsewhere);
     }
-    if let Some(unit) = config_owner::unit_with_datastore(places) {
-        return Err(AdoptError::Unit(unit));
+    let effective = Effective::read(places);
+    if effective.is_argument("datastore-endpoint") {
+        return Err(AdoptError::Unit(effective.unit));
     }
-    let theirs = owners_settings(places).map_err(AdoptError::Unreadable)?;
-    let differences = differences(config, &theirs);
+    if let Some(unread) = effective.unread.first() {
+        return Err(AdoptError::Unreadable(format!("{}: {}", unread.path.display(), unread.why)));
+    }
+    if let Some((why, fix)) = effective.other_file.as_deref().map(other_file) {
+        return Err(AdoptError::Unreadable(format!("{why}\n  fix: {fix}")));
+    }
+    let differences = differences(config, &effective);
     if !differences.is_empty() {
         let lines = differences.iter().map(|one| format!("  {one}\n")).collect();
         return Err(AdoptError::Differ(lines));
     }
     let mut done = String::new();
-    let copied = only_theirs(config, &theirs);
+    let copied = only_theirs(config, &effective);
+    vacant(effective.yaml_files.iter().map(|(path, _)| resting(path)))?;
+    vacant((!copied.is_empty()).then(|| dropin(own_file)))?;
     if !copied.is_empty() {
         let path = dropin(own_file);
-        copy(&path, own_file, &copied)?;
+        let head = format!("From K3s' own files, by `k3s-server k3s adopt`. See also {FILE}.");
+        grant::file(config, &path, &settings::file(&[head], &copied)).map_err(error(&path))?;
         let names: Vec<_> = copied.iter().map(|one| one.key.as_str()).collect();
         let _always = writeln!(done, "copied to {}: {}", path.display(), names.join(", "));
     }
-    for path in yaml_files(places) {
+    for (path, _) in effective.yaml_files {
         let away = resting(&path);
         fs::rename(&path, &away).map_err(error(&path))?;
         let _always = writeln!(done, "{} is now {}", path.display(), away.display());
@@ -242,11 +147,13 @@ pub fn release(places: &Places, own_file: &Path) -> Result<String, AdoptError> {
             back.extend(name.strip_suffix(RESTING).map(|name| (path, PathBuf::from(name))));
         }
     }
+    vacant(back.iter().map(|(_, name)| name.clone()))?;
     if back.is_empty() {
         // Its owner has never named a datastore, so K3s goes on with what it was told here. A file
         // of the owner stays as it is: K3s reads this one after it.
         let main = &places.k3s_file;
         let yours = if main.exists() { places.dropins().join(RELEASED) } else { main.clone() };
+        vacant([yours.clone()])?;
         let text = fs::read_to_string(&file).map_err(error(&file))?;
         let settings = text.lines().filter(|line| !line.starts_with('#'));
         let settings: String = settings.map(|line| format!("{line}\n")).collect();
@@ -258,7 +165,14 @@ pub fn release(places: &Places, own_file: &Path) -> Result<String, AdoptError> {
         fs::rename(path, name).map_err(error(path))?;
         let _always = writeln!(done, "{} is back", name.display());
     }
-    for path in [file, dropin(own_file)] {
+    let dropins = fs::read_dir(places.dropins()).into_iter().flatten().flatten();
+    let written = dropins.map(|entry| entry.path()).filter(|path| is_written_here(path));
+    let copied = dropin(own_file);
+    let is_spare = has_nothing_of_its_own(&copied, &Effective::read(places));
+    if !is_spare {
+        let _always = writeln!(done, "{} stays: it was edited", copied.display());
+    }
+    for path in written.chain(is_spare.then_some(copied)) {
         match fs::remove_file(&path) {
             Err(found) if found.kind() != io::ErrorKind::NotFound => {
                 return Err(error(&path)(found));
@@ -268,6 +182,19 @@ pub fn release(places: &Places, own_file: &Path) -> Result<String, AdoptError> {
     }
     done.push_str(NEXT);
     Ok(done)
+}
+
+fn vacant(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptError> {
+    let taken = paths.into_iter().find(|path| fs::symlink_metadata(path).is_ok());
+    taken.map_or(Ok(()), |path| Err(AdoptError::Occupied(path)))
+}
+
+/// Whether K3s' own files have every setting of this one.
+fn has_nothing_of_its_own(path: &Path, effective: &Effective) -> bool {
+    let (layer, problems) = read_layer("", &fs::read(path).unwrap_or_default());
+    let is_theirs =
+        |one: &Assignment| texts(&one.items) == texts(effective.files.items(one.key.name));
+    !problems.has_errors() && layer.assignments.iter().all(is_theirs)
 }
 
 fn dropin(own_file: &Path) -> PathBuf {
@@ -282,17 +209,6 @@ fn resting(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// The daemon must be able to read it, and others not: it may hold secrets.
-fn copy(path: &Path, own_file: &Path, settings: &[Setting]) -> Result<(), AdoptError> {
-    let head = format!("From K3s' own files, by `k3s-server k3s adopt`. See also {FILE}.");
-    let dir = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(dir).map_err(error(dir))?;
-    fs::write(path, settings::file(&[head], settings)).map_err(error(path))?;
-    let like = fs::metadata(own_file).or_else(|_| fs::metadata(dir)).map_err(error(own_file))?;
-    chown(path, Some(like.uid()), Some(like.gid())).map_err(error(path))?;
-    fs::set_permissions(path, PermissionsExt::from_mode(0o640)).map_err(error(path))
-}
-
 fn error(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     let path = path.to_owned();
     move |source| AdoptError::Io { path, source }
@@ -300,70 +216,14 @@ fn error(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
 
 #[cfg(test)]
 mod tests {
+    use super::super::effective::tests::Board;
     use super::super::settings::tests::config;
     use super::*;
-
-    #[test]
-    fn data_of_k3s_goes_on_with_its_own_networks_only() {
-        let board = Board::new(&[(
-            "k3s/config.yaml",
-            "cluster-cidr: 10.50.0.0/16\ndisable: [traefik, servicelb]\nnode-name: a\n",
-        )]);
-        let objection = |ours| objection(&config(ours, &[]), &board.places());
-        let (why, fix) = objection("cluster-init: true\n").unwrap();
-        assert!(
-            why.contains("cluster-cidr is 10.42.0.0/16 for k3s-server and 10.50.0.0/16"),
-            "{why}"
-        );
-        assert!(fix.contains("`cluster-cidr: 10.50.0.0/16`"), "{fix}");
-        assert!(fix.contains("`disable: [traefik,servicelb]`"), "{fix}");
-        let same = "cluster-cidr: 10.50.0.0/16\ndisable: [servicelb, traefik]\n";
-        assert_eq!(objection(same), None);
-    }
-
-    struct Board(tempfile::TempDir);
+    use std::collections::BTreeMap;
 
     impl Board {
-        fn new(files: &[(&str, &str)]) -> Self {
-            let board = Self(tempfile::tempdir().unwrap());
-            for (name, text) in files {
-                let path = board.path(name);
-                fs::create_dir_all(path.parent().unwrap()).unwrap();
-                fs::write(path, text).unwrap();
-            }
-            board
-        }
-
-        fn path(&self, name: &str) -> PathBuf {
-            self.0.path().join(name)
-        }
-
-        fn places(&self) -> Places {
-            Places {
-                k3s_file: self.path("k3s/config.yaml"),
-                units: self.path("units"),
-                variables: self.path("variables"),
-            }
-        }
-
         fn adopt(&self, ours: &str) -> Result<String, AdoptError> {
             adopt(&config(ours, &[]), &self.places(), &self.path("own/config.yaml"), true)
-        }
-
-        /// All files with their texts.
-        fn files(&self) -> BTreeMap<PathBuf, String> {
-            let mut found = BTreeMap::new();
-            let mut dirs = vec![self.0.path().to_owned()];
-            while let Some(dir) = dirs.pop() {
-                for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-                    if path.is_dir() {
-                        dirs.push(path);
-                    } else {
-                        found.insert(path.clone(), fs::read_to_string(path).unwrap());
-                    }
-                }
-            }
-            found
         }
     }
 
@@ -382,7 +242,7 @@ mod tests {
         board.adopt("node-name: pi-1\n").unwrap();
 
         let copied = fs::read_to_string(board.path("own/config.yaml.d/50-from-k3s.yaml")).unwrap();
-        let expected = "kubelet-arg: [\"max-pods=50\", \"v=2\"]\ntls-san: [\"k3s.home\"]\n";
+        let expected = "tls-san: [\"k3s.home\"]\nkubelet-arg: [\"max-pods=50\", \"v=2\"]\n";
         assert!(copied.ends_with(&format!("\n{expected}")), "{copied}");
         assert!(!copied.contains("random"), "K3s keeps its token itself");
         assert!(!board.path("k3s/config.yaml").exists() && board.places().is_handed_over());
@@ -417,6 +277,23 @@ mod tests {
     }
 
     #[test]
+    fn what_the_owner_has_written_since_is_neither_overwritten_nor_deleted() {
+        let board = Board::new(&[("k3s/config.yaml", THEIRS)]);
+        let release = || release(&board.places(), &board.path("own/config.yaml"));
+        board.adopt("").unwrap();
+        board.put("k3s/config.yaml", "node-name: new\n");
+        board.put("own/config.yaml.d/50-from-k3s.yaml", "kubelet-arg: edited=1\n");
+        let before = board.files();
+
+        assert!(matches!(release(), Err(AdoptError::Occupied(_))));
+        assert_eq!(board.files(), before);
+
+        fs::remove_file(board.path("k3s/config.yaml")).unwrap();
+        assert!(release().unwrap().contains("50-from-k3s.yaml stays"));
+        assert!(matches!(board.adopt(""), Err(AdoptError::Occupied(_))));
+    }
+
+    #[test]
     fn differing_configurations_are_named_and_nothing_is_changed() {
         let theirs = "disable: traefik\nnode-label: [a=b]\nflannel-iface: eth0\n";
         let board = Board::new(&[("own/config.yaml", ""), ("k3s/config.yaml", theirs)]);
@@ -435,8 +312,7 @@ mod tests {
 
     #[test]
     fn what_would_lose_data_or_change_nothing_is_refused() {
-        let unit =
-            "ExecStart=/usr/local/bin/k3s server --datastore-endpoint=https://127.0.0.1:2379\n";
+        let unit = "[Service]\nExecStart=/usr/local/bin/k3s server --datastore-endpoint=https://127.0.0.1:2379\n";
         let board = Board::new(&[("k3s/config.yaml", THEIRS), ("units/k3s.service", unit)]);
         let before = board.files();
 

@@ -7,7 +7,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{FILE, Places};
+use super::Places;
+use super::effective::Effective;
 
 /// Who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub fn config_owner(found: Found, imported: bool) -> ConfigOwner {
 }
 
 /// Looks at K3s' files. One that cannot be read says nothing.
-pub fn look(places: &Places, data_dir: &Path, db_dir: &Path) -> Found {
+pub fn look(places: &Places, effective: &Effective, data_dir: &Path, db_dir: &Path) -> Found {
     let db = data_dir.join("server/db");
     let own = [db.join("state.db"), db.join("etcd/member/wal")];
     let authority = data_dir.join("server/tls/server-ca.crt");
@@ -58,72 +59,20 @@ pub fn look(places: &Places, data_dir: &Path, db_dir: &Path) -> Found {
     let authority = Some(authority.clone()).filter(|path| path.exists() && !is_ours());
     Found {
         handed_over: places.is_handed_over(),
-        naming: owners_files(places).into_iter().find(|path| names_datastore(path)),
+        naming: effective.names_datastore(),
         state: own.into_iter().find(|path| path.exists()).or(authority),
     }
 }
 
-/// The files by which an owner configures K3s, those of its installer included.
-pub fn owners_files(places: &Places) -> Vec<PathBuf> {
-    let unit = |name: &str| places.units.join(name);
-    let mut files = vec![places.k3s_file.clone()];
-    let dropins = [places.dropins(), unit("k3s.service.d")];
-    for entry in dropins.iter().flat_map(fs::read_dir).flatten().flatten() {
-        if entry.file_name() != FILE {
-            files.push(entry.path());
-        }
-    }
-    files.extend([unit("k3s.service"), unit("k3s.service.env")]);
-    files.push(places.variables.clone());
-    files.retain(|path| path.is_file());
-    files.sort();
-    files
-}
-
-/// A unit whose command line names a datastore.
-pub fn unit_with_datastore(places: &Places) -> Option<PathBuf> {
-    let is_unit = |path: &PathBuf| {
-        path.starts_with(&places.units)
-            && path.extension().is_some_and(|end| end == "service" || end == "conf")
-    };
-    let says = |path: &PathBuf| {
-        fs::read_to_string(path).is_ok_and(|text| text.contains("--datastore-endpoint"))
-    };
-    owners_files(places).into_iter().find(|path| is_unit(path) && says(path))
-}
-
-fn names_datastore(path: &Path) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.lines().any(says_datastore))
-}
-
-/// As a key, a flag or a variable.
-fn says_datastore(line: &str) -> bool {
-    let line = line.trim_start();
-    !line.starts_with(['#', ';'])
-        && ["datastore-endpoint", "K3S_DATASTORE_ENDPOINT"].iter().any(|name| line.contains(name))
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::effective::tests::Board;
     use super::*;
 
-    fn places(dir: &Path) -> Places {
-        Places {
-            k3s_file: dir.join("k3s/config.yaml"),
-            units: dir.join("units"),
-            variables: dir.join("variables"),
-        }
-    }
-
     fn with(files: &[(&str, &str)], imported: bool) -> String {
-        let dir = tempfile::tempdir().unwrap();
-        for (name, text) in files {
-            let path = dir.path().join(name);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        let found = look(&places(dir.path()), &dir.path().join("data"), &dir.path().join("db"));
-        let name = |path: PathBuf| path.strip_prefix(dir.path()).unwrap().display().to_string();
+        let board = Board::new(files);
+        let found = look(&board.places(), &board.read(), &board.path("data"), &board.path("db"));
+        let name = |path: PathBuf| path.strip_prefix(board.path("")).unwrap().display().to_string();
         match config_owner(found, imported) {
             ConfigOwner::Program => "program".to_owned(),
             ConfigOwner::Owner(path) => format!("owner: {}", name(path)),
@@ -134,15 +83,20 @@ mod tests {
     #[test]
     fn who_has_pointed_k3s_at_a_datastore_keeps_it() {
         let endpoint = "datastore-endpoint: https://127.0.0.1:2379\n";
-        let unit = "ExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--datastore-endpoint=https://x' \\\n";
+        let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--datastore-endpoint=https://x' \\\n";
         for (files, expected) in [
             (vec![], "program"),
             (vec![("k3s/config.yaml", "node-name: a\n")], "program"),
             (vec![("k3s/config.yaml", endpoint)], "owner: k3s/config.yaml"),
             (vec![("k3s/config.yaml", "# datastore-endpoint: x\n")], "program"),
+            (vec![("k3s/config.yaml", "[\ndatastore-endpoint: x\n")], "owner: k3s/config.yaml"),
+            (vec![("k3s/config.yaml.d/1.yaml.old", endpoint)], "program"),
             (vec![("k3s/config.yaml.d/1.yaml", endpoint)], "owner: k3s/config.yaml.d/1.yaml"),
             (vec![("units/k3s.service", unit)], "owner: units/k3s.service"),
-            (vec![("units/k3s.service", "ExecStart=/usr/local/bin/k3s server\n")], "program"),
+            (
+                vec![("units/k3s.service", "[Service]\nExecStart=/usr/local/bin/k3s server\n")],
+                "program",
+            ),
             (
                 vec![("units/k3s.service.env", "K3S_DATASTORE_ENDPOINT='https://x'\n")],
                 "owner: units/k3s.service.env",

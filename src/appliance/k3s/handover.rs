@@ -16,14 +16,15 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::adopt;
 use super::bootstrap::{self, Choice};
 use super::config_owner::{self, ConfigOwner};
+use super::differences;
+use super::effective::{Effective, is_written_here};
 use super::rotate;
 use super::settings::{self, Datastore, Elsewhere, Setting};
 use super::store::{StoreError, Tokens};
 use super::take::{self, TakeError, Taken};
-use super::{Places, server_file};
+use super::{FILE, LAST_FILE_END, Places, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::TLS;
@@ -112,6 +113,9 @@ pub enum HandoverError {
          or run `k3s-server token rotate` on a server where K3s runs"
     )]
     Unknown(PathBuf),
+    /// K3s would not read what is written for it.
+    #[error("{0}\n  fix: {1}")]
+    OtherFile(String, String),
     /// A worker without a token.
     #[error("`agent` needs `server` and `token`")]
     Incomplete,
@@ -120,7 +124,7 @@ pub enum HandoverError {
 impl HandoverError {
     /// Whether only the owner can help.
     pub const fn is_configuration(&self) -> bool {
-        matches!(self, Self::Unknown(_) | Self::Incomplete)
+        matches!(self, Self::Unknown(_) | Self::OtherFile(..) | Self::Incomplete)
     }
 }
 
@@ -154,16 +158,22 @@ impl Handover<'_> {
             self.worker().await?;
             return Ok(Outcome::Worker);
         }
-        let found = config_owner::look(self.places, &self.config.data_dir, &self.config.db_dir);
+        let effective = Effective::read(self.places);
+        let found =
+            config_owner::look(self.places, &effective, &self.config.data_dir, &self.config.db_dir);
         let imported = found.is_in_doubt() && self.holds_data_of_k3s().await;
         match config_owner::config_owner(found, imported) {
-            ConfigOwner::Program => self.server().await,
+            ConfigOwner::Program => {
+                match effective.other_file.as_deref().map(differences::other_file) {
+                    Some((why, fix)) => Err(HandoverError::OtherFile(why, fix)),
+                    None => self.server().await,
+                }
+            }
             theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => Ok(Outcome::Left(theirs)),
         }
     }
 
-    /// Whether the data of the K3s that has run here is in the datastore. No, if the datastore does
-    /// not answer.
+    /// Whether the data of the K3s that has run here is in the datastore. No, if it does not answer.
     async fn holds_data_of_k3s(&self) -> bool {
         let (Some(theirs), Ok(seen)) =
             (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)
@@ -269,19 +279,29 @@ impl Handover<'_> {
     async fn begin(&self, taken: &Taken) -> Result<Outcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let certificate = server_file(data_dir, "tls/server-ca.crt");
-        if let Ok(found) = fs::read(&certificate)
-            && found != taken.authority
+        let key = server_file(data_dir, "tls/server-ca.key");
+        let other = |path: &Path, own: &[u8]| fs::read(path).ok().filter(|found| found != own);
+        if let Some(found) =
+            other(&certificate, &taken.authority).or_else(|| other(&key, &taken.key))
         {
             // Of a K3s whose data is not in this datastore.
             set_aside(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
-        write(self.env, &server_file(data_dir, "tls/server-ca.key"), &taken.key).await?;
+        write(self.env, &key, &taken.key).await?;
         write(self.env, &certificate, &taken.authority).await?;
         self.give(&taken.token).await
     }
 
     async fn give(&self, token: &str) -> Result<Outcome, HandoverError> {
         let path = server_file(&self.config.data_dir, "token");
+        // The datastore that K3s had before, and its snapshots, open only with that one.
+        if let Some(former) = rotate::token_of_k3s(&self.config.data_dir)
+            && !token.ends_with(former.expose())
+        {
+            let name = bootstrap::name(former.expose()).replace(bootstrap::PREFIX, "token.former-");
+            write(self.env, &path.with_file_name(name), &fs::read(&path).map_err(io(&path))?)
+                .await?;
+        }
         write(self.env, &path, format!("{token}\n").as_bytes()).await?;
         Ok(Outcome::Server)
     }
@@ -305,7 +325,13 @@ impl Handover<'_> {
             tls: (!self.config.insecure_http).then_some(&*tls),
             token_file,
         };
-        settings::server(self.config, flags, &datastore, &set_elsewhere(self.places))
+        let effective = Effective::read(self.places);
+        let theirs =
+            effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name)));
+        let elsewhere: Elsewhere = theirs.collect();
+        let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
+        settings::beside_arguments(&mut settings, &effective);
+        settings
     }
 
     /// The cluster's flags as the daemon saw them last; none if it did not say in time.
@@ -340,16 +366,37 @@ impl Handover<'_> {
         const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
                             the cluster's flags.";
         let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
+        let last = last_file(&Effective::read(self.places), settings);
+        if let Some((path, again)) = &last {
+            write(self.env, path, settings::file(&lines, again).as_bytes()).await?;
+        }
+        let dropins = fs::read_dir(self.places.dropins()).into_iter().flatten().flatten();
+        for path in dropins.map(|entry| entry.path()) {
+            let is_needed =
+                path.ends_with(FILE) || last.as_ref().is_some_and(|last| last.0 == path);
+            let is_ours = || fs::read_to_string(&path).is_ok_and(|text| text.contains(WHAT));
+            if is_written_here(&path) && !is_needed && is_ours() {
+                fs::remove_file(&path).map_err(io(&path))?;
+            }
+        }
         lines.extend_from_slice(head);
         write(self.env, &self.places.file(), settings::file(&lines, settings).as_bytes()).await
     }
 }
 
-/// What the owner has set in K3s' own files. One that cannot be understood is K3s' to complain
-/// about.
-fn set_elsewhere(places: &Places) -> Elsewhere {
-    let theirs = adopt::owners_settings(places).unwrap_or_default();
-    theirs.into_iter().map(|(name, (_, values))| (name.to_owned(), values)).collect()
+/// Letters sort after digits, so K3s reads most drop-ins of an owner after ours. What those would
+/// overrule is said again, in a file whose name begins with that of the last one.
+fn last_file(effective: &Effective, settings: &[Setting]) -> Option<(PathBuf, Vec<Setting>)> {
+    let is_later = |path: &Path| {
+        let is_dropin = path.parent().and_then(Path::extension).is_some_and(|end| end == "d");
+        is_dropin && path.file_name().is_some_and(|name| name > FILE)
+    };
+    let later: Vec<_> = effective.yaml_files.iter().filter(|(path, _)| is_later(path)).collect();
+    let is_overruled = |one: &&Setting| later.iter().any(|(_, keys)| keys.contains(&&*one.key));
+    let again: Vec<_> = settings.iter().filter(is_overruled).cloned().collect();
+    let mut name = later.last()?.0.clone().into_os_string();
+    name.push(LAST_FILE_END);
+    (!again.is_empty()).then(|| (name.into(), again))
 }
 
 /// What K3s keeps of a cluster, apart from images and volumes.
@@ -377,7 +424,8 @@ fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
     // servers is not.
     let etc = data_dir.join("agent/etc");
     for entry in fs::read_dir(&etc).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().ends_with("load-balancer.json") {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with("k3s-") && name.ends_with("-load-balancer.json") {
             fs::remove_file(entry.path()).map_err(io(&entry.path()))?;
         }
     }

@@ -59,7 +59,7 @@ impl Board {
         let text = format!("db-dir: {at}/db\ndata-dir: {at}/k3s\nnode-ip: 10.0.0.1\n{text}");
         let places = Places {
             k3s_file: dir.path().join("etc/config.yaml"),
-            units: dir.path().join("units"),
+            units: vec![dir.path().join("units")],
             variables: dir.path().join("variables"),
         };
         let board = Self {
@@ -349,4 +349,48 @@ async fn a_worker_gets_the_token_in_a_file() {
     assert_eq!(board.text("k3s/agent/join-token"), "a-long-random-text\n");
     let written = board.text("etc/config.yaml.d/99-k3s-server.yaml");
     assert!(!written.contains("datastore") && !written.contains("random"), "{written}");
+}
+
+/// The values of a key that K3s gets in the end: those of the last file, then its command line's.
+fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
+    let dropins = fs::read_dir(board.places.dropins()).unwrap();
+    let mut paths: Vec<_> = dropins.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    let layer =
+        |path: &PathBuf| k3s_server_settings::config::read_layer("", &fs::read(path).unwrap()).0;
+    let layers: Vec<_> = paths.iter().map(layer).collect();
+    let files = k3s_server_settings::config::Settings::merge(&layers, &[], &[].into());
+    let arguments = Effective::read(&board.places).arguments;
+    files.items(key).iter().chain(arguments.items(key)).map(|item| item.text.clone()).collect()
+}
+
+#[tokio::test]
+async fn lists_of_the_command_line_reach_k3s_once_and_never_two_networks_of_a_family() {
+    let board = Board::new("cluster-cidr: 10.52.0.0/16\ndisable: [traefik, coredns]\n");
+    let flags = "--cluster-cidr=10.52.0.0/16 --service-cidr=10.53.0.0/16 --disable traefik";
+    board.put("units/k3s.service", &super::super::effective::tests::unit(flags));
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(read_by_k3s(&board, "cluster-cidr"), ["10.52.0.0/16"]);
+    assert_eq!(read_by_k3s(&board, "service-cidr"), ["10.53.0.0/16"]);
+    assert_eq!(read_by_k3s(&board, "disable"), ["coredns", "traefik"]);
+}
+
+#[tokio::test]
+async fn drop_ins_that_k3s_reads_later_do_not_overrule_and_leave_nothing_behind() {
+    let board = Board::new("node-label: [zone=new]\n");
+    board.put("etc/config.yaml.d/custom.yaml", "node-label: [zone=old]\nkubelet-arg: v=2\n");
+    board.put("etc/config.yaml.d/zzz.yml", "tls-san+: k3s.home\n");
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(read_by_k3s(&board, "node-label"), ["zone=new"]);
+    assert_eq!(read_by_k3s(&board, "tls-san"), ["k3s.home", "pi-1.local"]);
+    assert_eq!(read_by_k3s(&board, "kubelet-arg"), ["v=2"]);
+    for name in ["custom.yaml", "zzz.yml"] {
+        fs::remove_file(board.places.dropins().join(name)).unwrap();
+    }
+    board.hand_over().await.unwrap();
+    assert_eq!(fs::read_dir(board.places.dropins()).unwrap().count(), 1);
 }

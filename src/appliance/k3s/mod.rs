@@ -8,6 +8,9 @@
 //! and writes that where K3s looks for it ([`handover`]). On a board with `agent: true` there is no
 //! datastore, and K3s becomes a worker ([`worker`]). [`rotate`] changes the one token of both.
 //!
+//! [`effective`] reads what K3s itself is told by its unit and its files. [`differences`] compares
+//! that to our configuration, and [`carry`] brings it over before the first start.
+//!
 //! # Invariants
 //!
 //! - A K3s that its owner has configured with a datastore is left alone, whatever else happens.
@@ -22,16 +25,23 @@
 
 pub mod adopt;
 pub mod bootstrap;
+pub mod carry;
 pub mod config_owner;
+pub mod differences;
+pub mod effective;
+pub mod finalizers;
+mod grant;
 pub mod handover;
 pub mod kubeconfig;
 pub mod program;
 pub mod rotate;
 pub mod secret;
+mod service;
 pub mod settings;
 pub mod store;
 mod supervisor;
 pub mod take;
+mod unit_syntax;
 pub mod units;
 pub mod worker;
 
@@ -42,21 +52,27 @@ use std::path::{Path, PathBuf};
 pub struct Places {
     /// K3s' own configuration file.
     pub k3s_file: PathBuf,
-    /// Where an administrator's units are.
-    pub units: PathBuf,
-    /// Variables for K3s' unit.
+    /// Where systemd looks for units, the administrator's directory first.
+    pub units: Vec<PathBuf>,
+    /// Variables for K3s, which count while it has no unit.
     pub variables: PathBuf,
 }
 
 /// Name of the file that is written for K3s. The last one of a directory wins.
 pub const FILE: &str = "99-k3s-server.yaml";
 
+/// Ends the name of a second file, which follows drop-ins of the owner that K3s reads after
+/// [`FILE`].
+const LAST_FILE_END: &str = ".k3s-server.yaml";
+
 impl Default for Places {
     /// The places of an installed system.
     fn default() -> Self {
         Self {
             k3s_file: PathBuf::from(k3s_server_settings::config::keys::UPSTREAM_FILE),
-            units: PathBuf::from("/etc/systemd/system"),
+            units: ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"]
+                .map(|dir| Path::new(dir).join("systemd/system"))
+                .into(),
             variables: PathBuf::from("/etc/default/k3s"),
         }
     }

@@ -16,8 +16,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::effective::{Effective, texts};
+
 use k3s_server_settings::config::keys::find;
-use k3s_server_settings::config::{Config, Key, PEER_PORT, Repeat, Role, default_dns};
+use k3s_server_settings::config::{Config, Key, Kind, PEER_PORT, Repeat, Role, default_dns};
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, Value};
 
 /// Port of K3s' API server and supervisor.
@@ -37,7 +39,7 @@ const MOVING: [(&str, &str, &str); 3] = [
     ("kube-controller-manager-arg", "node-monitor-grace-period", GRACE),
 ];
 
-/// What K3s' own files set, by key. K3s reads them, too; a list that is written here replaces
+/// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here replaces
 /// theirs.
 pub type Elsewhere = BTreeMap<String, Vec<String>>;
 
@@ -114,6 +116,22 @@ pub fn server(
         }
     }
     settings
+}
+
+/// Whether K3s can use the values of its files and of its command line together. It adds up every
+/// list, but ends on two networks or addresses of one family.
+pub(super) const fn adds_up(key: &Key) -> bool {
+    key.is_list() && !matches!(key.kind, Kind::Cidr | Kind::Address)
+}
+
+/// Leaves out of every list what K3s' command line adds to it.
+pub(super) fn beside_arguments(settings: &mut [Setting], effective: &Effective) {
+    for setting in settings.iter_mut().filter(|setting| setting.list) {
+        let added = texts(effective.arguments.items(&setting.key));
+        let is_part = added.iter().all(|value| setting.values.contains(value));
+        let keeps = is_part || find(&setting.key).is_some_and(adds_up);
+        setting.values.retain(|value| keeps && !added.contains(value));
+    }
 }
 
 /// Whether K3s gets this key from its owner.

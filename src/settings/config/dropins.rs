@@ -2,7 +2,8 @@
 //!
 //! The rules are K3s': `K3S_CONFIG_FILE` wins over `--config`, an empty `--config=` means no file,
 //! drop-ins are the `.yaml` and `.yml` files of `<file>.d/`, and the main file may be missing where
-//! there are drop-ins. One rule is ours: a file that the operator named must exist.
+//! there are drop-ins. Two rules are ours: a file that was named must exist, and [`CARRIED`] is
+//! read first.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -20,7 +21,11 @@ use k3s_server_base::env::account;
 /// Environment variable that names the file.
 const VARIABLE: &str = "K3S_CONFIG_FILE";
 
-/// Where files are looked for when the command line and the environment name none.
+/// The drop-in with what the first start has carried over from K3s. It is read before the main
+/// file: a line that the owner writes there later must count.
+const CARRIED: &str = "00-from-k3s.yaml";
+
+/// Where files are looked for when nobody names one.
 #[derive(Clone, Debug)]
 pub struct Paths {
     /// Ours.
@@ -87,7 +92,18 @@ pub fn read(
     if main_is_missing && sources.is_empty() && !problems.has_errors() {
         problems.append(missing(&path, named_by, paths));
     }
+    sources.sort_by_key(|source| !Path::new(&source.name).ends_with(CARRIED));
     (sources, problems)
+}
+
+/// Where [`CARRIED`] belongs; `None` if no files are read.
+pub fn carried(command_line: &[Given], environment: &Variables, paths: &Paths) -> Option<PathBuf> {
+    match choose(command_line, environment, paths, &mut Problems::default()) {
+        Choice::Nothing => None,
+        Choice::Default(path) | Choice::Named(path, _) => {
+            Some(path.with_added_extension("d").join(CARRIED))
+        }
+    }
 }
 
 fn choose(

@@ -61,7 +61,7 @@ pub use cidr::{Cidr, Family, default_dns};
 pub use dropins::{Paths, Source};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
 pub use key::{Group, Key, Kind, Repeat, Role};
-pub use layer::{Assignment, Item, Layer};
+pub use layer::{Assignment, Item, Layer, read as read_layer};
 pub use merge::{Given, Settings, Variables};
 pub use odd::{disguised, is_unfilled};
 pub use origin::{Origin, Position};
@@ -182,6 +182,12 @@ impl Config {
         joining
     }
 
+    /// The same, for a K3s that keeps its data in this directory.
+    #[must_use]
+    pub fn with_data_dir(&self, data_dir: PathBuf) -> Self {
+        Self { values: Values { data_dir, ..self.values.clone() }, ..self.clone() }
+    }
+
     /// What was set, with origins, before defaults.
     pub const fn settings(&self) -> &Settings {
         &self.settings
@@ -223,6 +229,23 @@ pub struct Loaded {
 pub fn load(request: &Request) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
+    resolve(&sources, problems, request)
+}
+
+/// The file for the settings that are carried over from K3s; `None` if no files are read.
+pub fn carried_file(request: &Request) -> Option<PathBuf> {
+    dropins::carried(&request.command_line, &request.environment, &request.paths)
+}
+
+/// As [`load`], with this text in the place of the [`carried_file`].
+pub fn load_carrying(request: &Request, text: &str) -> Result<Loaded, Problems> {
+    let (mut sources, problems) =
+        dropins::read(&request.command_line, &request.environment, &request.paths);
+    let name = carried_file(request).unwrap_or_default().display().to_string();
+    sources.retain(|source| source.name != name);
+    if !text.is_empty() {
+        sources.insert(0, Source { name, bytes: text.into(), mode: 0o640 });
+    }
     resolve(&sources, problems, request)
 }
 

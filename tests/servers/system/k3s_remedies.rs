@@ -1,7 +1,7 @@
 //! Remedies about K3s and the data that it had, done as they are printed.
 
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{INSTALLED, K3S, OWN, TOKEN, boot, handed_over, journal, ready};
+use crate::system::k3s::{INSTALLED, K3S, OWN, TOKEN, boot, handed_over, journal, property, ready};
 use crate::system::story::CONFIG;
 
 const K3S_FILE: &str = "/etc/rancher/k3s/config.yaml";
@@ -103,20 +103,28 @@ fn k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines() {
     let host = &lab.hosts[0];
     host.shell("mkdir -p /srv/k3s/server/db /srv/small && chmod 755 /srv/small");
     host.write("/srv/k3s/server/db/state.db", sqlite());
-    host.write(K3S_FILE, "data-dir: /srv/k3s\ncluster-cidr: 10.50.0.0/16\n");
-
-    let mut config = "cluster-init: true\n".to_owned();
-    for words in [
-        "set `data-dir: /srv/k3s`",
-        "write `cluster-cidr: 10.50.0.0/16` into /etc/k3s/config.yaml, then start again",
-    ] {
-        host.write(CONFIG, &config);
+    let theirs = "data-dir: /srv/k3s\ncluster-cidr: 10.50.0.0/16\n";
+    let is_refused = |config: &str, words: &str| {
+        host.write(CONFIG, format!("cluster-init: true\n{config}"));
         host.run(&["systemctl", "start", "--no-block", UNIT]);
         until(words, || host.journal().contains(words));
-        config += words.split('`').nth(1).unwrap();
-        config += "\n";
-    }
-    host.write(CONFIG, &config);
+        until("the start ends", || property(host, UNIT, "ActiveState") == "failed");
+    };
+    host.write("/srv/k3s.yaml", theirs);
+    host.write(
+        K3S_UNIT,
+        "[Service]\nExecStart=/usr/local/bin/k3s server -d /srv/k3s -c '/srv/k3s.yaml\n",
+    );
+    is_refused("", "name K3s' directory in `data-dir`");
+    is_refused("data-dir: /srv/k3s\n", "correct that file, then start again");
+    host.write(K3S_UNIT, "[Service]\nExecStart=/usr/local/bin/k3s server -c /srv/k3s.yaml\n");
+    is_refused("", "move that file to /etc/rancher/k3s/config.yaml, and remove `--config`");
+    host.write(K3S_FILE, theirs);
+    host.write(K3S_UNIT, INSTALLED);
+    is_refused("data-dir: /srv/other\n", "set `data-dir: /srv/k3s`");
+    let words = "write `cluster-cidr: 10.50.0.0/16` into /etc/k3s/config.yaml, then start again";
+    is_refused("data-dir: /srv/k3s\ncluster-cidr: 10.60.0.0/16\n", words);
+    host.write(CONFIG, format!("cluster-init: true\n{theirs}"));
 
     // A card that is too small.
     host.shell("mount -t tmpfs -o size=8m tmpfs /srv/small");

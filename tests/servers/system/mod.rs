@@ -16,6 +16,7 @@ mod story;
 
 mod board;
 mod bus;
+mod carrying;
 mod credentials;
 mod forming;
 mod importing;

@@ -161,6 +161,21 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need",
     ),
     (
+        "correct that file, then start again",
+        "tests/servers/system/k3s_remedies.rs",
+        "k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines",
+    ),
+    (
+        "move that file to /etc/rancher/k3s/config.yaml",
+        "tests/servers/system/k3s_remedies.rs",
+        "k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines",
+    ),
+    (
+        "name K3s' directory in `data-dir`",
+        "tests/servers/system/k3s_remedies.rs",
+        "k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines",
+    ),
+    (
         "set `data-dir: ",
         "tests/servers/system/k3s_remedies.rs",
         "k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines",

@@ -1,0 +1,91 @@
+//! A K3s from its installer, with its settings in its unit, is imported with one line of
+//! configuration.
+
+use sha2::{Digest, Sha256};
+
+use crate::support::machine::until;
+use crate::system::host::UNIT;
+use crate::system::k3s::{handed_over, journal};
+use crate::system::lab::Lab;
+use crate::system::story::CONFIG;
+
+const PASSWORD: &str = "a-long-random-text";
+
+const INSTALLED: &str = "[Service]\nEnvironmentFile=-/etc/systemd/system/%N.service.env\n\
+    ExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--data-dir' \\\n\t'/srv/ssd/k3s' \\\n\
+    \t'--cluster-cidr=10.52.0.0/16' \\\n\t'--disable' \\\n\t'traefik' \\\n\
+    \t'--etcd-snapshot-dir=/srv/usb disk' \\\n\n";
+
+/// More than are read at once.
+const SNAPSHOT_FILES: usize = 20;
+
+/// A datastore that opens with [`PASSWORD`], and has objects with a finalizer of K3s' etcd.
+fn datastore() -> Vec<u8> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state.db");
+    let connection = rusqlite::Connection::open(&path).unwrap();
+    let table = "CREATE TABLE kine (id INTEGER PRIMARY KEY, name, created, deleted, create_revision, \
+                 prev_revision, lease, value, old_value)";
+    connection.execute_batch(table).unwrap();
+    let put = |key: &str, value: &str| {
+        let row = "INSERT INTO kine VALUES (NULL, ?1, 1, 0, 0, 0, 0, ?2, NULL)";
+        connection.execute(row, [key, value]).unwrap();
+    };
+    let hash: String =
+        Sha256::digest(PASSWORD)[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    put(&format!("/bootstrap/{hash}"), "sealed");
+    let object = |more: &str, controller: &str| {
+        format!(r#"{{"metadata":{{{more}"finalizers":["wrangler.cattle.io/{controller}"]}}}}"#)
+    };
+    put("/registry/minions/pi-1", &object("", "managed-etcd-controller"));
+    let deleted = r#""deletionTimestamp":"2026-01-01T00:00:00Z","#;
+    put("/registry/minions/pi-2", &object(deleted, "managed-etcd-controller"));
+    for number in 0..SNAPSHOT_FILES {
+        let key = format!("/registry/k3s.cattle.io/etcdsnapshotfiles/local-{number}");
+        put(&key, &object("", "managed-etcd-snapshots-controller"));
+    }
+    drop(connection);
+    std::fs::read(path).unwrap()
+}
+
+#[test]
+fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    // The datastore and `db-dir` are links, and the disk of the backups is root's.
+    host.shell(
+        "mkdir -p /srv/ssd/k3s/server/db && chmod 755 /srv && install -d -m 700 '/srv/usb disk' \
+         && ln -s /srv/ssd/state.db /srv/ssd/k3s/server/db/ \
+         && mkdir -p /var/lib/k3s-server && ln -s /var/lib/k3s-server /srv/db",
+    );
+    host.write("/srv/ssd/state.db", datastore());
+    host.write("/srv/ssd/k3s/server/token", format!("K10{:064}::server:{PASSWORD}\n", 7));
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.write("/etc/systemd/system/k3s.service.env", "AWS_SECRET_ACCESS_KEY='hush-hush'\n");
+    host.write("/etc/rancher/k3s/config.yaml", "disable: servicelb\netcd-snapshot-retention: 28\n");
+    host.write(CONFIG, "cluster-init: true\ndb-dir: /srv/db\n");
+    host.shell("chown k3s-server: /var/lib/k3s-server && systemctl daemon-reload");
+
+    let trial = host.run(&["k3s-server", "import", "--dry-run"]);
+    for line in ["cluster-cidr: 10.52.0.0/16", "etcd-snapshot-retention: 28", "in /srv/ssd/k3s/"] {
+        assert!(trial.contains(line) && !trial.contains("hush"), "{line}: {trial}");
+    }
+    host.shell("test -z \"$(ls /etc/k3s/config.yaml.d)\"");
+    host.run(&["systemctl", "start", UNIT]);
+    until("K3s is handed over", || {
+        journal(host, "k3s-server-handover").contains("K3s runs on this")
+    });
+    handed_over(host);
+
+    let flags = host.run(&["k3s-server", "flags", "show"]);
+    assert!(flags.contains("10.52.0.0/16") && flags.contains("servicelb,traefik"), "{flags}");
+    let told = host.shell("cat /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml");
+    for line in ["cluster-cidr: []", "disable: [\"servicelb\"]", "/srv/ssd/k3s/server/token"] {
+        assert!(told.contains(line), "{line}: {told}");
+    }
+    host.run(&["k3s-server", "etcd-snapshot", "save"]);
+    host.shell("ls '/srv/usb disk' | grep on-demand");
+    let objects = host.ctl(&["get", "--prefix", "/registry/", "--print-value-only"]);
+    assert_eq!(objects.lines().collect::<Vec<_>>(), [r#"{"metadata":{}}"#; SNAPSHOT_FILES + 1]);
+    assert_eq!(host.value("/registry/minions/pi-2"), "");
+}
