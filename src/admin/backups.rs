@@ -69,7 +69,9 @@ impl Order {
 
     fn request(&self) -> BackupsRequest {
         let operation = match self.task.clone() {
-            Task::Save { name, compress } => Operation::Save(SaveBackup { name, compress }),
+            Task::Save { name, compress } => {
+                Operation::Save(SaveBackup { name, compress, ..SaveBackup::default() })
+            }
             Task::List => Operation::List(Nothing {}),
             Task::Delete(names) => Operation::Delete(DeleteBackups { names }),
             Task::Prune { name, retention } => Operation::Prune(PruneBackups { name, retention }),
@@ -241,6 +243,7 @@ mod tests {
             location: format!("file:///var/lib/k3s-server/backups/{name}"),
             bytes,
             made: 1_800_000_000,
+            ..BackupFile::default()
         };
         vec![file("on-demand-pi-1-1800000000", "pi-1", 12_345), file("short", "pi-2", 7)]
     }

@@ -191,6 +191,7 @@ pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
     let (mut doubts, mut refusals) = (Problems::default(), rights::refused(config));
     doubts.extend(apart(config, sources));
     doubts.extend(no_place_for_backups(config));
+    doubts.extend(rights::closed_to_backups(config));
     if let Ok(Plan::Found) = plan {
         doubts.extend(awaited_token(config));
         match beside::outlook(config, &host::env(), &config.db_dir) {

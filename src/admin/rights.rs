@@ -61,7 +61,7 @@ impl Runner {
     }
 
     /// systemd gives the data directory to the service with all that is in it, but not what
-    /// somebody else has put there since.
+    /// another account has put there since.
     fn shut_out(&self, config: &Config) -> Option<Problem> {
         let (account, dir) = (&self.account, &config.db_dir);
         if !account.owns(dir) {
@@ -92,6 +92,20 @@ pub(super) fn refused(config: &Config) -> Problems {
     }
     problems.extend(runner.shut_out(config));
     problems
+}
+
+/// A directory for backups that is there, and in which the server could make none.
+pub(super) fn closed_to_backups(config: &Config) -> Option<Problem> {
+    let (Runner { account, .. }, dir) = (Runner::of(config)?, config.backups.dir.as_ref()?);
+    if !dir.is_dir() || account.writes_in(dir)? {
+        return None;
+    }
+    let (name, dir) = (&account.name, dir.display());
+    let text =
+        format!("etcd-snapshot-dir names {dir}, where {name} may not write: no backup can be made");
+    let fix =
+        format!("name a directory that {name} owns and can reach, or remove `etcd-snapshot-dir`");
+    Some(Problem::warning(config.origin("etcd-snapshot-dir"), text).fix(fix))
 }
 
 fn files_below(directory: &Path, depth: usize) -> Vec<PathBuf> {

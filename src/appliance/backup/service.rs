@@ -255,7 +255,7 @@ impl BackupService {
     fn file(&self, directory: &Path, name: String, bytes: u64, made: SystemTime) -> BackupFile {
         let location = format!("file://{}", directory.join(&name).display());
         let server = self.0.server.clone();
-        BackupFile { name, server, location, bytes, made: seconds(made) }
+        BackupFile { name, server, location, bytes, made: seconds(made), ..BackupFile::default() }
     }
 
     /// What is in a directory, by time. One that is not there has nothing.
@@ -398,7 +398,7 @@ impl BackupService {
             Some(Operation::Read(request)) => {
                 return Ok(BackupsReply { piece: self.read(&request)?, ..BackupsReply::default() });
             }
-            Some(Operation::Save(SaveBackup { name, compress })) => {
+            Some(Operation::Save(SaveBackup { name, compress, .. })) => {
                 let prefix = if name.is_empty() { ON_DEMAND } else { &name };
                 let compress = compress.unwrap_or(self.options().compress);
                 vec![self.save(directory, Named::Prefix(prefix), compress).await?]

@@ -81,6 +81,7 @@ fn shown(bucket: &Bucket, object: Object) -> BackupFile {
         bytes: object.bytes,
         made: seconds(retention::made(&object.name).unwrap_or(object.changed)),
         name: object.name,
+        ..BackupFile::default()
     }
 }
 

@@ -80,6 +80,12 @@ impl Account {
         })
     }
 
+    /// Whether it can make files in a directory. `None`: this process may not find out.
+    pub fn writes_in(&self, directory: &Path) -> Option<bool> {
+        // Looking up `.` in it needs the right to enter.
+        self.finds(&directory.join("."), "-w").filter(|_| Uid::effective().is_root())
+    }
+
     /// Asks the kernel, in a process of that account: it knows access lists, too.
     fn finds(&self, path: &Path, what: &str) -> Option<bool> {
         let mut test = Command::new("test");

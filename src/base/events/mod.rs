@@ -171,6 +171,8 @@ events! {
     Reloaded = 0x17c0bf08ccbb808c1df2243878a1e273, INFO;
     /// A backup was written beside the datastore.
     BackupWritten = 0x58bf8ec73f2756bd556ba9e7fd3ceb13, INFO;
+    /// A backup of this cluster was deleted.
+    BackupDeleted = 0x6c1e4b7fa93d48e2b05a7d31c8f2e964, INFO;
     /// A backup could not be made.
     BackupFailed = 0x911311d2ea09ee6c58c2607739c0b4ff, ERROR,
         "the message names the file; its directory must exist and belong to the user k3s-server, a place outside of /var/lib/k3s-server needs `ReadWritePaths=` in the unit (`systemctl edit k3s-server`), and a full one needs room; the next attempt follows by itself";
