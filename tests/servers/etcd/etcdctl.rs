@@ -202,16 +202,22 @@ fn leases_are_granted_kept_alive_listed_and_revoked() {
 fn a_lease_that_is_not_kept_alive_expires_and_takes_its_keys() {
     with_each_client(|client| {
         let mut watch = client.start("watch short --rev=1");
-        // Before the request: the lease begins when the server grants it, not when the client has
-        // said so.
-        let asked = std::time::Instant::now();
-        let said = client.run("lease grant 2");
-        let id = said.split_whitespace().nth(1).unwrap();
-        client.run(&format!("put short 1 --lease={id}"));
+        // On a busy machine a short lease may expire before the second client has started.
+        let leased = [2, 8, 32].into_iter().find_map(|ttl| {
+            // Before the request: the lease begins when the server grants it.
+            let asked = std::time::Instant::now();
+            let said = client.run(&format!("lease grant {ttl}"));
+            let id = said.split_whitespace().nth(1).unwrap();
+            let (is_put, said) = client.attempt(&format!("put short 1 --lease={id}"), "");
+            let end = asked + Duration::from_secs(ttl);
+            assert!(is_put || end <= std::time::Instant::now(), "{said}");
+            is_put.then_some(end)
+        });
+        let end = leased.expect("a put with a lease");
         // etcdctl prints an empty line for the missing value of a delete.
         let lines: Vec<_> = (0..4).map(|_| watch.line()).collect();
         assert_eq!(lines, ["PUT", "short", "1", "DELETE"]);
-        assert!(Duration::from_secs(2) <= asked.elapsed(), "expired early");
+        assert!(end <= std::time::Instant::now(), "expired early");
     });
 }
 

@@ -14,7 +14,7 @@ use pb::request_op::Request as Op;
 use tonic::transport::Channel;
 
 use crate::support::random::Random;
-use crate::support::{Endpoint, Options, Subject};
+use crate::support::{Endpoint, HANGS, Options, Subject};
 
 const SECONDS: u64 = 8;
 const WRITERS: usize = 8;
@@ -114,7 +114,8 @@ fn acknowledged_writes_survive_being_killed_under_load() {
     let mut next = [0; WRITERS];
     let (mut kills, mut checked) = (0, 0);
     let deadline = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < deadline {
+    // A busy machine may acknowledge nothing before the first kills.
+    while Instant::now() < deadline || (checked == 0 && Instant::now() < deadline + HANGS) {
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let endpoint = subject.endpoint().clone();

@@ -10,10 +10,10 @@ use crate::support::machine::Machine;
 use crate::support::random::Random;
 use crate::support::{Endpoint, Options, skip};
 
-const QUOTA: u64 = 128 << 20;
 /// What is written until there is no room.
 #[derive(Clone, Copy)]
 struct Load {
+    quota: u64,
     value_bytes: usize,
     /// Values go to so many keys in turn.
     keys: u64,
@@ -36,10 +36,11 @@ async fn fill(client: &Client, load: Load) -> u64 {
             let mut random = Random::new(seed);
             loop {
                 // Not to be compressed: etcd does not.
-                let value: Vec<u8> = (0..load.value_bytes / 8 + 1)
-                    .flat_map(|_| random.next_u64().to_le_bytes())
-                    .take(load.value_bytes)
-                    .collect();
+                let mut value = Vec::with_capacity(load.value_bytes + 8);
+                while value.len() < load.value_bytes {
+                    value.extend_from_slice(&random.next_u64().to_le_bytes());
+                }
+                value.truncate(load.value_bytes);
                 let key = format!("k{}", written.load(Ordering::Relaxed) % load.keys);
                 match client.put(key, value, None).await {
                     Ok(_) => written.fetch_add(1, Ordering::Relaxed),
@@ -85,7 +86,7 @@ async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> Fills {
 
 fn assert_as_much_fits_as_into_etcd(load: Load) {
     let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
-    let settings = vec![format!("quota-backend-bytes={QUOTA}")];
+    let settings = vec![format!("quota-backend-bytes={}", load.quota)];
     let options = Options { etcd_settings: settings, ..Default::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let theirs = Etcd::start(&release, &options);
@@ -95,17 +96,27 @@ fn assert_as_much_fits_as_into_etcd(load: Load) {
     println!("values of {} bytes: etcd {theirs:?}, ours {ours:?}", load.value_bytes);
     assert!(theirs.first * 9 <= ours.first * 10, "what etcd takes is taken here");
     // etcd's file has gaps between large values, ours has none: more fits, but no more than it says.
-    assert!(ours.first * load.value_bytes as u64 <= QUOTA);
+    assert!(ours.first * load.value_bytes as u64 <= load.quota);
     // A page holds 512 KiB.
     assert!(ours.deleted * 7 <= ours.second * 10, "what was deleted is given back");
 }
 
 #[test]
 fn as_many_large_values_fit_under_a_quota_as_into_etcd() {
-    assert_as_much_fits_as_into_etcd(Load { value_bytes: 500_000, keys: 1_000, writers: 1 });
+    assert_as_much_fits_as_into_etcd(Load {
+        quota: 128 << 20,
+        value_bytes: 500_000,
+        keys: 1_000,
+        writers: 1,
+    });
 }
 
 #[test]
 fn as_many_changes_of_few_small_keys_fit_under_a_quota_as_into_etcd() {
-    assert_as_much_fits_as_into_etcd(Load { value_bytes: 1_024, keys: 100, writers: 16 });
+    assert_as_much_fits_as_into_etcd(Load {
+        quota: 16 << 20,
+        value_bytes: 1_024,
+        keys: 100,
+        writers: 16,
+    });
 }

@@ -1,6 +1,7 @@
 //! Streamed ranges beside writes: a client that lists and then watches from the answer's revision
 //! misses nothing.
 
+use futures_util::{StreamExt, stream};
 use k3s_server::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
@@ -84,10 +85,13 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(16 << 20);
-    let mut last = 0;
-    for number in 0..KEYS {
-        last = put(&mut kv, format!("k/{number:05}"), vec![b'v'; VALUE_BYTES]).await;
-    }
+    // Many at a time share an fsync.
+    let puts = stream::iter(0..KEYS).map(|number| {
+        let mut kv = kv.clone();
+        async move { put(&mut kv, format!("k/{number:05}"), vec![b'v'; VALUE_BYTES]).await }
+    });
+    let revisions: Vec<i64> = puts.buffer_unordered(50).collect().await;
+    let last = revisions.into_iter().max().unwrap();
     let count = i64::try_from(KEYS).unwrap();
 
     // The newest state: it does not show the write, so the answer must lead a watch to it.

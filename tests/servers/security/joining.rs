@@ -332,7 +332,10 @@ async fn ten_thousand_bad_requests_cost_little() {
     make_noise(server, 800).await;
 
     let (began, before, printed) = (Instant::now(), server.usage(), server.printed());
-    make_noise(server, REQUESTS).await;
+    // In rounds, because the server ends a connection after a minute.
+    for _ in 0..5 {
+        make_noise(server, REQUESTS / 5).await;
+    }
     let (took, after) = (began.elapsed(), server.usage());
 
     let growth = after.rss_kib.saturating_sub(before.rss_kib);

@@ -35,7 +35,7 @@ impl Secrets {
 
     fn form(&mut self, secret: &str, name: &'static str, bytes: impl Into<Vec<u8>>) {
         let (secret, bytes) = (secret.to_owned(), bytes.into());
-        self.beginnings[beginning(&bytes)].push(self.forms.len());
+        self.beginnings[beginning(&bytes, 0)].push(self.forms.len());
         self.forms.push(Form { secret, name, bytes });
     }
 
@@ -90,15 +90,24 @@ impl Secrets {
         let blocks = (0..bytes.len())
             .step_by(BLOCK.len())
             .filter(|from| bytes.get(*from..from + BLOCK.len()).is_none_or(|block| block != BLOCK));
-        let places = blocks.flat_map(|from| from..(from + BLOCK.len()).min(bytes.len() - 1));
-        places
-            .flat_map(|at| {
-                self.beginnings[beginning(&bytes[at..])].iter().map(move |form| (at, form))
-            })
-            .map(|(at, form)| (at, &self.forms[*form]))
-            .filter(|(at, form)| bytes[*at..].starts_with(&form.bytes))
-            .map(|(_, form)| (form.secret.as_str(), form.name))
-            .find(|(secret, _)| !allowed.contains(secret))
+        let beginnings = self.beginnings.as_slice();
+        for from in blocks {
+            // Plain loops: unoptimised, a chain of iterators takes seconds for these megabytes.
+            let (mut at, end) = (from, (from + BLOCK.len()).min(bytes.len() - 1));
+            while at < end {
+                let forms = &beginnings[beginning(bytes, at)];
+                if !forms.is_empty() {
+                    for Form { secret, name, bytes: form } in forms.iter().map(|n| &self.forms[*n])
+                    {
+                        if bytes[at..].starts_with(form) && !allowed.contains(&secret.as_str()) {
+                            return Some((secret, name));
+                        }
+                    }
+                }
+                at += 1;
+            }
+        }
+        None
     }
 
     /// Fails if one is there.
@@ -114,8 +123,8 @@ impl Secrets {
     }
 }
 
-fn beginning(bytes: &[u8]) -> usize {
-    usize::from(bytes[0]) << 8 | usize::from(bytes[1])
+fn beginning(bytes: &[u8], at: usize) -> usize {
+    (bytes[at] as usize) << 8 | bytes[at + 1] as usize
 }
 
 #[test]

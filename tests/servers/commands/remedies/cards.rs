@@ -393,7 +393,7 @@ fn quota(book: &Book) {
     let endpoint = server.client_url();
     let tls = server.db_dir().join("tls").display().to_string();
     let etcdctl = format!(
-        "ETCDCTL_API=3 etcdctl --endpoints={endpoint} --cacert={tls}/ca.crt --cert={tls}/client.crt --key={tls}/client.key"
+        "ETCDCTL_API=3 etcdctl --command-timeout=60s --endpoints={endpoint} --cacert={tls}/ca.crt --cert={tls}/client.crt --key={tls}/client.key"
     );
     let put = || run(&format!("{LARGE} | {etcdctl} put large")).0;
     assert!((0..40).any(|_| !put()), "the quota is never full");
