@@ -30,6 +30,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::layout::TLS;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::join::flags;
+use k3s_server_cluster::recovery::known_resets;
 use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::ClusterFlags;
@@ -48,6 +49,9 @@ const TOKEN_POLL: Duration = Duration::from_secs(1);
 
 /// Begins the line that names the CA which K3s' state belongs to.
 const AUTHORITY: &str = "authority ";
+
+/// Begins the line that names the last restore which K3s' files are not older than.
+const RESTORE: &str = "restore ";
 
 /// How long a token may take to reach this board's files, or K3s to change its own.
 const TOKEN_PATIENCE: Duration = Duration::from_secs(15);
@@ -216,7 +220,11 @@ impl Handover<'_> {
         let flags = self.flags().await;
         let now = taken.hash.to_string();
         let written = fs::read_to_string(self.places.file()).unwrap_or_default();
-        if let Some(before) = authority_before(&written).filter(|before| *before != now) {
+        let other = authority_before(&written).filter(|before| *before != now);
+        // K3s ends if its files are newer than restored data, and its caches are of the old data.
+        let restore = self.last_restore();
+        let is_restored = restore.as_ref().is_some_and(|line| !written.contains(line));
+        if let Some(before) = other.or(is_restored.then_some(&*now)) {
             // A board that joins another cluster restarts its store, which K3s outlives.
             (self.stop)().map_err(HandoverError::Stop)?;
             set_aside(data_dir, before)?;
@@ -226,13 +234,20 @@ impl Handover<'_> {
             }
         }
         let settings = self.settings(flags.as_ref(), &token_file);
-        self.tell(&[format!("{AUTHORITY}{now}")], &settings).await?;
+        let head: Vec<_> = [format!("{AUTHORITY}{now}")].into_iter().chain(restore).collect();
+        self.tell(&head, &settings).await?;
         self.give_token().await
+    }
+
+    /// The line for the newest restore that the store's data has gone through.
+    fn last_restore(&self) -> Option<String> {
+        let bytes = take::read_below(&self.config.db_dir, &[known_resets::FILE]).ok()?;
+        Some(format!("{RESTORE}{:016x}", known_resets::last_restore(&bytes)?))
     }
 
     /// The token is the last thing that K3s waits for.
     async fn give_token(&self) -> Result<Outcome, HandoverError> {
-        let began = self.env.clock.now();
+        let (began, mut answered) = (self.env.clock.now(), None);
         loop {
             // Again each time: the daemon may learn of another token meanwhile.
             let taken = take::take(&self.config.db_dir)?;
@@ -252,7 +267,9 @@ impl Handover<'_> {
             let choice = bootstrap::choose(&seen.bootstrap, &ours, theirs, next_text.as_deref());
             let leaves = (self.runs)() && matches!(choice, Choice::Begin | Choice::Take);
             let waits = leaves || matches!(choice, Choice::Changing | Choice::Unknown);
-            let passed = self.env.clock.now().saturating_duration_since(began);
+            // A store that has followed a restore takes that token once it answers.
+            let now = self.env.clock.now();
+            let passed = now.saturating_duration_since(*answered.get_or_insert(now));
             if waits && passed < TOKEN_PATIENCE {
                 self.env.clock.sleep(TOKEN_POLL).await;
                 continue;
