@@ -87,6 +87,12 @@ impl Cluster {
         }
     }
 
+    /// A machine does not count as one of the cluster any more. It may still be switched on.
+    pub(crate) fn put_away(&self, machine: &Machine) -> Machine {
+        self.lock().by_id.remove(&machine.id.get());
+        machine.clone()
+    }
+
     /// The leader's state, if its members are committed. Until then one that leaves may be needed.
     pub(crate) fn settled(&self) -> Option<Status> {
         Some(self.leader()?.node.status()).filter(|status| status.settled)

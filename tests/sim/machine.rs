@@ -34,7 +34,7 @@ use k3s_server::raft::transport::{
 use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, Options, Parts, Status};
 use k3s_server::start_check::verdict::Own;
 use k3s_server::start_check::{
-    self, Answerer, Asked, Hello, HelloBook, Inquirer, Verdict, Witness,
+    self, Answerer, Asked, Finding, Hello, HelloBook, Inquirer, Verdict, Witness,
 };
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
 use k3s_server::types::{ByteCount, ClusterId, NodeId, Revision, Term, Vote};
@@ -102,6 +102,8 @@ struct State {
     retired: bool,
     /// Its card does not hold what it promised, and it said so: it is to be replaced.
     out: bool,
+    /// It is out because it follows a restore.
+    followed: bool,
     /// The instance whose start is known to the cluster.
     known: u64,
     /// Who the members are, as a joiner is told.
@@ -150,6 +152,7 @@ impl Machine {
             life: None,
             retired: false,
             out: false,
+            followed: false,
             known: 0,
             contacts: None,
         };
@@ -461,7 +464,7 @@ impl Machine {
         tokio::select! {
             biased;
             outdated = outdated => {
-                self.give_up();
+                self.give_up(matches!(outdated, Finding::Restored(_)));
                 Err(format!("{outdated:?}"))
             }
             failure = &mut store_failed => Err(failure.to_string()),
@@ -521,7 +524,7 @@ impl Machine {
             Verdict::Welcome | Verdict::Wait { .. } => Ok(Some(own)),
             verdict
             @ (Verdict::Amnesia { .. } | Verdict::Retired { .. } | Verdict::Restored(_)) => {
-                self.give_up();
+                self.give_up(matches!(verdict, Verdict::Restored(_)));
                 Err(format!("{verdict:?}"))
             }
             verdict @ (Verdict::Duplicate { .. }
@@ -573,8 +576,14 @@ impl Machine {
     }
 
     /// Its data is of the past. The real server would join again with a new id.
-    fn give_up(&self) {
-        lock(&self.state).out = true;
+    fn give_up(&self, follows_restore: bool) {
+        let mut state = lock(&self.state);
+        (state.out, state.followed) = (true, follows_restore);
+    }
+
+    /// Whether it has given its data up for a restore elsewhere.
+    pub(crate) fn has_followed(&self) -> bool {
+        lock(&self.state).followed
     }
 
     fn started(&self, who: Incarnation, node: &Node) -> bool {
@@ -675,13 +684,14 @@ impl Answer for Desk {
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(crate) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-const STORE: mvcc::Options = mvcc::Options { cache_bytes: 512 << 10, drain: DrainOn::Task };
+pub(crate) const STORE: mvcc::Options =
+    mvcc::Options { cache_bytes: 512 << 10, drain: DrainOn::Task };
 
-const LOG: wal::Options = wal::Options {
+pub(crate) const LOG: wal::Options = wal::Options {
     linger: Duration::from_millis(250),
     batch_bytes_max: 64 << 10,
     segment_bytes: 128 << 10,

@@ -23,6 +23,7 @@ mod membership;
 mod mutants;
 mod nemesis;
 mod network;
+mod operator;
 mod oracle;
 mod panics;
 mod partition;

@@ -153,6 +153,15 @@ impl Oracle {
         self.lock().apart.insert(node.get());
     }
 
+    /// An operator makes this node the whole cluster. What was decided before binds it no longer,
+    /// and every other node that there is so far is apart.
+    pub(crate) fn begins_anew(&self, node: NodeId) {
+        let mut seen = self.lock();
+        let Seen { cards, checked, .. } = std::mem::take(&mut *seen);
+        let apart = cards.keys().copied().filter(|other| *other != node.get()).collect();
+        *seen = Seen { cards, apart, checked, ..Seen::default() };
+    }
+
     /// A node says that it keeps everything up to an entry, for a leader with this vote.
     pub(crate) fn acknowledges(&self, node: NodeId, leader: Vote, upto: Option<LogId>) {
         let mut seen = self.lock();

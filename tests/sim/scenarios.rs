@@ -20,6 +20,7 @@
 mod leader;
 mod links;
 mod owner;
+mod restore;
 
 use std::time::Duration;
 
@@ -72,6 +73,20 @@ pub(crate) const NAMES: &[&str] = &[
     "founding_survives_a_power_cut_at_every_write",
     "joining_survives_a_power_cut_at_every_write",
     "leadership_offered_to_a_dead_node_comes_back",
+    "a_restore_is_final_when_it_is_the_second",
+    "a_restore_is_final_when_a_removed_server_returns",
+    "a_restore_is_final_after_a_reset",
+    "a_restore_is_final_on_a_server_that_missed_a_join",
+    "a_restore_is_final_and_so_is_a_reset_that_missed_a_join",
+    "a_restore_is_final_and_followed_by_all_but_the_removed",
+    "a_restore_is_final_and_followed_by_both_sides_before_it",
+    "a_restore_is_final_and_followed_from_a_new_card",
+    "a_restore_is_final_by_chance_1",
+    "a_restore_is_final_by_chance_2",
+    "a_restore_is_final_by_chance_3",
+    "a_restore_is_final_by_chance_4",
+    "a_restore_is_final_by_chance_5",
+    "a_restore_is_final_by_chance_6",
     "bridge_of_3",
     "bridge_of_5",
     "bridge_of_7",
@@ -151,6 +166,7 @@ async fn scenario(name: String, world: World) {
         "founding_survives_a_power_cut_at_every_write" => founding(&world).await,
         "joining_survives_a_power_cut_at_every_write" => joining(&world).await,
         "leadership_offered_to_a_dead_node_comes_back" => scene.offer_to_the_dead().await,
+        name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
         "bridge_of_3" => scene.shape(3, Shape::Bridge, Place::Second, true).await,
         "bridge_of_5" => scene.shape(5, Shape::Bridge, Place::Second, true).await,
         "bridge_of_7" => scene.shape(7, Shape::Bridge, Place::Last, true).await,

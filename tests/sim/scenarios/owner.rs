@@ -100,7 +100,7 @@ impl Scene {
     }
 
     /// So many servers join.
-    async fn grow(&self, servers: usize) -> Result<(), String> {
+    pub(super) async fn grow(&self, servers: usize) -> Result<(), String> {
         for _ in 0..servers {
             let joins = self.cluster.add_machine();
             joins.start();
@@ -111,7 +111,7 @@ impl Scene {
         Ok(())
     }
 
-    fn others(&self, one: &Machine) -> Vec<Machine> {
+    pub(super) fn others(&self, one: &Machine) -> Vec<Machine> {
         self.cluster.machines().into_iter().filter(|machine| machine.id != one.id).collect()
     }
 

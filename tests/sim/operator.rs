@@ -1,0 +1,153 @@
+//! What an operator does with a stopped machine: a reset, or the restore of a backup. The product's
+//! own code decides what is written; only the backup's file format is left out.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use k3s_server::env::{Disk, Env};
+use k3s_server::etcd_file::database::Facts;
+use k3s_server::identity::{Identity, Phase};
+use k3s_server::import::convert::{self, Heir};
+use k3s_server::import::source::{ReadError, Source};
+use k3s_server::mvcc::{Change, DrainOn, Store, Written};
+use k3s_server::proto::mvccpb::event::EventType;
+use k3s_server::proto::node::Reset;
+use k3s_server::raft::{self, Member, reset};
+use k3s_server::restore::former::Former;
+use k3s_server::testkit::{FaultDisk, SeededEntropy};
+use k3s_server::types::{Revision, Term, Vote};
+use k3s_server::wal::{self, Beginning, Old, Wal};
+
+use crate::machine::{CLUSTER, DIR, LOG, Live, Machine, STORE, text};
+
+/// What a backup holds.
+#[derive(Clone)]
+pub(crate) struct Backup {
+    facts: Facts,
+    changes: Vec<Change>,
+    records: Vec<(String, Bytes)>,
+    members: Vec<Member>,
+    is_read: bool,
+}
+
+impl Backup {
+    /// Of a node that runs.
+    pub(crate) fn of(live: &Live) -> Result<Self, String> {
+        let view = live.node.store().read().map_err(text)?;
+        let (compacted, mut changes) = (view.compacted().get(), Vec::new());
+        let mut from = Revision::new(0);
+        while from <= view.revision() {
+            let (revisions, looked_at) = view.events(from, None, 1 << 20).map_err(text)?;
+            for one in revisions {
+                for (event, sub) in one.events.iter().zip(0..) {
+                    let kv = event.kv.clone().unwrap_or_default();
+                    let (create, version) = (kv.create_revision, kv.version);
+                    let written = Written { create, version, lease: 0, value: kv.value };
+                    let written = (event.r#type() == EventType::Put).then_some(written);
+                    changes.push(Change {
+                        revision: one.revision.get(),
+                        sub,
+                        key: kv.key,
+                        written,
+                    });
+                }
+            }
+            from = looked_at.next();
+        }
+        let facts = Facts {
+            revision: view.revision().get(),
+            compacted: (0 < compacted).then_some(compacted),
+            applied: view.applied().map(|applied| (applied.term, applied.index)),
+            ..Facts::default()
+        };
+        let (records, members) = (view.records("").map_err(text)?, live.node.status().members);
+        Ok(Self { facts, changes, records, members: members.to_vec(), is_read: false })
+    }
+}
+
+impl Source for Backup {
+    fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+        let was_read = std::mem::replace(&mut self.is_read, true);
+        Ok(if was_read { Vec::new() } else { self.changes.clone() })
+    }
+
+    fn rewind(&mut self) {
+        self.is_read = false;
+    }
+}
+
+fn env(machine: &Machine, disk: Arc<dyn Disk>) -> Env {
+    Env { disk, clock: Arc::new(machine.clock.clone()), entropy: Arc::new(SeededEntropy::new(1)) }
+}
+
+/// Opens the card of a machine that is switched off.
+async fn with_data<T>(
+    machine: &Machine,
+    act: impl AsyncFnOnce(&Store, &Wal) -> Result<T, String>,
+) -> Result<T, String> {
+    let env = env(machine, Arc::new(machine.card.mount()));
+    let store = Store::open(&env, &Path::new(DIR).join("state.redb"), &STORE).map_err(text)?;
+    let owner = wal::Identity { cluster: CLUSTER, node: machine.id };
+    let (log, _recovery, writer) =
+        Wal::open(&env, &Machine::log_dir(), owner, LOG).await.map_err(text)?;
+    raft::reconcile(&log, store.read().map_err(text)?.applied()).map_err(text)?;
+    let writing = tokio::spawn(writer.run());
+    let done = act(&store, &log).await;
+    log.close().await.map_err(text)?;
+    store.close().await.map_err(text)?;
+    writing.await.map_err(text)?;
+    done
+}
+
+/// `cluster-reset`
+pub(crate) async fn reset(machine: &Machine) -> Result<(), String> {
+    let member = machine.member();
+    let alone = async |store: &Store, log: &Wal| {
+        reset::only_member(log, store, &member).await.map(drop).map_err(text)
+    };
+    with_data(machine, alone).await
+}
+
+/// Restores a backup, also on an empty card. `restore` has the number of this restore, and says
+/// whether the others are to follow.
+pub(crate) async fn restore(
+    machine: &Machine,
+    backup: &Backup,
+    restore: Reset,
+) -> Result<(), String> {
+    let dir = Path::new(DIR);
+    let before = Identity::load(&env(machine, Arc::new(machine.card.mount())), dir);
+    let before = before.map_err(text)?;
+    let mut former = Former::default();
+    if before.is_some() {
+        let read =
+            async |store: &Store, log: &Wal| Former::of_data(&store.read().map_err(text)?, log);
+        (former, _) = with_data(machine, read).await?;
+    }
+    former.add_backup(&backup.members, &backup.records).map_err(text)?;
+    let member = machine.member();
+    let succession = former.succession(&member, restore);
+
+    let image = FaultDisk::with_dir(dir);
+    let env = env(machine, Arc::new(image.clone()));
+    let epoch = before.map_or(0, |identity| identity.epoch + 1);
+    let identity = Identity { cluster: CLUSTER, node: machine.id, epoch, phase: Phase::Founding };
+    let heir = Heir { identity, name: &member.name, succession: Some(&succession) };
+    let (state, source) = (dir.join("state.redb"), &mut backup.clone());
+    let converted = convert::convert(&env, &state, DrainOn::Task, source, &heir, &mut |_| {}).await;
+    let (applied, _summary) = converted.map_err(text)?;
+    let term = Term::new(applied.term.get() + 1);
+    let vote = Some(Vote { term, node: machine.id, committed: false });
+    let beginning = Beginning { after: Some(applied), vote, entries: Vec::new() };
+    let owner = wal::Identity { cluster: CLUSTER, node: machine.id };
+    let log_dir = Machine::log_dir();
+    wal::start_over(&env, &log_dir, owner, &LOG, &beginning, Old::Remove).await.map_err(text)?;
+    identity.store(&env, dir).await.map_err(text)?;
+    machine.roll_back(&image);
+    Ok(())
+}
