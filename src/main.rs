@@ -153,7 +153,7 @@ impl Programs for Assembly {
     }
 
     fn verify_backup(&self, config: &Config, backup: &Path) -> Result<String, Failure> {
-        server::verify_backup(config, backup)
+        client::block_on(k3s_server::restore::verify(config, &host::env(), backup))?
             .map_err(|error| failed(&error).remedied(error.remedy()))
     }
 

@@ -35,20 +35,9 @@ mod start;
 mod upkeep;
 mod wiring;
 
-use std::path::Path;
-
-use k3s_server_cluster::client;
-use k3s_server_settings::config::Config;
-
 pub use error::{Ended, RunError, refuse};
 pub use host::address::{
     of_default_route as address_of_default_route, of_host as addresses_of_host,
     of_interfaces as addresses_of_interfaces,
 };
 pub use process::run;
-
-/// Reads all of a backup, and says whether it can be restored with this configuration.
-pub fn verify_backup(config: &Config, backup: &Path) -> Result<String, RunError> {
-    let env = k3s_server_base::env::host::env();
-    client::block_on(start::restore::verify(config, &env, backup))?
-}

@@ -7,7 +7,6 @@
 
 pub(super) mod enter;
 pub(super) mod ready;
-pub(super) mod restore;
 pub(super) mod settle;
 
 mod early;
