@@ -1,11 +1,11 @@
 //! The package's life on a host: installed, upgraded, removed, purged. Its scripts are the real ones, its files the listed ones;
-//! only the program is the one that was built for this test.
+//! only the program is the one that was built for this test. The same for k3s-server-board, on a card from before that package.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::system::host::{Host, UNIT};
+use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::layout::{install, lay_out, root};
 use crate::system::story::CONFIG;
@@ -87,10 +87,83 @@ fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
     assert!(host.is_active() && is_enabled(host));
     assert_eq!(host.value("kept"), "1");
 
+    // Purged: a disk that is mounted among the data keeps its files.
+    let disk = "/var/lib/k3s-server/backups/usb";
+    host.shell(&format!("mkdir -p {disk}; mount -t tmpfs usb {disk}; echo mine >{disk}/file"));
+    host.run(&["dpkg", "--purge", "k3s-server"]);
+    assert_eq!(host.shell("find /var/lib/k3s-server -type f").trim(), format!("{disk}/file"));
+    host.run(&["umount", disk]);
+    dpkg(host, "-i", &second);
+
     // Purged: nothing stays.
     host.run(&["dpkg", "--purge", "k3s-server"]);
     host.shell("test ! -e /var/lib/k3s-server && test ! -e /etc/k3s");
     let left =
         host.shell("find /etc/systemd /var/lib/systemd -name '*k3s-server*' ! -path '*/timers/*'");
     assert_eq!(left.trim(), "");
+}
+
+/// What matters of a card that was flashed before the package existed. No package owns these files.
+const OLDER_CARD: &str = "
+    mkdir -p /boot/firmware /etc/systemd/system/sysinit.target.wants
+    echo 'root=LABEL=ROOT rw cgroup_enable=memory panic=10' >/boot/firmware/cmdline.txt
+    printf 'cluster-init: true\\nnode-name: pi-1\\n' >/boot/firmware/k3s-server.yaml
+    sha256sum </boot/firmware/k3s-server.yaml >/etc/k3s/.adopted
+    echo 'enable k3s-server.service' >/usr/lib/systemd/system-preset/10-k3s-server-image.preset
+    printf '[Match]\\nType=ether\\n[Network]\\nDHCP=yes\\n' >/etc/systemd/network/20-wired.network
+    printf '[Match]\\nName=eth0\\n[Link]\\nUnmanaged=yes\\n' >/etc/systemd/network/10-lab.network
+    echo old >/usr/libexec/k3s-server-adopt
+    ln -s /usr/lib/systemd/system/k3s-server-adopt.service /etc/systemd/system/sysinit.target.wants/
+    systemctl enable --now --quiet systemd-networkd k3s-server";
+/// Every setting of the host, but for the link that the older card had made.
+const SETTINGS: &str = "find /etc /boot ! -name k3s-server-adopt.service ! -name hosts | sort; \
+                        cat /etc/fstab /boot/firmware/cmdline.txt";
+
+/// Adds a veth to a bridge as flannel does. Whether networkd claims it.
+fn is_claimed(host: &Host, veth: &str) -> bool {
+    host.shell(&format!(
+        "ip link add cni0 type bridge 2>/dev/null || true
+         ip link add {veth} type veth peer name {veth}-pod; ip link set {veth} master cni0 up"
+    ));
+    let mut state = String::new();
+    until("networkd has looked at the veth", || {
+        state = host.shell(&format!("networkctl --no-legend list {veth}"));
+        state.contains("unmanaged") || state.contains("configur")
+    });
+    state.contains("configur")
+}
+
+#[test]
+fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
+    let Some(mut lab) = Lab::boot(1) else { return };
+    let host = &mut lab.hosts[0];
+    let out = tempfile::tempdir().unwrap();
+    let built = Command::new(root().join("packaging/board/build")).arg(out.path()).status();
+    assert!(built.unwrap().success());
+    let package = fs::read_dir(out.path()).unwrap().next().unwrap().unwrap().path();
+    host.write("/root/board.deb", &fs::read(package).unwrap());
+    // Edited on the board since it was adopted.
+    host.write(CONFIG, b"cluster-init: true\nnode-name: pi-1\n# mine\n");
+    host.shell(OLDER_CARD);
+    host.put("kept", "1");
+    assert!(is_claimed(host, "veth1"), "the fault of the older card");
+    let before = host.shell(SETTINGS);
+
+    // The lab lays k3s-server out without dpkg.
+    let install = "dpkg --force-depends --install /root/board.deb";
+    assert!(host.shell(install).contains("Reboot this board"));
+    host.shell(install);
+    assert!(!is_claimed(host, "veth2") && !is_claimed(host, "other3"));
+    host.shell("ip link show veth2 | grep -q 'master cni0'");
+    host.reboot();
+    host.run(&["systemctl", "is-active", "--quiet", UNIT]);
+    assert_eq!(host.value("kept"), "1");
+    host.shell("systemctl is-active k3s-server-adopt && systemctl is-active k3s-server-name");
+    host.shell("grep -q mine /etc/k3s/config.yaml; systemctl start k3s-server-report");
+    host.shell("grep -q '^server     active' /boot/firmware/k3s-server.status.txt");
+
+    host.run(&["dpkg", "--remove", "k3s-server-board"]);
+    assert_eq!(host.shell(SETTINGS), before);
+    host.shell("test ! -L /etc/systemd/system/sysinit.target.wants/k3s-server-adopt.service");
+    assert_eq!(host.value("kept"), "1");
 }
