@@ -132,8 +132,11 @@ impl Board {
         let cmdline = self.file("cmdline.txt");
         let own: Vec<_> =
             cmdline.split_whitespace().filter(|word| !word.starts_with("console=")).collect();
+        // `norandmaps`: qemu translates a program again for each address at which it is loaded.
         let cmdline = format!(
-            "console={console} loglevel=4 net.ifnames=0 systemd.journald.forward_to_console=1 systemd.show_status=0 \
+            "console={console} norandmaps mitigations=off cryptomgr.notests systemd.mask=ldconfig.service \
+             systemd.mask=systemd-journal-catalog-update.service systemd.getty_auto=0 \
+             loglevel=4 net.ifnames=0 systemd.journald.forward_to_console=1 systemd.show_status=0 \
              systemd.default_device_timeout_sec=900 systemd.default_timeout_start_sec=900 {}",
             own.join(" ")
         );
@@ -145,7 +148,10 @@ impl Board {
             mac(self.number),
             self.number
         );
-        let mut command = within(self.network, qemu);
+        // Linux shares the processors by session. Two boards in one starve each other on a busy
+        // machine, until their services time out.
+        let mut command = within(self.network, "setsid");
+        command.arg(qemu);
         command.args(devices.split_whitespace()).args(["-append", &cmdline]);
         command.arg("-kernel").arg(self.dir.join("kernel"));
         command.arg("-initrd").arg(self.dir.join("initramfs"));
