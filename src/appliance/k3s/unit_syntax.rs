@@ -27,7 +27,8 @@ pub(super) fn service_section(text: &str) -> Vec<(String, String)> {
 /// A backslash joins a line to the next one, across comments but not across an empty line.
 fn joined_lines(text: &str) -> Vec<String> {
     let mut lines = vec![String::new()];
-    let all = text.trim_start_matches('\u{feff}').lines();
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let all = text.split(['\n', '\r']);
     for line in all.filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         let backslashes = line.chars().rev().take_while(|c| *c == '\\').count();
         let mut joined = lines.pop().unwrap_or_default() + line;
@@ -203,7 +204,7 @@ mod tests {
     #[test]
     fn lines_are_joined_across_comments_and_end_at_an_empty_one() {
         let text = "\u{feff}[Unit]\nExecStart=no\n[Service]\r\nExecStart = k3s \\\r\n # --off \\\n\
-                    \t'a' \\\n\nUser=root\n;Group=x\nEnvironment=A=\\\\\nType=notify";
+                    \t'a' \\\n\nUser=root\r;Group=x\nEnvironment=A=\\\\\nType=notify";
         let found = service_section(text);
         let found: Vec<_> = found.iter().map(|(name, value)| (&**name, &**value)).collect();
         assert_eq!(

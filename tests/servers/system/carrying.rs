@@ -77,8 +77,11 @@ fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
     });
     handed_over(host);
 
-    let flags = host.run(&["k3s-server", "flags", "show"]);
-    assert!(flags.contains("10.52.0.0/16") && flags.contains("servicelb,traefik"), "{flags}");
+    let flags = host.run(&["k3s-server", "flags", "show", "-o", "yaml"]);
+    assert!(
+        flags.contains("10.52.0.0/16") && flags.contains("disable: [servicelb, traefik]"),
+        "{flags}"
+    );
     let told = host.shell("cat /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml");
     for line in ["cluster-cidr: []", "disable: [\"servicelb\"]", "/srv/ssd/k3s/server/token"] {
         assert!(told.contains(line), "{line}: {told}");
