@@ -20,8 +20,9 @@ use k3s_server_appliance::dbus::units::{self, UnitState};
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::k3s::units::WORKER;
 use k3s_server_appliance::k3s::worker::is_worker;
+use k3s_server_appliance::supply::{self, Supply};
 use k3s_server_base::env::host;
-use k3s_server_base::hardware::{self, Board, Card, Mount, Weight};
+use k3s_server_base::hardware::{self, Board, Card, Mount, THROTTLING_CELSIUS, Weight};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
 use k3s_server_base::systemd::phase::{DIRECTORY, Report};
@@ -31,8 +32,7 @@ use k3s_server_cluster::client::{self, Connection, ConnectionError};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
-const NO_K3S: &str =
-    "none on this board; `curl -sfL https://get.k3s.io | sh -` installs and starts it";
+const NO_K3S: &str = "none on this board; `k3s-server k3s install` installs and starts it";
 
 /// Everything that is shown.
 struct Page {
@@ -50,6 +50,8 @@ struct Page {
     synchronized: Option<bool>,
     disk: Disk,
     board: Board,
+    celsius: Option<f64>,
+    supply: Option<Supply>,
     free_bytes: Option<u64>,
 }
 
@@ -152,6 +154,8 @@ impl Page {
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
             board: hardware::look(Path::new("/"), directory),
+            celsius: hardware::temperature(Path::new("/")),
+            supply: Supply::read(Path::new("/"), Path::new(DIRECTORY)),
             free_bytes: host::env().disk.free_bytes(directory).ok(),
         }
     }
@@ -246,6 +250,16 @@ impl Page {
         if let Some(model) = &self.board.model {
             line(&mut text, "board", model);
         }
+        if let Some(celsius) = self.celsius {
+            let hot = if THROTTLING_CELSIUS <= celsius { ", TOO HOT for full speed" } else { "" };
+            line(&mut text, "temperature", &format!("{celsius:.0} °C{hot}"));
+        }
+        if let Some(supply) = &self.supply {
+            line(&mut text, "supply", &supply.sentence());
+            if supply.is_weak() {
+                line(&mut text, "fix", supply::REMEDY);
+            }
+        }
         if let Some(card) = &self.board.card {
             line(&mut text, "card", &describe(card));
         }
@@ -309,6 +323,8 @@ impl Page {
                 "starts": self.disk.known().map(|identity| identity.epoch),
             },
             "board": self.board.model,
+            "temperature_celsius": self.celsius,
+            "supply": self.supply.map(supply_json),
             "card": card,
             "mount": mount,
             "clock_synchronized": self.synchronized,
@@ -506,6 +522,14 @@ fn server_json(status: &ServerStatus) -> Json {
     })
 }
 
+fn supply_json(supply: Supply) -> Json {
+    json!({
+        "under_voltage_now": supply.is_low,
+        "under_voltage_count": supply.dips.map(|dips| dips.count),
+        "under_voltage_last": supply.dips.and_then(|dips| dips.last),
+    })
+}
+
 fn describe(card: &Card) -> String {
     let name = card.name.as_deref().unwrap_or("unnamed");
     let mut text = format!("{name}, {}", card.medium.words());
@@ -668,6 +692,8 @@ mod tests {
             synchronized: Some(true),
             disk: Disk { directory: "/var/lib/k3s-server".to_owned(), identity: Ok(None) },
             board: board(),
+            celsius: None,
+            supply: None,
             free_bytes: Some(20 << 30),
         }
     }

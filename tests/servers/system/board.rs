@@ -43,6 +43,12 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
         host.shell(&format!("echo 0 >{ALARM}"));
         until("its end is seen", || dips(host)["lasting"] == false);
     }
+    let page = host.run(&["k3s-server", "status"]);
+    assert!(page.contains("temperature 61 °C") && page.contains("UNDER-VOLTAGE 2 times"), "{page}");
+    let json: Json =
+        serde_json::from_str(&host.run(&["k3s-server", "status", "-o", "json"])).unwrap();
+    assert_eq!(json["supply"]["under_voltage_count"], 2);
+    assert_eq!(json["temperature_celsius"], 61.3);
     let (code, report) = host.command(&["k3s-server", "doctor", "--seconds", "1"]);
     assert!(code == 1 && report.contains("FAILED   supply"), "{report}");
     assert!(report.contains("UNDER-VOLTAGE 2 times") && report.contains("61 °C"), "{report}");
@@ -54,10 +60,7 @@ fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("{TOKEN}server: a-long-random-text\n"));
     let state = || host.shell("ip -br link; ip netns; find /var/lib /tmp /root /etc | sort");
-    // Its first start makes directories.
-    host.run(&["timedatectl"]);
-    let own = |text: String| text.lines().filter(|line| !line.contains("systemd-private")).count();
-    let before = own(state());
+    let before = state();
     let verdict = |line: &str, test: &str| {
         let line = format!("{line} k3s-server doctor --seconds 1 -o json");
         let (_, said) = host.command(&["sh", "-c", &line]);
@@ -75,7 +78,7 @@ fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
     let (network, fsync, settings) = verdict("", "pod network");
     assert_eq!((network, settings), ("ok".into(), Some("warning".into())));
     assert!(fsync == "ok" || fsync == "warning", "{fsync}");
-    assert_eq!(own(state()), before);
+    assert_eq!(state(), before);
 
     let (network, fsync, _) = verdict("setpriv --reuid=65534", "pod network");
     assert_eq!((network, fsync), ("untested".into(), "untested".into()));

@@ -150,6 +150,11 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
     assert_eq!(host.shell("ls -A /usr/local/bin"), "ctr\nk3s\nkubectl\n");
     assert_eq!(property(host, K3S, "ActiveState"), "active");
 
+    host.shell("mv /usr/local/bin/k3s /root/moved");
+    let page = host.run(&["k3s-server", "status"]);
+    assert!(page.contains("none on this board; `k3s-server k3s install`"), "{page}");
+    assert!(install(host, &["--file", "/root/moved"]).contains("K3s runs"));
+
     let first = property(host, K3S, "MainPID");
     assert!(install(host, &["--file", "/root/now"]).contains("is installed already"));
     let said = refused(host, &["--file", "/root/old"]);
