@@ -246,11 +246,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
                 Arg::new("shell").required(true).value_name("SHELL").value_parser(["bash", "zsh", "fish"]),
             ),
         ])
-        .subcommands(k3s::parsers())
-        .mut_subcommand("k3s", |group| {
-            let about = "Install K3s, let k3s-server configure it, or give it its own configuration back";
-            group.about(about).subcommand(k3s_install::parser())
-        });
+        .subcommands(k3s::parsers());
     match width {
         Some(width) => parser.term_width(width),
         None => parser,

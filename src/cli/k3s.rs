@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{given, with_keys};
-use super::{Exit, Failure, World};
+use super::{Exit, Failure, World, k3s_install};
 use crate::server;
 use k3s_server_appliance::import::Request;
 use k3s_server_appliance::k3s::effective::Effective;
@@ -48,9 +48,6 @@ pub enum Action {
     },
 }
 
-/// The runtime directory of the unit that runs [`Action::Prepare`].
-const RUNTIME_DIRECTORY: &str = "/run/k3s-server-handover";
-
 /// How often the node is looked for, and the pause in between.
 const ROLE_TRIES: u32 = 50;
 const ROLE_PAUSE: Duration = Duration::from_secs(5);
@@ -76,7 +73,7 @@ pub fn parsers() -> [clap::Command; 2] {
             .about("Print a kubeconfig for your PC: with it, kubectl administers the cluster")
             .arg(host),
         clap::Command::new("k3s")
-            .about("Let k3s-server configure the K3s of this board, or give K3s its own configuration back")
+            .about("Install K3s, let k3s-server configure it, or give it its own configuration back")
             .subcommand_required(true)
             .disable_help_subcommand(true)
             .subcommand(
@@ -92,6 +89,7 @@ pub fn parsers() -> [clap::Command; 2] {
                 with_keys(clap::Command::new("release"), false)
                     .about("Give K3s its own configuration files back"),
             )
+            .subcommand(k3s_install::parser())
             .subcommand(prepare)
             .subcommand(show_role),
     ]
@@ -229,7 +227,7 @@ fn prepare(
     let runs = &|| units::runs(units::SERVER);
     let store = &connection;
     let directory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let directory = directory.unwrap_or_else(|| RUNTIME_DIRECTORY.into());
+    let directory = directory.unwrap_or_else(|| units::HANDOVER_DIRECTORY.into());
     let failed = |error: io::Error| Failure::failed(format!("{}: {error}", directory.display()));
     if start && !places.is_handed_over() {
         units::start_next(&directory).map_err(failed)?;

@@ -27,7 +27,7 @@ pub(super) fn prepare(
     if let Some(found) = &found {
         writeln!(out, "{found}")?;
         if start && mdns::has_moved(found, &Places::default()) {
-            units::stop(units::WORKER, Path::new(mdns::HANDOVER_DIRECTORY)).map_err(failed)?;
+            units::stop(units::WORKER, Path::new(units::HANDOVER_DIRECTORY)).map_err(failed)?;
         }
     }
     block_on(mdns::remember(&host::env(), config, found.as_ref()))?.map_err(failed)?;

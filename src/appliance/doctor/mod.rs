@@ -23,10 +23,8 @@ use jiff::Timestamp;
 use k3s_server_base::env::Env;
 use k3s_server_base::hardware::{self, Board, Card};
 use k3s_server_base::systemd::phase;
-use k3s_server_cluster::client::block_on;
 
 pub use self::finding::{Finding, Verdict, summary};
-use crate::dbus::{self, timedate};
 use crate::k3s::program;
 
 /// Longest time for the card's test, and for the load.
@@ -116,16 +114,17 @@ fn storage(board: &Board) -> String {
 fn clock(env: &Env) -> Finding {
     let now = Timestamp::try_from(env.clock.wall()).unwrap_or_default();
     let now = now.strftime("%Y-%m-%d %H:%M UTC");
-    let asked = block_on(async { timedate::is_synchronized(&dbus::connect().await?).await });
-    match asked.ok().flatten() {
+    match env.clock.is_synchronized() {
         Some(true) => Finding::new("clock", Verdict::Ok, format!("{now}, from a time server")),
         Some(false) => {
             Finding::new("clock", Verdict::Warning, format!("{now}, from no time server"))
                 .fix("run `timedatectl set-ntp true`, and let the board reach a time server")
         }
-        None => {
-            Finding::new("clock", Verdict::Untested, format!("{now}; timedated does not answer"))
-        }
+        None => Finding::new(
+            "clock",
+            Verdict::Untested,
+            format!("{now}; the kernel does not tell its source"),
+        ),
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) enum CopyError {
 }
 
 impl Place<'_> {
-    /// Where a new program waits: on the same file system, and under a name that no shell completes.
+    /// Where a new program waits: on the same file system, under a name that no shell completes.
     pub(super) fn staged(&self) -> PathBuf {
         self.program.with_file_name(".k3s.new")
     }

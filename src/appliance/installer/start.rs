@@ -3,14 +3,12 @@
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use k3s_server_base::env::Clock;
 
 use crate::dbus::units::OWN;
-use crate::k3s::units::{self, SERVER, WORKER};
-use crate::k3s::worker::mdns::HANDOVER_DIRECTORY;
+use crate::k3s::units::{self, HANDOVER_DIRECTORY, SERVER, WORKER, property, systemctl};
 
 /// The unit that configures and starts K3s.
 const HANDOVER: &str = "k3s-server-handover.service";
@@ -44,7 +42,7 @@ pub fn begin(restart: bool) -> io::Result<()> {
     }
     fs::create_dir_all(HANDOVER_DIRECTORY)?;
     units::start_next(Path::new(HANDOVER_DIRECTORY))?;
-    systemctl(&start).map(drop)
+    systemctl(&start)
 }
 
 /// Waits for what [`begin`] has begun.
@@ -69,14 +67,5 @@ pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<Start> {
 }
 
 fn is(unit: &str, state: &str) -> io::Result<bool> {
-    Ok(systemctl(&["show", "--value", "--property=ActiveState", unit])?.trim() == state)
-}
-
-fn systemctl(arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new("systemctl").args(arguments).output()?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("systemctl {}: {}", arguments.join(" "), said.trim())))
+    Ok(property("ActiveState", unit)? == state)
 }

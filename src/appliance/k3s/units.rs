@@ -7,6 +7,9 @@ use std::time::Duration;
 /// The unit of the store. That of K3s wants it: whatever starts K3s starts the store.
 pub(crate) const STORE: &str = "k3s-server.service";
 
+/// The runtime directory of `k3s-server-handover.service`, which calls [`start`].
+pub const HANDOVER_DIRECTORY: &str = "/run/k3s-server-handover";
+
 /// Units that run K3s, ours or its installer's.
 pub const SERVER: &str = "k3s.service";
 /// The same for a worker.

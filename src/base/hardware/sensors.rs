@@ -1,4 +1,4 @@
-//! The processor's temperature and the power supply's under-voltage alarm, where the kernel has them.
+//! The processor's temperature and the supply's under-voltage alarm, where the kernel has them.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -25,10 +25,8 @@ use k3s_server_cluster::peers::names;
 use k3s_server_settings::config::{Config, ServerUrl};
 use tokio::net::TcpStream;
 
+use crate::k3s::units::HANDOVER_DIRECTORY;
 use crate::k3s::{Places, settings};
-
-/// The runtime directory of `k3s-server-handover.service`.
-pub const HANDOVER_DIRECTORY: &str = "/run/k3s-server-handover";
 
 /// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
 const FILE: &str = "server-address";
