@@ -1,6 +1,6 @@
 //! `etcd-snapshot`: makes, lists and removes backups, and says so in K3s' words.
 //!
-//! A backup is made on the server that is asked. The others may have some, too, so lists and
+//! A backup is made on the server that is asked, or on another one if that has no room. Lists and
 //! removals go to all members.
 
 use std::io::{self, Write};
@@ -34,6 +34,10 @@ pub struct Order {
     pub task: Task,
     /// What the command knows of S3.
     pub s3: S3Texts,
+    /// The part of it that is from flags.
+    pub s3_flags: S3Texts,
+    /// Flags that K3s' command takes, and that change nothing here.
+    pub needless: Vec<&'static str>,
 }
 
 /// See [`Order`].
@@ -63,8 +67,9 @@ impl Order {
     /// For the server that is asked first: it looks after S3, too.
     fn first_request(&self) -> BackupsRequest {
         let own = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
-        let s3 = self.s3.pairs().map(own).collect();
-        BackupsRequest { s3, with_s3: true, ..self.request() }
+        let s3 = self.s3.under(&self.s3_flags).pairs().map(own).collect();
+        let s3_flags = self.s3_flags.pairs().map(|(name, _)| name.to_owned()).collect();
+        BackupsRequest { s3, s3_flags, with_s3: true, ..self.request() }
     }
 
     fn request(&self) -> BackupsRequest {
@@ -88,6 +93,9 @@ pub(super) async fn run(
     format: Format,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
+    for flag in &order.needless {
+        writeln!(io::stderr(), "warning: --{flag} has no effect on this command")?;
+    }
     match &order.task {
         Task::Save { .. } => {
             let mut server = AdminClient::new(connection.open_for(SAVE_TIMEOUT).await?);
@@ -128,7 +136,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// What all members answer, and what S3 does not.
+/// What all members answer, and what they have not done.
 struct Found {
     files: Vec<BackupFile>,
     trouble: String,
@@ -142,7 +150,7 @@ fn done(trouble: String) -> Result<(), AdminError> {
 async fn everywhere(connection: &Connection, order: &Order) -> Result<Found, AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
     let asked = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
-    let BackupsReply { mut files, trouble, .. } = asked.into_inner();
+    let BackupsReply { mut files, mut trouble, .. } = asked.into_inner();
     let request = pb::MemberListRequest { linearizable: false };
     let list = ClusterClient::new(channel).member_list(request).await?.into_inner();
     let own = list.header.map_or(0, |header| header.member_id);
@@ -150,21 +158,28 @@ async fn everywhere(connection: &Connection, order: &Order) -> Result<Found, Adm
     let answers = others.iter().map(|member| async {
         let channel = connection.to(&member.client_ur_ls).open().await?;
         let reply = AdminClient::new(channel).backups(order.request()).await?;
-        Ok::<_, AdminError>(reply.into_inner().files)
+        Ok::<_, AdminError>(reply.into_inner())
     });
     for (member, answer) in others.iter().zip(join_all(answers).await) {
         match answer {
-            Ok(theirs) => files.extend(theirs.into_iter().map(|file| BackupFile {
-                location: file.location.replacen("file://", &format!("file://{}", member.name), 1),
-                ..file
-            })),
+            Ok(theirs) => {
+                let host = format!("file://{}", member.name);
+                let located = |file: BackupFile| BackupFile {
+                    location: file.location.replacen("file://", &host, 1),
+                    ..file
+                };
+                files.extend(theirs.files.into_iter().map(located));
+                trouble.extend(
+                    theirs.trouble.lines().map(|line| format!("\n{}: {line}", member.name)),
+                );
+            }
             Err(error) => {
                 let why = error.to_string().replace('\n', " ");
                 writeln!(io::stderr(), "{} does not say what it has: {why}", member.name)?;
             }
         }
     }
-    Ok(Found { files, trouble })
+    Ok(Found { files, trouble: trouble.trim_start().to_owned() })
 }
 
 fn print(files: &[BackupFile], format: Format, out: &mut dyn Write) -> io::Result<()> {

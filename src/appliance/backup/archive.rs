@@ -1,6 +1,6 @@
 //! Packs one file as a zip archive while it is being made, as K3s does with its backups.
 //!
-//! Bytes go in and bytes come out. Nobody seeks back: the sizes stand behind the data.
+//! Bytes go in and bytes come out. The writer never seeks back: the sizes stand behind the data.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,35 +33,36 @@ impl Write for Ready {
 }
 
 /// An archive that is being written.
-pub struct Archive {
+pub(super) struct Archive {
     writer: ZipWriter<StreamWriter<Ready>>,
     ready: Ready,
 }
 
 impl Archive {
     /// Begins an archive with a file of this name.
-    pub fn new(name: &str) -> io::Result<Self> {
+    pub(super) fn new(name: &str, comment: &str) -> io::Result<Self> {
         let ready = Ready::default();
         let mut writer = ZipWriter::new_stream(ready.clone());
         let options = SimpleFileOptions::default()
             .compression_method(CompressionMethod::Deflated)
             .unix_permissions(MODE);
+        writer.set_comment(comment)?;
         writer.start_file(name, options)?;
         Ok(Self { writer, ready })
     }
 
     /// Packs more of the file.
-    pub fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(bytes)
     }
 
     /// Takes what is ready.
-    pub fn take(&self) -> Vec<u8> {
+    pub(super) fn take(&self) -> Vec<u8> {
         self.ready.take()
     }
 
     /// The rest. An archive of this kind holds less than 4 GiB.
-    pub fn finish(self) -> io::Result<Vec<u8>> {
+    pub(super) fn finish(self) -> io::Result<Vec<u8>> {
         self.writer.finish()?;
         Ok(self.ready.take())
     }
@@ -75,7 +76,7 @@ mod tests {
 
     #[test]
     fn other_programs_unpack_it() {
-        let mut archive = Archive::new("etcd-snapshot-pi-1-1800000000").unwrap();
+        let mut archive = Archive::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
         let data: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         let mut file = Vec::new();
         for piece in data.chunks(70_000) {
@@ -89,7 +90,7 @@ mod tests {
         std::fs::write(&path, file).unwrap();
         let script = "import sys, zipfile\n\
             archive = zipfile.ZipFile(sys.argv[1])\n\
-            assert archive.testzip() is None\n\
+            assert archive.testzip() is None and archive.comment == b'a comment'\n\
             [info] = archive.infolist()\n\
             assert info.filename == 'etcd-snapshot-pi-1-1800000000', info\n\
             open(sys.argv[1] + '.out', 'wb').write(archive.read(info))";

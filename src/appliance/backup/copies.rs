@@ -1,68 +1,84 @@
-//! Decides which backups of the others this server copies: a backup on the card that dies is none.
+//! Decides which backups of the others this server copies, so that each outlives a card.
 //!
-//! A backup that only one server has is copied by the next one, in the order of their ids. All
-//! servers decide by the same lists, so nobody has to be told; if two lists differ for a moment,
-//! there is a copy too many.
+//! A backup that only one server has is copied by the next one with room, in the order of their
+//! ids. If that one does not, whatever keeps it, the turn passes to the one after it. All servers
+//! decide by the same lists; if two lists differ for a moment, there is a copy too many.
 //!
 //! # Invariants
 //!
 //! - Copies take no more room than `backup-copies` says: the oldest go first.
-//! - What this server has made itself is no copy, and is not touched here.
+//! - Only a copy goes for that, and only while the server that made it shows the original. A
+//!   copy without one may be all that is left of a backup, and does not count.
 
-use std::collections::BTreeSet;
-
-use super::service::Inventory;
-use crate::backup::retention;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::NodeId;
+
+use super::ledger::COPIES_MAX;
+use super::retention;
+
+/// What a server has.
+#[derive(Clone, Debug)]
+pub(super) struct Inventory {
+    pub(super) server: NodeId,
+    pub(super) files: Vec<BackupFile>,
+    /// The largest copy that it takes now; an older release does not say.
+    pub(super) room: Option<u64>,
+}
 
 /// What to do about copies.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan<'a> {
-    /// To be fetched, and who has it.
+    /// To be fetched, and the server that has it.
     pub(super) fetch: Vec<(NodeId, &'a BackupFile)>,
-    /// To be removed here.
-    pub(super) remove: Vec<&'a str>,
+    /// To be deleted here.
+    pub(super) delete: Vec<&'a BackupFile>,
 }
 
-/// `own` is this server, called `name`; `members` are the names of all; `shelves` are those of all
-/// servers that answer.
-pub(super) fn plan<'a>(
+/// The cluster's backups that one server alone has.
+pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFile)> {
+    let holders = |name: &str| {
+        all.iter().filter(|one| one.files.iter().any(|file| file.name == name)).count()
+    };
+    let files = all.iter().flat_map(|one| one.files.iter().map(|file| (one.server, file)));
+    files.filter(move |(_, file)| file.ours != Some(false) && holders(&file.name) == 1)
+}
+
+/// How many servers may copy this file before `own`. `None`: `own` does not.
+fn turn(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -> Option<usize> {
+    let able = all.iter().filter(|one| one.room.is_none_or(|room| file.bytes <= room));
+    let mut ring: Vec<NodeId> = able.map(|one| one.server).filter(|id| *id != holder).collect();
+    ring.sort_by_key(|id| (*id < holder, *id));
+    ring.iter().position(|id| *id == own)
+}
+
+/// `all` are the servers that answer, with `own`. `room` is `backup-copies`. `missed` says how
+/// many turns have passed since a backup was first seen without a copy.
+pub(super) fn plan(
     own: NodeId,
-    name: &str,
-    members: &BTreeSet<String>,
-    shelves: &'a [Inventory],
+    all: &[Inventory],
     room: u64,
-) -> Plan<'a> {
-    let servers: BTreeSet<NodeId> = shelves.iter().map(|inventory| inventory.server).collect();
-    let holders = |file: &BackupFile| {
-        let has =
-            |inventory: &&Inventory| inventory.files.iter().any(|other| other.name == file.name);
-        shelves.iter().filter(has).count()
+    missed: impl Fn(&str) -> usize,
+) -> Plan<'_> {
+    let of = |here: bool| all.iter().filter(move |one| (one.server == own) == here);
+    let has_original = |copy: &BackupFile| {
+        let mut files = of(false).flat_map(|one| &one.files);
+        files.any(|file| file.original && file.name == copy.name && file.bytes == copy.bytes)
     };
-    // The one after the last is the first.
-    let next = |holder: NodeId| {
-        let later = servers.range(holder..).nth(1);
-        later.or_else(|| servers.first()).copied()
-    };
-    let mut copies: Vec<(NodeId, &BackupFile)> = Vec::new();
-    for inventory in shelves {
-        let is_ours = |file: &&BackupFile| {
-            if inventory.server == own {
-                retention::maker(&file.name, members) != Some(name)
-            } else {
-                holders(file) == 1 && next(inventory.server) == Some(own)
-            }
-        };
-        copies.extend(inventory.files.iter().filter(is_ours).map(|file| (inventory.server, file)));
-    }
-    copies.sort_by(|(_, a), (_, b)| (b.made, &b.name).cmp(&(a.made, &a.name)));
-    let (mut plan, mut used) = (Plan::default(), 0_u64);
-    for (server, file) in copies {
-        used = used.saturating_add(file.bytes);
-        match (used <= room, server == own) {
-            (true, false) => plan.fetch.push((server, file)),
-            (false, true) => plan.remove.push(&file.name),
+    let kept = of(true).flat_map(|one| &one.files).filter(|file| file.copy && has_original(file));
+    let wanted = lone(all).filter(|(holder, file)| {
+        turn(own, *holder, file, all).is_some_and(|turn| turn <= missed(&file.name))
+    });
+    let mut copies: Vec<_> = kept.map(|file| (own, file)).chain(wanted).collect();
+    copies.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
+    let (mut plan, mut left, mut count) = (Plan::default(), room, 0);
+    for (holder, file) in copies {
+        let fits = file.bytes <= left && count < COPIES_MAX;
+        if fits {
+            (left, count) = (left - file.bytes, count + 1);
+        }
+        match (fits, holder == own) {
+            (true, false) => plan.fetch.push((holder, file)),
+            (false, true) => plan.delete.push(file),
             (true, true) | (false, false) => {}
         }
     }
@@ -73,49 +89,61 @@ pub(super) fn plan<'a>(
 mod tests {
     use super::*;
 
-    fn inventory(server: u64, files: &[(&str, u64, i64)]) -> Inventory {
-        let file = |(name, bytes, made): &(&str, u64, i64)| BackupFile {
-            name: (*name).to_owned(),
-            bytes: *bytes,
-            made: *made,
-            ..BackupFile::default()
+    /// Files of 6 bytes, named by their serial. `c` marks a copy, `f` a foreign file, `s` what
+    /// another server has put into a shared directory.
+    fn inventory(server: u64, files: &str) -> Inventory {
+        let file = |word: &str| {
+            let name = word.trim_end_matches(['c', 'f', 's']);
+            BackupFile {
+                name: name.to_owned(),
+                bytes: 6,
+                serial: name.parse().unwrap(),
+                ours: Some(!word.ends_with('f')),
+                copy: word.ends_with('c'),
+                original: word == name,
+                ..BackupFile::default()
+            }
         };
-        Inventory { server: NodeId::new(server), files: files.iter().map(file).collect() }
+        let files = files.split_whitespace().map(file).collect();
+        Inventory { server: NodeId::new(server), files, room: Some(100) }
     }
 
-    fn names(own: u64, name: &str, shelves: &[Inventory], room: u64) -> (Vec<String>, Vec<String>) {
-        let members = ["a", "b", "c", "my-b"].map(str::to_owned).into();
-        let plan = plan(NodeId::new(own), name, &members, shelves, room);
-        let fetch = plan.fetch.iter().map(|(_, file)| file.name.clone()).collect();
-        (fetch, plan.remove.iter().map(|name| (*name).to_owned()).collect())
+    /// `+` is fetched, `-` is deleted.
+    fn steps(own: u64, all: &[Inventory], room: u64, missed: usize) -> String {
+        let plan = plan(NodeId::new(own), all, room, |_| missed);
+        let fetch = plan.fetch.iter().map(|(_, file)| format!("+{}", file.name));
+        fetch.chain(plan.delete.iter().map(|file| format!("-{}", file.name))).collect()
     }
 
     #[test]
     fn the_next_server_copies_what_only_one_has() {
-        let all = [
-            inventory(1, &[("s-a-10", 5, 10), ("s-a-20", 5, 20)]),
-            inventory(2, &[("s-a-10", 5, 10)]),
-            inventory(3, &[("s-c-30", 5, 30)]),
-        ];
-        assert_eq!(names(2, "b", &all, 100).0, ["s-a-20"]);
-        assert_eq!(names(3, "c", &all, 100).0, [""; 0]);
-        assert_eq!(names(1, "a", &all, 100).0, ["s-c-30"], "the last one's next is the first");
-        assert_eq!(names(1, "a", &all[..1], 100), (vec![], vec![]), "alone");
+        let all = [inventory(1, "10 20 25f"), inventory(2, "10c"), inventory(3, "30")];
+        assert_eq!([1, 2, 3].map(|own| steps(own, &all, 100, 0)), ["+30", "+20", ""]);
+        assert_eq!(steps(1, &all[..1], 100, 9), "", "alone");
+    }
+
+    #[test]
+    fn the_turn_passes_a_server_without_room_at_once_and_an_idle_one_later() {
+        let mut all = [inventory(1, ""), inventory(2, "10"), inventory(3, "")];
+        assert_eq!([0, 1].map(|missed| steps(1, &all, 100, missed)), ["", "+10"]);
+        all[2].room = Some(5);
+        assert_eq!([1, 3].map(|own| steps(own, &all, 100, 0)), ["+10", ""]);
     }
 
     #[test]
     fn copies_stay_within_their_room_and_the_oldest_give_way() {
-        let all = [
-            inventory(1, &[("s-a-40", 6, 40), ("s-a-50", 6, 50)]),
-            inventory(2, &[("s-a-10", 6, 10), ("s-a-30", 6, 30), ("s-b-5", 60, 5)]),
-        ];
-        let (fetch, remove) = names(2, "b", &all, 18);
-        assert_eq!(
-            (fetch, remove),
-            (vec!["s-a-50".into(), "s-a-40".into()], vec!["s-a-10".into()])
-        );
-        assert_eq!(names(2, "b", &all, 0).0, [""; 0]);
-        let copy_of_a_longer_name = [inventory(2, &[("s-my-b-10", 6, 10), ("s-b-5", 6, 5)])];
-        assert_eq!(names(2, "b", &copy_of_a_longer_name, 0).1, ["s-my-b-10"]);
+        let mut all = [inventory(1, "10 30 40 50"), inventory(2, "10c 30c 5")];
+        assert_eq!(steps(2, &all, 18, 0), "+50+40-10");
+        assert_eq!(steps(2, &all, 0, 0), "-30-10");
+        all[0].files[3].bytes = 19;
+        assert_eq!(steps(2, &all, 18, 0), "+40", "one that never fits pushes no other out");
+    }
+
+    #[test]
+    fn only_a_copy_whose_original_is_in_sight_gives_way() {
+        let shared = [inventory(1, "10 20 30f"), inventory(2, "10s 20s 30f")];
+        assert_eq!(steps(2, &shared, 0, 9), "");
+        let original_is_lost = [inventory(2, "10c 20c"), inventory(3, "10c 20s")];
+        assert_eq!([2, 3].map(|own| steps(own, &original_is_lost, 0, 9)), ["", ""]);
     }
 }

@@ -1,26 +1,43 @@
-//! Backups of a running server: made on a schedule or on request, listed, copied, removed.
+//! Backups of a running server: made on a schedule or on request, listed, copied, deleted.
 //!
-//! One server of the cluster makes the scheduled ones: the leader, whose card is the one that a
-//! quorum can do without. Another one that leads at the next time goes on from what they all
-//! have. Nothing about backups is replicated: their names say everything ([`retention`]).
+//! The leader makes the scheduled ones, because a quorum can do without its card. Nothing about
+//! backups is replicated: each file says which cluster has made it, and in which order.
+//!
+//! # Invariants
+//!
+//! - A file is deleted only if it has this cluster's id in it, or if this server has noted it as
+//!   a copy of its own making. The journal has a line for each, with the reason.
+//! - No file and no object is overwritten.
 //!
 //! # Shape
 //!
-//! [`BackupService`] does what it is asked for; `schedule` decides when a backup is due and which
-//! server makes it, `copies` which one copies it. [`source`] lays the store out as etcd's file,
-//! `write` brings it to the card, packed by [`archive`], and `upload` to [`s3`].
+//! | | decides | does |
+//! |---|---|---|
+//! | what a file is | `name`, `catalog` | `directory`, `ledger` |
+//! | making one | `retention` | `service`, [`source`], `write`, `archive` |
+//! | on other servers | `copies` | `peers` |
+//! | in S3 | `retention` | `upload`, [`s3`] |
+//!
+//! `schedule` and `requests` call these: by the clock, and for `etcd-snapshot`.
 
-pub mod archive;
-pub mod retention;
 pub mod s3;
 pub mod source;
 
+mod archive;
+mod catalog;
 mod copies;
+mod directory;
+mod ledger;
+mod name;
+mod peers;
+mod requests;
+mod retention;
 mod schedule;
 mod service;
 mod upload;
 mod write;
 
+pub use directory::directory;
 pub use schedule::run;
-pub use service::{BackupService, directory};
+pub use service::BackupService;
 pub use upload::{fetch, run as run_upload};

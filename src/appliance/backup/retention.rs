@@ -1,94 +1,63 @@
-//! Names of backups, which of them may go, and when the next one is due.
+//! Decides which backups may go, and when the next one is due.
 //!
-//! A backup's name ends with the second in which it was made, as in K3s:
-//! `etcd-snapshot-pi-1-1800000000`, and `.zip` if it is compressed. So a list of names is enough to
-//! decide everything here.
+//! Backups are ordered by their serial, not by the time in their names: a board has no clock chip,
+//! and its clock may have been wrong in either direction.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
+use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::Schedule;
 
-/// Ends the name of a compressed backup.
-pub const ZIP: &str = ".zip";
+use super::name;
 
-/// A clock may have been ahead by so much when a backup was made. One from later is not believed.
-const AHEAD_MAX: Duration = Duration::from_secs(3_600);
+/// The clocks of two servers may differ by so much.
+const AHEAD_MAX: Duration = Duration::from_mins(10);
 
-/// The name of a backup of this server.
-pub fn name(prefix: &str, server: &str, made: SystemTime, compressed: bool) -> String {
-    let seconds = made.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let ending = if compressed { ZIP } else { "" };
-    format!("{prefix}-{server}-{seconds}{ending}")
+/// Sorts the oldest first.
+pub(super) fn order(file: &BackupFile) -> (u64, i64, &str) {
+    (file.serial, file.made, &file.name)
 }
 
-/// When a backup was made; `None` if its name does not say so.
-pub fn made(name: &str) -> Option<SystemTime> {
-    let (_, seconds) = name.strip_suffix(ZIP).unwrap_or(name).rsplit_once('-')?;
-    UNIX_EPOCH.checked_add(Duration::from_secs(seconds.parse().ok()?))
+/// The newest of these backups, without those that are known not to be this cluster's.
+pub(super) fn newest<'a>(files: impl Iterator<Item = &'a BackupFile>) -> Option<&'a BackupFile> {
+    files.filter(|file| file.ours != Some(false)).max_by_key(|file| order(file))
 }
 
-/// Which of these servers has made it, by its name. `None`: it is called as somebody wanted it, or
-/// made by a server that has left.
-///
-/// Of `1` and `pi-1`, which both end `s-pi-1-1800000000` without its time, the longer one is meant.
-pub fn maker<'a>(name: &str, servers: &'a BTreeSet<String>) -> Option<&'a str> {
-    let _time = made(name)?;
-    let (rest, _) = name.strip_suffix(ZIP).unwrap_or(name).rsplit_once('-')?;
-    let has_made =
-        |server: &&str| rest.strip_suffix(server).is_some_and(|prefix| prefix.ends_with('-'));
-    servers.iter().map(String::as_str).filter(has_made).max_by_key(|server| server.len())
+/// When a backup was made, unless its name says that this is still to come.
+pub(super) fn made_before(file: &BackupFile, now: SystemTime) -> Option<SystemTime> {
+    name::made(&file.name).filter(|made| is_past(*made, now))
 }
 
-/// Whether a backup is one of this prefix that one of these servers has made.
-/// `etcd-snapshot-pi-1-1800000000` is none of the prefix `etcd`.
-fn belongs(name: &str, prefix: &str, servers: &BTreeSet<String>) -> bool {
-    made(name).is_some()
-        && servers.iter().any(|server| {
-            let rest = name.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('-'));
-            let rest = rest.and_then(|rest| rest.strip_prefix(server.as_str()));
-            rest.and_then(|rest| rest.strip_prefix('-')).is_some_and(|rest| !rest.contains('-'))
-        })
+pub(super) fn is_past(time: SystemTime, now: SystemTime) -> bool {
+    time <= now + AHEAD_MAX
 }
 
-/// The newest of these backups, but for those from the future.
-pub fn newest<'a>(
-    names: impl IntoIterator<Item = &'a str>,
-    prefix: &str,
-    servers: &BTreeSet<String>,
-    now: SystemTime,
-) -> Option<SystemTime> {
-    let all = names.into_iter().filter(|name| belongs(name, prefix, servers)).filter_map(made);
-    all.filter(|made| *made <= now + AHEAD_MAX).max()
-}
-
-/// The backups of this prefix that these servers have made, by time.
-pub fn scheduled<'a>(names: &[&'a str], prefix: &str, servers: &BTreeSet<String>) -> Vec<&'a str> {
-    let mut all: Vec<&str> =
-        names.iter().copied().filter(|name| belongs(name, prefix, servers)).collect();
-    all.sort_by_key(|name| (made(name), *name));
-    all
-}
-
-/// What has to go so that so many of these backups stay, the newest ones. 0 keeps all.
-pub fn surplus<'a>(
-    names: &[&'a str],
-    prefix: &str,
-    servers: &BTreeSet<String>,
+/// The names that have to go so that the newest `retention` backups of a series stay; 0 keeps all.
+/// Only what is proven to be this cluster's counts, and a backup counts once with all its copies.
+pub(super) fn surplus<'a>(
+    files: impl Iterator<Item = &'a BackupFile>,
+    series: &str,
     retention: usize,
-) -> Vec<&'a str> {
-    if retention == 0 {
-        return Vec::new();
+) -> BTreeSet<&'a str> {
+    if retention == 0 || series.is_empty() {
+        return BTreeSet::new();
     }
-    let mut all = scheduled(names, prefix, servers);
-    all.truncate(all.len().saturating_sub(retention));
-    all
+    let mut files: Vec<_> = files.filter(|file| file.ours() && file.series == series).collect();
+    files.sort_by_key(|file| std::cmp::Reverse(order(file)));
+    let mut seen = BTreeSet::new();
+    let names = files.into_iter().map(|file| file.name.as_str());
+    names.filter(|name| seen.insert(*name)).skip(retention).collect()
+}
+
+/// What the journal says of a backup that [`surplus`] names.
+pub(super) fn reason(series: &str, retention: usize) -> String {
+    format!("the retention keeps the newest {retention} of the backups named {series}")
 }
 
 /// For how long a backup has been missing: since the first time of the schedule after the newest
-/// one.
-/// `None`: it is not due yet. Without any backup the first one is due at once.
-pub fn overdue(
+/// one. `None`: it is not due yet. Without any backup the first one is due at once.
+pub(super) fn overdue(
     schedule: &Schedule,
     newest: Option<SystemTime>,
     now: SystemTime,
@@ -99,44 +68,46 @@ pub fn overdue(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::time::UNIX_EPOCH;
 
-    fn servers() -> BTreeSet<String> {
-        ["pi-1", "pi-2", "pi-3"].map(str::to_owned).into()
-    }
+    use super::*;
 
     fn at(seconds: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    #[test]
-    fn names_are_those_of_k3s_and_tell_when() {
-        let plain = name("etcd-snapshot", "pi-1", at(1_800_000_000), false);
-        assert_eq!(plain, "etcd-snapshot-pi-1-1800000000");
-        let packed = name("on-demand", "pi-1", at(1_800_000_000), true);
-        assert_eq!(packed, "on-demand-pi-1-1800000000.zip");
-        for name in [&plain, &packed] {
-            assert_eq!(made(name), Some(at(1_800_000_000)));
-        }
-        assert_eq!(made("before-update"), None);
-        let beside: BTreeSet<String> = ["1", "pi-1", "pi-11"].map(str::to_owned).into();
-        assert_eq!(maker(&packed, &beside), Some("pi-1"));
-        assert_eq!(maker("s-1-1800000000", &beside), Some("1"));
-        assert_eq!(maker("s-pi-2-1800000000", &beside), None, "it has left");
-        assert_eq!(maker("s-pi-1", &beside), None, "no time");
-        let belongs = |name: &str, prefix: &str| belongs(name, prefix, &servers());
-        assert!(belongs(&plain, "etcd-snapshot") && !belongs(&plain, "etcd"));
-        assert!(belongs(&packed, "on-demand") && !belongs(&packed, "on"));
-        assert!(!belongs("etcd-snapshot-old", "etcd-snapshot"), "somebody's own file");
+    fn file(name: &str, serial: u64, ours: Option<bool>) -> BackupFile {
+        let series = name.split('-').next().unwrap().to_owned();
+        BackupFile { name: name.to_owned(), series, serial, ours, ..BackupFile::default() }
     }
 
     #[test]
-    fn the_newest_stay_whoever_made_them() {
-        let names =
-            ["s-pi-1-30", "s-pi-2-40", "s-pi-1-10.zip", "other-pi-1-5", "s-pi-3-20", "s-own"];
-        assert_eq!(surplus(&names, "s", &servers(), 2), ["s-pi-1-10.zip", "s-pi-3-20"]);
-        assert_eq!(surplus(&names, "s", &servers(), 4), [""; 0]);
-        assert_eq!(surplus(&names, "s", &servers(), 0), [""; 0]);
+    fn the_last_ones_stay_whatever_their_clocks_and_servers_were() {
+        let files = [
+            file("s-cellar-100", 100, Some(true)),
+            file("s-attic-99999", 99_999, Some(true)),
+            file("s-attic-300", 100_000, Some(true)),
+            file("s-attic-5.zip", 100_001, Some(true)),
+            file("s-attic-5.zip", 100_001, Some(true)),
+            file("other-attic-1", 1, Some(true)),
+        ];
+        let gone = |retention| Vec::from_iter(surplus(files.iter(), "s", retention));
+        assert_eq!(gone(2), ["s-attic-99999", "s-cellar-100"]);
+        assert_eq!(gone(4), [""; 0]);
+        assert_eq!(gone(0), [""; 0]);
+    }
+
+    #[test]
+    fn what_is_not_proven_neither_goes_nor_takes_a_place() {
+        let files = [
+            file("s-pi-1", 1, Some(false)),
+            file("s-pi-2", 2, None),
+            file("s-pi-3", 3, Some(true)),
+            file("s-pi-4", 4, None),
+            file("s-pi-5", 5, Some(false)),
+        ];
+        assert_eq!(surplus(files.iter(), "s", 1), BTreeSet::new());
+        assert_eq!(newest(files.iter()), Some(&files[3]), "an older release may have made it");
     }
 
     #[test]
@@ -148,17 +119,12 @@ mod tests {
         assert_eq!(overdue(None, 5), Some(0));
         assert_eq!(overdue(Some(3_600), 7_199), None);
         assert_eq!(overdue(Some(3_599), 3_600), Some(0));
-        assert_eq!(
-            overdue(Some(3_600), 20_000),
-            Some(20_000 - 7_200),
-            "after a night without power"
-        );
+        assert_eq!(overdue(Some(3_600), 20_000), Some(12_800), "after a night without power");
     }
 
     #[test]
     fn a_backup_from_the_future_does_not_put_off_the_next_one() {
-        let names = ["s-pi-1-30", "s-pi-1-999999999"];
-        assert_eq!(newest(names, "s", &servers(), at(100)), Some(at(30)));
-        assert_eq!(newest(["s-pi-1-999999999"], "s", &servers(), at(100)), None);
+        assert_eq!(made_before(&file("s-pi-130", 1, None), at(100)), Some(at(130)));
+        assert_eq!(made_before(&file("s-pi-99999", 1, None), at(100)), None);
     }
 }

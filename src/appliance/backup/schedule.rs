@@ -1,32 +1,46 @@
-//! Decides who makes a scheduled backup, and when; tells when there is none.
+//! Follows the schedule: has a backup made when one is due, applies the retention, takes this
+//! server's copies, and warns when a backup is missing.
 //!
-//! The leader makes it. A time that has passed while nobody could is made up for: a cluster that is
-//! switched off every night has its backups all the same.
+//! The leader makes the backup, or has another server make it. A time that has passed while no
+//! server could is made up for: a cluster that is off every night has its backups all the same.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::copies;
-use super::service::{BackupService, Inventory};
-use crate::backup::retention;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::backups::{self, Newest};
+use k3s_server_base::proto::node::backups_request::Operation;
+use k3s_server_base::proto::node::{BackupFile, SaveBackup};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_cluster::raft::Role;
 use k3s_server_settings::config::Schedule;
 
+use super::copies::{self, Inventory};
+use super::service::{BackupService, Job, Named, Step};
+use super::{peers, retention};
+
 /// Between two looks at the clock, which may be set meanwhile.
-pub const LOOK_EVERY: Duration = Duration::from_secs(20);
+pub(super) const LOOK_EVERY: Duration = Duration::from_secs(20);
 
 /// A backup that has been due for so long is missing.
-const MISSING_AFTER: Duration = Duration::from_secs(2 * 3_600);
+const MISSING_AFTER: Duration = Duration::from_hours(2);
 
 /// How often a missing one is mentioned.
-const MENTION_EVERY: Duration = Duration::from_secs(24 * 3_600);
+const MENTION_EVERY: Duration = Duration::from_hours(24);
+
+/// A server's turn to copy a backup lasts for so many comparisons.
+const TURN_COMPARISONS: u32 = 2;
+
+const NO_ROOM: &str = "newer copies fill `backup-copies`, and another server has the original";
+
+/// Between two comparisons of what the servers have.
+pub(super) fn compare_every(service: &BackupService) -> Duration {
+    service.options().compare_every.max(LOOK_EVERY).min(Timings::of_process().backup_settle)
+}
 
 /// Looks for as long as it is polled.
 pub async fn run(service: BackupService) {
@@ -43,11 +57,12 @@ pub async fn run(service: BackupService) {
         failed: None,
         mentioned: None,
         newest: None,
+        made: None,
+        lone: BTreeMap::new(),
+        warned: BTreeSet::new(),
     };
     // What there is can be told at once. What is missing cannot: others may still be starting.
-    if let Err(error) = scheduler.learn(clock.wall()).await {
-        tracing::warn!(%error, "cannot list the backups of this server");
-    }
+    scheduler.learn().await;
     clock.sleep(settle).await;
     loop {
         scheduler.look().await;
@@ -67,81 +82,140 @@ struct Scheduler {
     /// When a missing backup was mentioned.
     mentioned: Option<Instant>,
     /// The newest scheduled backup, as far as it is known.
-    newest: Option<SystemTime>,
+    newest: Option<BackupFile>,
+    /// When this server last had one made, by its own clock: the maker's may be wrong.
+    made: Option<SystemTime>,
+    /// Since when each backup without a copy has been seen so.
+    lone: BTreeMap<String, Instant>,
+    /// What the journal has said since the last backup.
+    warned: BTreeSet<String>,
 }
 
 fn rests(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
     since.is_some_and(|since| now.saturating_duration_since(since) < pause)
 }
 
+fn files(all: &[Inventory]) -> impl Iterator<Item = &BackupFile> {
+    all.iter().flat_map(|one| &one.files)
+}
+
 impl Scheduler {
     async fn look(&mut self) {
         let clock = Arc::clone(&self.service.node().env().clock);
-        let (now, wall) = (clock.now(), clock.wall());
-        let role = self.service.node().status().role;
-        if clock_is_unset(wall) || role == Role::Learner {
+        let (now, role) = (clock.now(), self.service.node().status().role);
+        if clock_is_unset(clock.wall()) || role == Role::Learner {
             return;
         }
         let may_make = role == Role::Leader && !rests(self.failed, self.settle, now);
-        let is_due = retention::overdue(&self.schedule, self.newest, wall).is_some();
-        let compare_every = self.service.options().compare_every.max(LOOK_EVERY).min(self.settle);
         // Another server may have made one while it led.
-        if !rests(self.compared, compare_every, now) || (may_make && is_due) {
+        let is_due = may_make && self.overdue(clock.wall()).is_some();
+        if is_due || !rests(self.compared, compare_every(&self.service), now) {
             self.compared = Some(now);
-            if let Err(error) = self.compare(wall).await {
-                tracing::warn!(%error, "cannot look after the backups of this server");
-            }
+            self.compare(now).await;
         }
-        let overdue = retention::overdue(&self.schedule, self.newest, wall);
-        if may_make && overdue.is_some() {
-            match self.service.save_scheduled().await {
-                Ok(made) => {
-                    self.newest = retention::made(&made.name);
-                    self.compared = None;
-                }
+        let wall = clock.wall();
+        if may_make && self.overdue(wall).is_some() {
+            match self.make().await {
+                Ok(()) => (self.made, self.compared) = (Some(wall), None),
                 Err(_told) => self.failed = Some(clock.now()),
             }
         }
-        self.tell(overdue.unwrap_or_default(), now);
+        self.tell(self.overdue(wall).unwrap_or_default(), now);
     }
 
-    /// Learns what all servers have.
-    async fn learn(&mut self, wall: SystemTime) -> io::Result<Vec<Inventory>> {
-        let own = self.service.own()?;
-        let mut shelves = self.service.others().await;
-        shelves.push(own);
-        let (name, servers) = (&self.service.options().name, self.service.servers());
-        self.newest = retention::newest(names(&shelves), name, &servers, wall);
-        let newest = newest(&shelves);
-        backups::note(|seen| seen.newest = newest);
-        Ok(shelves)
+    fn overdue(&self, wall: SystemTime) -> Option<Duration> {
+        let newest = self.newest.as_ref().and_then(|file| retention::made_before(file, wall));
+        let made = self.made.filter(|made| retention::is_past(*made, wall));
+        retention::overdue(&self.schedule, newest.max(made), wall)
     }
 
-    /// Learns what all servers have, and removes here what is more than enough in all of them.
-    async fn compare(&mut self, wall: SystemTime) -> io::Result<()> {
-        let mut shelves = self.learn(wall).await?;
-        let all: BTreeSet<String> = names(&shelves).map(str::to_owned).collect();
-        let names: Vec<&str> = all.iter().map(String::as_str).collect();
-        let (options, servers) = (self.service.options(), self.service.servers());
-        let surplus = retention::surplus(&names, &options.name, &servers, options.retention);
-        self.service.remove_own(&surplus)?;
-        for inventory in &mut shelves {
-            inventory.files.retain(|file| !surplus.contains(&file.name.as_str()));
+    async fn make(&self) -> io::Result<()> {
+        let (service, name) = (&self.service, self.service.options().name.clone());
+        let has_fallback = !peers::fallbacks(service).is_empty();
+        let job = Job { has_fallback, ..service.job(Named::Series(name.clone())) };
+        match service.make(job).await {
+            Err(error) if has_fallback && error.kind() != io::ErrorKind::ResourceBusy => {
+                let after_serial = self.newest.as_ref().map_or(0, |file| file.serial);
+                let save = SaveBackup { name, compress: None, scheduled: true, after_serial };
+                let request = peers::request(Operation::Save(save));
+                let passed = peers::pass_on(service, request, &error);
+                service.source().unless_stopping(passed).await.map(drop)
+            }
+            made => made.map(drop),
         }
-        self.copy(&shelves).await
     }
 
-    /// Takes over the copies that this server is to have.
-    async fn copy(&self, shelves: &[Inventory]) -> io::Result<()> {
-        let (own, room) = (self.service.node().status().node, self.service.options().copies_room);
-        let (name, members) = (self.service.server(), self.service.servers());
-        let plan = copies::plan(own, name, &members, shelves, room);
-        self.service.remove_own(&plan.remove)?;
-        for (server, file) in plan.fetch {
-            self.service.fetch(server, file).await?;
-            tracing::info!("copied the backup {} of {}", file.name, file.server);
+    fn warn(&mut self, text: String) {
+        if !self.warned.contains(&text) {
+            tracing::warn!("{text}");
+            self.warned.insert(text);
         }
-        Ok(())
+    }
+
+    /// Learns what all servers have. This one is the last.
+    async fn learn(&mut self) -> Vec<Inventory> {
+        let service = self.service.clone();
+        // This one first. In a shared directory, a backup that appears in between is then seen on
+        // the others, and not as one that this server alone has.
+        let own = service.directory().list().unwrap_or_else(|error| {
+            self.warn(format!("cannot list the backups of this server: {error}"));
+            Vec::new()
+        });
+        let mut all = peers::inventories(&service).await;
+        let (server, room) = (service.node().status().node, Some(service.room_for_a_copy()));
+        all.push(Inventory { server, files: own, room });
+
+        let series = &service.options().name;
+        let newest = retention::newest(files(&all).filter(|file| file.series == *series));
+        if newest.map(retention::order) > self.newest.as_ref().map(retention::order) {
+            service.trouble(Step::Make, None);
+            self.warned.clear();
+        }
+        self.newest = newest.cloned();
+        let shown = shown(&all);
+        backups::note(|seen| seen.newest = shown);
+        all
+    }
+
+    /// Deletes here what is more than enough in the whole cluster, and takes over copies.
+    async fn compare(&mut self, now: Instant) {
+        let mut all = self.learn().await;
+        let (series, count) = (&self.service.options().name, self.service.options().retention);
+        let surplus = retention::surplus(files(&all), series, count);
+        let surplus: BTreeSet<String> = surplus.into_iter().map(str::to_owned).collect();
+        let own = all.last().into_iter().flat_map(|own| &own.files);
+        let own = own.filter(|file| file.ours() && surplus.contains(&file.name));
+        self.service.directory().delete(own, &retention::reason(series, count)).warn();
+        for one in &mut all {
+            one.files.retain(|file| !surplus.contains(&file.name));
+        }
+        self.copy(&all, now).await;
+    }
+
+    async fn copy(&mut self, all: &[Inventory], now: Instant) {
+        let service = self.service.clone();
+        let since = |name: &String| self.lone.get(name).copied().unwrap_or(now);
+        self.lone =
+            copies::lone(all).map(|(_, one)| (one.name.clone(), since(&one.name))).collect();
+        let turn = (compare_every(&service) * TURN_COMPARISONS).as_secs().max(1);
+        let missed = |name: &str| {
+            let waited = self.lone.get(name).map_or(0, |since| (now - *since).as_secs());
+            usize::try_from(waited / turn).unwrap_or(usize::MAX)
+        };
+        let (own, room) = (service.node().status().node, service.options().copies_room);
+        let plan = copies::plan(own, all, room, missed);
+        service.directory().delete(plan.delete.into_iter(), NO_ROOM).warn();
+        for (holder, file) in plan.fetch {
+            let BackupFile { name, server, .. } = file;
+            match peers::fetch(&service, holder, file).await {
+                Ok(()) => tracing::info!("copied the backup {name} of {server}"),
+                // In a directory that they share.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(error) => {
+                    self.warn(format!("cannot copy the backup {name} of {server}: {error}"));
+                }
+            }
+        }
     }
 
     fn tell(&mut self, overdue: Duration, now: Instant) {
@@ -160,16 +234,10 @@ impl Scheduler {
     }
 }
 
-/// Of all files, a copy as often as there are copies.
-fn names(shelves: &[Inventory]) -> impl Iterator<Item = &str> {
-    shelves.iter().flat_map(|inventory| &inventory.files).map(|file| file.name.as_str())
-}
-
-/// The newest file of all, and who has it.
-fn newest(shelves: &[Inventory]) -> Option<Newest> {
-    let files = || shelves.iter().flat_map(|inventory| &inventory.files);
-    let newest = files().max_by_key(|file| (file.made, &file.name))?;
-    let holders = files().filter(|file| file.name == newest.name);
+/// The newest backup of any series, and the servers that have it.
+fn shown(all: &[Inventory]) -> Option<Newest> {
+    let newest = retention::newest(files(all))?;
+    let holders = files(all).filter(|file| file.name == newest.name);
     Some(Newest {
         name: newest.name.clone(),
         made: UNIX_EPOCH + Duration::from_secs(newest.made.try_into().unwrap_or(0)),

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use crate::etcd_file::label::Stamp;
 use crate::etcd_file::origin::{self, Origin};
 use crate::healing::ending::stopped;
 use k3s_server_api::etcd::{self, Backup, BackupSource};
@@ -92,7 +93,7 @@ fn io_error(error: StoreError) -> WriteError {
 }
 
 impl Moment {
-    fn of(source: &Inner) -> Result<Self, StoreError> {
+    fn of(source: &Inner, stamp: Option<&Stamp>) -> Result<Self, StoreError> {
         let node = &source.node;
         let view = node.store().read()?;
         let applied = view.applied().unwrap_or_default();
@@ -105,7 +106,8 @@ impl Moment {
             records: view.records("")?,
         };
         let (members, stopping) = (node.status().members, source.stopping.clone());
-        Ok(Self { view, applied, members, origin: origin.rows(), stopping })
+        let origin = origin.rows().into_iter().chain(stamp.into_iter().flat_map(Stamp::rows));
+        Ok(Self { view, applied, members, origin: origin.collect(), stopping })
     }
 
     fn with_file<T>(
@@ -201,8 +203,8 @@ impl Source {
     }
 
     /// The store as it is now. May block.
-    pub fn stream(&self) -> io::Result<Backup> {
-        Moment::of(&self.0).map_err(io::Error::other)?.stream()
+    pub fn stream(&self, stamp: Option<&Stamp>) -> io::Result<Backup> {
+        Moment::of(&self.0, stamp).map_err(io::Error::other)?.stream()
     }
 
     /// Gives up on a backup when the server stops: it would keep the process for minutes.
@@ -222,6 +224,6 @@ impl Source {
     /// For `etcdctl snapshot save`.
     pub fn for_clients(&self) -> BackupSource {
         let source = self.clone();
-        Arc::new(move || source.stream())
+        Arc::new(move || source.stream(None))
     }
 }

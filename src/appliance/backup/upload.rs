@@ -1,33 +1,51 @@
-//! Brings backups to S3-compatible storage, and lists and removes them there.
+//! Brings backups to S3-compatible storage, and lists and deletes them there.
 //!
 //! The server that has made the newest scheduled backup brings it. It looks first what the storage
 //! has, so one that was cut off or switched off meanwhile catches up.
 
-use std::collections::BTreeSet;
-use std::io;
+use std::cell::Cell;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use super::schedule::LOOK_EVERY;
-use super::service::{BackupService, ON_DEMAND, seconds};
-use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL, UNFINISHED};
-use crate::backup::retention;
-use crate::backup::s3::{Bucket, BucketError, Object, apart};
-use crate::k3s::secret;
 use k3s_server_base::announce;
-use k3s_server_base::env::{DiskFile, Env, Open};
+use k3s_server_base::env::{Disk, DiskFile, Env, Open};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::backups;
-use k3s_server_base::proto::node::backups_request::Operation;
-use k3s_server_base::proto::node::{BackupFile, DeleteBackups, Nothing, PruneBackups};
+use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::raft::Node;
-use k3s_server_settings::config::{Config, S3, S3Texts};
+use k3s_server_settings::config::{Config, S3Texts};
+
+use super::catalog::{self, Catalog, Done, Entry, Place};
+use super::s3::{Bucket, BucketError, apart};
+use super::schedule::{LOOK_EVERY, compare_every};
+use super::service::{BackupService, Step};
+use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
+use super::{name, retention};
+use crate::etcd_file::label;
+use crate::k3s::secret;
 
 /// What K3s calls the holder of these backups.
 const S3_HOLDER: &str = "s3";
+
+/// What a command asks of S3.
+#[derive(Debug)]
+pub(super) enum Task {
+    Put(PathBuf),
+    List,
+    Delete {
+        names: Vec<String>,
+        reason: &'static str,
+    },
+    /// Without a number, `etcd-s3-retention` counts.
+    Prune {
+        series: String,
+        retention: Option<usize>,
+    },
+}
 
 /// Looks for as long as it is polled.
 pub async fn run(service: BackupService) {
@@ -36,26 +54,204 @@ pub async fn run(service: BackupService) {
         return std::future::pending().await;
     }
     let clock = Arc::clone(&service.node().env().clock);
-    let settle = Timings::of_process().backup_settle;
-    let pause = options.compare_every.max(LOOK_EVERY).min(settle);
+    let look_every = LOOK_EVERY.min(Timings::of_process().backup_settle);
     let (mut brought, mut told) = (None, None);
     loop {
-        clock.sleep(LOOK_EVERY.min(settle)).await;
-        match service.bring_newest(brought.as_deref()).await {
-            Ok(name) => (brought, told) = (name, None),
-            Err(error) => {
-                let text = format!("the newest backup is not in S3: {error}");
-                if told.as_ref() != Some(&text) {
-                    announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
-                }
-                backups::note(|seen| {
-                    seen.failed += 1;
-                    seen.trouble = Some(text.clone());
-                });
-                told = Some(text);
-                clock.sleep(pause).await;
-            }
+        clock.sleep(look_every).await;
+        // The scheduler warns of a directory that cannot be listed.
+        let files = service.directory().list().unwrap_or_default();
+        let is_own = |file: &&BackupFile| {
+            file.series == options.name
+                && name::series(&file.name, &[service.server()]) == Some(&file.series)
+        };
+        let newest = retention::newest(files.iter().filter(is_own));
+        let result = match newest.filter(|file| Some(&file.name) != brought.as_ref()) {
+            Some(file) => bring_scheduled(&service, file.clone()).await,
+            None => Ok(()),
+        };
+        let Err(error) = result else {
+            (brought, told) = (newest.map(|file| file.name.clone()), None);
+            service.trouble(Step::Upload, None);
+            continue;
+        };
+        let text = format!("the newest backup is not in S3: {error}");
+        if told.as_ref() != Some(&text) {
+            announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
         }
+        told = Some(text);
+        service.trouble(Step::Upload, told.clone());
+        clock.sleep(compare_every(&service)).await;
+    }
+}
+
+/// Brings a scheduled backup of this server, unless the storage has it or a later one.
+async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<(), BucketError> {
+    let (path, wall) =
+        (service.directory().path().join(&file.name), service.node().env().clock.wall());
+    let (name, no_flags) = (file.name.clone(), S3Texts::default());
+    let is_there = in_folder(service, &no_flags, move |folder| {
+        let entries = folder.entries()?;
+        let mut there = folder.series(&entries, &file.series)?;
+        if there.iter().any(|one| one.ours() && one.name == file.name) {
+            // A power cut may have come between the upload and this.
+            folder.prune(&there, &file.series, folder.retention, &file.name).warn();
+            return Ok(true);
+        }
+        // After a restore on a new card, one from a wrong clock may have the higher serial.
+        let is_later = |one: &BackupFile| {
+            file.serial < one.serial && retention::made_before(one, wall).is_some()
+        };
+        if there.iter().any(is_later) {
+            return Ok(false);
+        }
+        let put = folder.put(&path, &entries);
+        if put.is_ok() {
+            tracing::info!("brought the backup {} to S3", file.name);
+            there.push(file.clone());
+        }
+        // Also if that has failed: the bucket may be full.
+        folder.prune(&there, &file.series, folder.retention, &file.name).warn();
+        put.map(|_| true)
+    });
+    if is_there.await? == Some(true) {
+        backups::note(|seen| seen.in_s3 = Some(name));
+    }
+    Ok(())
+}
+
+/// Does in S3 what a command asks for, if backups go there.
+pub(super) async fn carry_out(
+    service: &BackupService,
+    task: Task,
+    asked: &S3Texts,
+) -> Result<Done, BucketError> {
+    let done = in_folder(service, asked, move |folder| match task {
+        Task::Put(path) => {
+            let entries = match folder.entries() {
+                // A key that may only write.
+                Err(BucketError::Refused { code, .. }) if code == "AccessDenied" => Vec::new(),
+                entries => entries?,
+            };
+            Ok(vec![folder.put(&path, &entries)?].into())
+        }
+        Task::List => {
+            let entries = folder.entries()?;
+            Ok(entries.iter().map(|entry| folder.place.file(entry)).collect::<Vec<_>>().into())
+        }
+        Task::Delete { names, reason } => {
+            let entries = folder.entries()?;
+            let files = folder.describe(entries.iter().filter(|one| names.contains(&one.name)))?;
+            Ok(folder.delete(files.iter(), reason))
+        }
+        Task::Prune { series, retention } => {
+            let files = folder.series(&folder.entries()?, &series)?;
+            Ok(folder.prune(&files, &series, retention.unwrap_or(folder.retention), ""))
+        }
+    });
+    Ok(done.await?.unwrap_or_default())
+}
+
+/// Works in the storage of this configuration and of what a command says besides. `None`: backups
+/// stay on the cards.
+async fn in_folder<T: Send + 'static>(
+    service: &BackupService,
+    asked: &S3Texts,
+    work: impl FnOnce(&Folder) -> Result<T, BucketError> + Send + 'static,
+) -> Result<Option<T>, BucketError> {
+    let mut texts = service.options().s3.under(asked);
+    if !texts.is_on() {
+        return Ok(None);
+    }
+    if let Some(name) = texts.secret() {
+        let view = service.node().store().read().map_err(io::Error::other)?;
+        let found = secret::s3(&view, name)
+            .map_err(|error| BucketError::Unusable(format!("etcd-s3-config-secret: {error}")))?;
+        texts = texts.under(&S3Texts::new(found));
+    }
+    let (s3, node, catalog) = (texts.read()?, service.node().clone(), service.catalog().clone());
+    let done = apart(move || {
+        let bucket = Bucket::open(&s3)?;
+        let place = Place { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
+        work(&Folder { bucket, place, catalog, node, retention: s3.retention })
+    });
+    done.await.map(Some)
+}
+
+/// The backups in a folder of a bucket. It waits for the storage.
+struct Folder {
+    bucket: Bucket,
+    place: Place,
+    catalog: Arc<Catalog>,
+    node: Node,
+    /// `etcd-s3-retention`
+    retention: usize,
+}
+
+impl Folder {
+    fn entries(&self) -> Result<Vec<Entry>, BucketError> {
+        let entries = self.bucket.list()?;
+        self.catalog.keep(&self.place, &entries);
+        Ok(entries)
+    }
+
+    /// Reads which cluster has made each of these.
+    fn describe<'a>(
+        &self,
+        entries: impl Iterator<Item = &'a Entry>,
+    ) -> Result<Vec<BackupFile>, BucketError> {
+        let describe = |entry: &Entry| {
+            // Each further object would wait for a silent storage again.
+            let silent = Cell::new(None);
+            let open = |from| -> io::Result<Box<dyn io::Read>> {
+                let download = self.bucket.get(&entry.name, from).map_err(|error| {
+                    let text = error.to_string();
+                    silent.set(Some(error).filter(BucketError::passes));
+                    io::Error::other(text)
+                });
+                Ok(Box::new(download?))
+            };
+            let read = || label::read(entry.bytes, &open);
+            let file = self.catalog.describe(&self.place, entry, read);
+            silent.take().map_or_else(|| Ok(file.unwrap_or_else(|| self.place.file(entry))), Err)
+        };
+        entries.map(describe).collect()
+    }
+
+    /// This cluster's backups of a series.
+    fn series(&self, entries: &[Entry], series: &str) -> Result<Vec<BackupFile>, BucketError> {
+        let may_be = |one: &&Entry| one.name.starts_with(series) && name::made(&one.name).is_some();
+        let mut files = self.describe(entries.iter().filter(may_be))?;
+        files.retain(|file| file.series == series);
+        Ok(files)
+    }
+
+    fn delete<'a>(&self, files: impl Iterator<Item = &'a BackupFile>, reason: &str) -> Done {
+        let remove = |name: &str| self.bucket.remove(name).map(|()| true).map_err(io::Error::other);
+        Done::deleting(files, |file| catalog::delete(file, reason, || remove(&file.name)))
+    }
+
+    /// Deletes all but the newest `count` of a series, and never the one that was `just_made`.
+    fn prune(&self, files: &[BackupFile], series: &str, count: usize, just_made: &str) -> Done {
+        let mut surplus = retention::surplus(files.iter(), series, count);
+        surplus.remove(just_made);
+        let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
+        self.delete(surplus, &retention::reason(series, count))
+    }
+
+    /// Brings a file there, unless one of `entries` has its name.
+    fn put(&self, path: &Path, entries: &[Entry]) -> Result<BackupFile, BucketError> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if entries.iter().any(|entry| entry.name == name) {
+            return Err(BucketError::Unusable(format!(
+                "{} is there already, and is not overwritten; give each cluster its own etcd-s3-folder",
+                self.bucket.location(&name)
+            )));
+        }
+        let env = self.node.env();
+        let file = env.disk.open(path, Open::Read)?;
+        let bytes = file.len()?;
+        self.bucket.put(&name, bytes, &mut |at, out| read_behind(&self.node, &*file, at, out))?;
+        Ok(self.place.file(&Entry { name, bytes, changed: env.clock.wall() }))
     }
 }
 
@@ -74,149 +270,8 @@ fn read_behind(node: &Node, file: &dyn DiskFile, at: u64, out: &mut [u8]) -> io:
     Ok(())
 }
 
-fn shown(bucket: &Bucket, object: Object) -> BackupFile {
-    BackupFile {
-        location: bucket.location(&object.name),
-        server: S3_HOLDER.to_owned(),
-        bytes: object.bytes,
-        made: seconds(retention::made(&object.name).unwrap_or(object.changed)),
-        name: object.name,
-        ..BackupFile::default()
-    }
-}
-
-/// Removes those that `is_meant`, and returns them.
-fn remove(
-    bucket: &Bucket,
-    is_meant: impl Fn(&[&str]) -> Vec<String>,
-) -> Result<Vec<BackupFile>, BucketError> {
-    let objects = bucket.list()?;
-    let names: Vec<&str> = objects.iter().map(|object| object.name.as_str()).collect();
-    let meant = is_meant(&names);
-    for name in &meant {
-        bucket.remove(name)?;
-    }
-    let gone = objects.into_iter().filter(|object| meant.contains(&object.name));
-    Ok(gone.map(|object| shown(bucket, object)).collect())
-}
-
-fn prune(
-    bucket: &Bucket,
-    (prefix, servers): (&str, &BTreeSet<String>),
-    retention: usize,
-) -> Result<Vec<BackupFile>, BucketError> {
-    remove(bucket, |names| {
-        let surplus = retention::surplus(names, prefix, servers, retention);
-        surplus.into_iter().map(str::to_owned).collect()
-    })
-}
-
-impl BackupService {
-    /// The storage of this configuration, and of what a command says besides; `None`: backups stay
-    /// on the cards.
-    async fn s3(&self, asked: &S3Texts) -> Result<Option<S3>, BucketError> {
-        let mut texts = self.options().s3.under(asked);
-        if !texts.is_on() {
-            return Ok(None);
-        }
-        if let Some(name) = texts.secret() {
-            let view = self.node().store().read().map_err(io::Error::other)?;
-            let found = secret::s3(&view, name);
-            let found = found.map_err(|error| {
-                BucketError::Unusable(format!("etcd-s3-config-secret: {error}"))
-            })?;
-            texts = texts.under(&S3Texts::new(found));
-        }
-        Ok(Some(texts.read()?))
-    }
-
-    /// Brings the newest scheduled backup of this server, unless the storage has one as new.
-    /// Returns its name.
-    async fn bring_newest(&self, brought: Option<&str>) -> Result<Option<String>, BucketError> {
-        let (prefix, servers) = (self.options().name.clone(), self.servers());
-        let own = BTreeSet::from([self.server().to_owned()]);
-        let files = self.own()?.files;
-        let names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
-        let newest = retention::scheduled(&names, &prefix, &own).last().copied().map(str::to_owned);
-        let Some(name) = newest.clone().filter(|name| Some(name.as_str()) != brought) else {
-            return Ok(newest);
-        };
-        let Some(s3) = self.s3(&S3Texts::default()).await? else { return Ok(newest) };
-        let (path, wall) = (self.directory("").join(&name), self.node().env().clock.wall());
-        let (node, file) = (self.node().clone(), self.node().env().disk.open(&path, Open::Read)?);
-        let is_new = apart(move || {
-            let bucket = Bucket::open(&s3)?;
-            let there = bucket.list()?;
-            let there = there.iter().map(|object| object.name.as_str());
-            if retention::made(&name) <= retention::newest(there, &prefix, &servers, wall) {
-                return Ok(false);
-            }
-            let put = put(&bucket, &name, &node, &*file);
-            // Also if that has failed: the bucket may be full.
-            let pruned = prune(&bucket, (&prefix, &servers), s3.retention);
-            put.and(pruned).map(|_gone| true)
-        });
-        if is_new.await? {
-            tracing::info!("brought the backup {} to S3", newest.as_deref().unwrap_or_default());
-            backups::note(|seen| seen.trouble = None);
-        }
-        backups::note(|seen| seen.in_s3.clone_from(&newest));
-        Ok(newest)
-    }
-
-    /// Does there what a command asks for. `here` is what was done on this server, in `directory`.
-    pub async fn outside(
-        &self,
-        operation: Operation,
-        asked: &S3Texts,
-        here: &[PathBuf],
-    ) -> Result<Vec<BackupFile>, BucketError> {
-        let Some(s3) = self.s3(asked).await? else { return Ok(Vec::new()) };
-        let (node, servers, here) = (self.node().clone(), self.servers(), here.to_owned());
-        apart(move || {
-            let bucket = Bucket::open(&s3)?;
-            match operation {
-                Operation::Save(_) => {
-                    let bring = |path: &PathBuf| {
-                        let name = path.file_name().unwrap_or_default().to_string_lossy();
-                        let file = node.env().disk.open(path, Open::Read)?;
-                        put(&bucket, &name, &node, &*file)
-                    };
-                    here.iter().map(bring).collect()
-                }
-                Operation::List(Nothing {}) => {
-                    Ok(bucket.list()?.into_iter().map(|object| shown(&bucket, object)).collect())
-                }
-                Operation::Delete(DeleteBackups { names }) => remove(&bucket, |there| {
-                    let is_there = |name: &&String| there.contains(&name.as_str());
-                    names.iter().filter(is_there).cloned().collect()
-                }),
-                Operation::Prune(PruneBackups { name, retention }) => {
-                    let retention = retention.and_then(|count| usize::try_from(count).ok());
-                    let prefix = if name.is_empty() { ON_DEMAND } else { &name };
-                    prune(&bucket, (prefix, &servers), retention.unwrap_or(s3.retention))
-                }
-                Operation::Read(_) => Ok(Vec::new()),
-            }
-        })
-        .await
-    }
-}
-
-/// Brings a file there.
-fn put(
-    bucket: &Bucket,
-    name: &str,
-    node: &Node,
-    file: &dyn DiskFile,
-) -> Result<BackupFile, BucketError> {
-    let bytes = file.len()?;
-    bucket.put(name, bytes, &mut |at, out| read_behind(node, file, at, out))?;
-    let changed = node.env().clock.wall();
-    Ok(shown(bucket, Object { name: name.to_owned(), bytes, changed }))
-}
-
-/// Brings a backup from there to a directory, for a restore. `None`: there is none of this name.
+/// Brings a backup from S3 to a directory, for a restore. `None`: there is none of this name. A
+/// download that fails leaves no file.
 pub async fn fetch(
     config: &Config,
     env: &Env,
@@ -224,33 +279,46 @@ pub async fn fetch(
     into: &Path,
 ) -> Result<Option<PathBuf>, BucketError> {
     let s3 = config.backups.s3.read()?;
-    env.disk.create_dir_all(into)?;
-    let (path, unfinished) = (into.join(name), into.join(format!("{name}{UNFINISHED}")));
-    if env.disk.exists(&unfinished)? {
-        env.disk.remove(&unfinished)?;
-    }
+    let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
     let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
-    let file = apart(move || {
-        let bucket = Bucket::open(&s3)?;
-        let found = bucket.list()?.into_iter().find(|object| object.name == name);
-        let Some(object) = found else { return Ok(None) };
-        let free = disk.free_bytes(out.parent().unwrap_or(&out))?;
-        if free < object.bytes {
-            let (needed, free) = ((object.bytes >> 20) + 1, free >> 20);
-            let text = format!("{name} needs {needed} MiB on this card, and {free} MiB are free");
-            return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
+    let fetched = async {
+        let file = apart(move || download(&Bucket::open(&s3)?, &name, &*disk, &out));
+        let Some(file) = file.await? else { return Ok(None) };
+        file.sync().await?;
+        env.disk.rename(&unfinished, &path)?;
+        env.disk.sync_dir(into)?;
+        Ok(Some(path))
+    };
+    // It may not have been created; the error that counts is the first one.
+    fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
+}
+
+fn download(
+    bucket: &Bucket,
+    name: &str,
+    disk: &dyn Disk,
+    out: &Path,
+) -> Result<Option<Arc<dyn DiskFile>>, BucketError> {
+    let found = bucket.list()?.into_iter().find(|entry| entry.name == name);
+    let (Some(entry), Some(into)) = (found, out.parent()) else { return Ok(None) };
+    disk.create_dir_all(into)?;
+    if disk.exists(out)? {
+        disk.remove(out)?;
+    }
+    let free = disk.free_bytes(into)?;
+    if free < entry.bytes {
+        let (needed, free) = ((entry.bytes >> 20) + 1, free >> 20);
+        let text = format!("{name} needs {needed} MiB on this card, and {free} MiB are free");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
+    }
+    let (mut from, file) = (bucket.get(name, 0)?, disk.open(out, Open::Create)?);
+    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
+    loop {
+        let length = from.read(&mut piece)?;
+        if length == 0 {
+            return Ok(Some(file));
         }
-        let (file, mut at) = (disk.open(&out, Open::Create)?, 0);
-        bucket.get(&name, &mut |piece| {
-            file.write_at(piece, at)?;
-            at += piece.len() as u64;
-            Ok(())
-        })?;
-        Ok(Some(file))
-    });
-    let Some(file) = file.await? else { return Ok(None) };
-    file.sync().await?;
-    env.disk.rename(&unfinished, &path)?;
-    env.disk.sync_dir(into)?;
-    Ok(Some(path))
+        file.write_at(&piece[..length], at)?;
+        at += length as u64;
+    }
 }

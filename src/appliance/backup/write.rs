@@ -7,39 +7,37 @@
 //! # Invariants
 //!
 //! - A file has its name only when it is whole and durable, and the card has given it back.
-//! - What is not whole is removed: at once, or after a power cut by a later backup.
+//! - What is not whole is removed: at once, or after a power cut by a later backup. Until then it
+//!   is `NAME.CLUSTER.SERVER.unfinished`, with both ids, which no other writer uses.
 //! - Memory does not grow with the datastore.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use sha2::{Digest as _, Sha256};
-
-use crate::backup::archive::Archive;
-use crate::backup::retention;
 use k3s_server_api::etcd::Backup;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_cluster::raft::Node;
+use sha2::{Digest as _, Sha256};
 
-/// Ends the name of a file that is not whole.
-pub(crate) const UNFINISHED: &str = ".unfinished";
+use super::archive::Archive;
+use super::name::{self, UNFINISHED};
+use crate::etcd_file::label::Stamp;
 
-/// Nobody works on such a file that has not changed for so long, also where servers share a
-/// directory.
+/// No server works on an unfinished file that has not changed for so long.
 const ABANDONED: Duration = Duration::from_hours(1);
 
 /// What goes to the card at once: a barrier of the log waits some 3 ms for it.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// Room that a backup leaves on its file system: the datastore comes first.
-const FREE_BYTES_MIN: u64 = 128 << 20;
+pub(super) const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// Longest pause after a piece, so that a card that hangs once does not cost minutes.
-pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(500);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Between two looks at a log that waits for its card.
-pub(crate) const STALL_POLL: Duration = Duration::from_millis(2);
+pub(super) const STALL_POLL: Duration = Duration::from_millis(2);
 
 /// How long the log has the card for itself after a piece that took so long.
 ///
@@ -86,10 +84,10 @@ struct Unfinished<'a> {
 }
 
 impl<'a> Unfinished<'a> {
-    fn of(env: &'a Env, path: &Path) -> Self {
-        let mut name = path.as_os_str().to_owned();
-        name.push(UNFINISHED);
-        Self { env, path: PathBuf::from(name) }
+    fn of(node: &'a Node, path: &Path) -> Self {
+        let (status, mut name) = (node.status(), path.as_os_str().to_owned());
+        name.push(format!(".{}.{}{UNFINISHED}", status.cluster, status.node));
+        Self { env: node.env(), path: PathBuf::from(name) }
     }
 }
 
@@ -100,52 +98,70 @@ impl Drop for Unfinished<'_> {
     }
 }
 
-/// Removes the backups that a power cut has left unfinished. No later one has their names.
-fn remove_abandoned(env: &Env, directory: &Path) -> io::Result<()> {
+/// Where a backup is to be.
+#[derive(Clone, Copy)]
+pub(super) struct Target<'a> {
+    pub(super) path: &'a Path,
+    /// Only this server writes to its directory.
+    pub(super) is_private: bool,
+}
+
+/// Removes the backups of this cluster that a power cut has left unfinished.
+fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Result<()> {
+    let (env, cluster) = (node.env(), node.status().cluster.to_string());
+    // An earlier release gave them no ids.
+    let is_ours = |rest: &str| {
+        rest.rsplit('.').nth(1) == Some(&cluster) || (is_private && name::made(rest).is_some())
+    };
     for path in env.disk.list(directory)? {
-        let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(UNFINISHED));
-        if name.and_then(retention::made).is_some()
-            && env
-                .disk
-                .changed(&path)?
-                .is_some_and(|changed| changed + ABANDONED < env.clock.wall())
-        {
+        let rest = path.file_name().and_then(|name| name.to_str()?.strip_suffix(UNFINISHED));
+        if !rest.is_some_and(is_ours) {
+            continue;
+        }
+        let Some(changed) = env.disk.changed(&path)? else { continue };
+        let age = env.clock.wall().duration_since(changed).unwrap_or_else(|ahead| ahead.duration());
+        if ABANDONED < age {
             env.disk.remove(&path)?;
+            tracing::info!("deleted {}: a backup that was never finished", path.display());
         }
     }
     Ok(())
 }
 
-/// Writes a backup of the node's store to a new file, packed if `inner` names the file in the
-/// archive. Durable when this returns its length. Blocks: for a thread of its own.
+/// Writes a backup of the node's store to a new file, packed if there is a stamp for the archive.
+/// Durable when this returns its length. Blocks: for a thread of its own.
 pub(super) async fn write(
-    env: &Env,
     node: &Node,
     mut backup: Backup,
-    path: &Path,
-    inner: Option<&str>,
+    target: Target<'_>,
+    packed: Option<&Stamp>,
 ) -> io::Result<u64> {
-    let packing = match inner {
+    let inner = target.path.file_stem().unwrap_or_default().to_string_lossy();
+    let packing = match packed {
         None => Packing::Plain(Vec::with_capacity(PIECE_BYTES)),
-        Some(name) => Packing::Zip(Box::new(Archive::new(name)?)),
+        Some(stamp) => Packing::Zip(Box::new(Archive::new(&inner, &stamp.comment())?)),
     };
     let bytes = backup.bytes;
-    into_file(env, node, path, bytes, async |out| fill(out, &mut backup, packing).await).await
+    into_file(node, target, bytes, async |out| fill(out, &mut backup, packing).await).await
 }
 
-/// Makes a new file of up to `bytes`, which `fill` fills.
-pub(crate) async fn into_file(
-    env: &Env,
-    node: &Node,
-    path: &Path,
-    bytes: u64,
-    fill: impl AsyncFnOnce(&mut Out<'_>) -> io::Result<()>,
-) -> io::Result<u64> {
-    let directory = path.parent().unwrap_or(Path::new("."));
+fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
     if env.disk.exists(path)? {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is a backup of this name"));
     }
-    if let Err(error) = remove_abandoned(env, directory) {
+    Ok(())
+}
+
+/// Makes a new file of up to `bytes`, which `fill` fills.
+pub(super) async fn into_file(
+    node: &Node,
+    Target { path, is_private }: Target<'_>,
+    bytes: u64,
+    fill: impl AsyncFnOnce(&mut Out<'_>) -> io::Result<()>,
+) -> io::Result<u64> {
+    let (env, directory) = (node.env(), path.parent().unwrap_or(Path::new(".")));
+    ensure_free(env, path)?;
+    if let Err(error) = remove_abandoned(node, directory, is_private) {
         tracing::debug!(%error, "unfinished backups stay in {}", directory.display());
     }
     let free = env.disk.free_bytes(directory)?;
@@ -158,7 +174,7 @@ pub(crate) async fn into_file(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    let unfinished = Unfinished::of(env, path);
+    let unfinished = Unfinished::of(node, path);
     if env.disk.exists(&unfinished.path)? {
         env.disk.remove(&unfinished.path)?;
     }
@@ -169,6 +185,8 @@ pub(crate) async fn into_file(
     out.flush().await?;
     file.sync().await?;
     out.read_back().await?;
+    // Minutes may have passed, in a directory that others write to.
+    ensure_free(env, path)?;
     env.disk.rename(&unfinished.path, path)?;
     env.disk.sync_dir(directory)?;
     Ok(out.at)
@@ -195,7 +213,7 @@ async fn fill(out: &mut Out<'_>, backup: &mut Backup, mut packing: Packing) -> i
 }
 
 /// The file, and the log that comes first.
-pub(crate) struct Out<'a> {
+pub(super) struct Out<'a> {
     env: &'a Env,
     node: &'a Node,
     file: &'a dyn DiskFile,

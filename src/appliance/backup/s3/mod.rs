@@ -1,6 +1,6 @@
 //! Backups in S3-compatible storage: an object for each, called as its file.
 //!
-//! Every request waits for its answer, so a [`Bucket`] belongs on a thread of its own ([`apart`]).
+//! Every request waits for its answer, so a `Bucket` belongs on a thread of its own (`apart`).
 //!
 //! # Invariants
 //!
@@ -9,23 +9,26 @@
 //! - A request that fails for a reason that passes is sent again. Every other error is told in the
 //!   storage's own words.
 
-use std::io::{self, Read as _};
+mod tls;
+
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::Timestamp;
+use k3s_server_settings::config::{S3, S3Error};
+use rustls::CertificateError;
 use rusty_s3::actions::{CompleteMultipartUploadResponse, CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Bucket as Place, Credentials, S3Action, UrlStyle};
 use thiserror::Error;
 use tokio::sync::oneshot;
 use ureq::http::{Request, Response, StatusCode};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
-use ureq::{Agent, Body, Proxy};
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::{Agent, Body, BodyReader, Proxy};
 
-use k3s_server_settings::config::{S3, S3Error};
+use super::catalog::Entry;
 
 /// What one request brings there; S3 takes no smaller parts, but for the last one.
 const PART_BYTES: u64 = 5 << 20;
@@ -45,19 +48,25 @@ const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// A list of a thousand objects is shorter.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
+/// A list may have empty pages, but a storage that never ends one is broken.
+const LIST_PAGES_MAX: u32 = 1_000;
+
+/// The XML namespace that `rusty_s3` expects.
+const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
+
 /// Why storage does not do what it is asked for.
 #[derive(Debug, Error)]
 pub enum BucketError {
-    /// Nobody can be asked.
+    /// The settings name no storage.
     #[error(transparent)]
     Settings(#[from] S3Error),
     /// A setting that only shows when it is used.
     #[error("{0}")]
     Unusable(String),
     /// No answer.
-    #[error("{url} does not answer: {source}")]
+    #[error("{url} does not answer: {source}{}", tls_remedy(url, source))]
     Silent {
-        /// Who.
+        /// The storage.
         url: String,
         /// Why.
         source: ureq::Error,
@@ -94,15 +103,47 @@ fn remedy(code: &str) -> &'static str {
         | "AuthorizationHeaderMalformed"
         | "AuthorizationQueryParametersError"
         | "IllegalLocationConstraintException" => "; correct etcd-s3-region",
+        "HTTP 400 Bad Request" => {
+            "; check etcd-s3-endpoint, and that etcd-s3-insecure is set only for a storage without TLS"
+        }
         _ => "",
+    }
+}
+
+fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
+    if let ureq::Error::Io(error) = error {
+        return error.get_ref()?.downcast_ref();
+    }
+    if let ureq::Error::Rustls(error) = error { Some(error) } else { None }
+}
+
+/// What the owner can do about a handshake that fails.
+fn tls_remedy(url: &str, error: &ureq::Error) -> &'static str {
+    use CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
+    use rustls::Error::{InvalidCertificate, InvalidMessage};
+    let is_cut =
+        matches!(error, ureq::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof);
+    match tls_error(error) {
+        Some(InvalidMessage(_)) => "; the storage has no TLS: set `etcd-s3-insecure: true`",
+        Some(InvalidCertificate(NotValidForNameContext { .. })) => {
+            "; write a name of its certificate into etcd-s3-endpoint"
+        }
+        Some(InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })) => {
+            "; renew its certificate, or correct the clock of this host"
+        }
+        Some(InvalidCertificate(_)) => "; name its certificate or its CA in etcd-s3-endpoint-ca",
+        None if is_cut && url.starts_with("https:") => {
+            "; if the storage has no TLS, set `etcd-s3-insecure: true`"
+        }
+        Some(_) | None => "",
     }
 }
 
 impl BucketError {
     /// Whether the same request may succeed in a moment.
-    fn passes(&self) -> bool {
+    pub(super) fn passes(&self) -> bool {
         match self {
-            Self::Silent { source, .. } => !matches!(source, ureq::Error::Rustls(_)),
+            Self::Silent { source, .. } => tls_error(source).is_none(),
             Self::Refused { status, code, .. } => {
                 // An `InsufficientStorage` is a server error that stays.
                 let is_busy =
@@ -114,23 +155,12 @@ impl BucketError {
     }
 }
 
-/// One backup there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Object {
-    /// Its name, without the folder.
-    pub name: String,
-    /// Its length.
-    pub bytes: u64,
-    /// When it was written.
-    pub changed: SystemTime,
-}
-
 /// Gives the bytes of a file from an offset on.
-pub type Source<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
+pub(super) type Source<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
 
 /// A place for backups.
 #[derive(Debug)]
-pub struct Bucket {
+pub(super) struct Bucket {
     agent: Agent,
     place: Place,
     credentials: Credentials,
@@ -138,7 +168,7 @@ pub struct Bucket {
 }
 
 /// Asks on a thread of its own. The process does not wait for it when it ends.
-pub async fn apart<T: Send + 'static>(
+pub(super) async fn apart<T: Send + 'static>(
     ask: impl FnOnce() -> Result<T, BucketError> + Send + 'static,
 ) -> Result<T, BucketError> {
     let (done, answer) = oneshot::channel();
@@ -146,37 +176,11 @@ pub async fn apart<T: Send + 'static>(
     answer.await.map_err(io::Error::other)?
 }
 
-fn authorities(texts: &[String]) -> Result<RootCerts, BucketError> {
-    if texts.is_empty() {
-        return Ok(RootCerts::PlatformVerifier);
-    }
-    let mut found: Vec<Certificate<'static>> = Vec::new();
-    for text in texts {
-        let pem = match BASE64.decode(text) {
-            Ok(pem) => pem,
-            Err(_a_path) => std::fs::read(text).map_err(|error| {
-                BucketError::Unusable(format!("cannot read etcd-s3-endpoint-ca {text}: {error}"))
-            })?,
-        };
-        let items = parse_pem(&pem).filter_map(Result::ok);
-        for item in items {
-            if let PemItem::Certificate(certificate) = item {
-                found.push(certificate);
-            }
-        }
-    }
-    if found.is_empty() {
-        let text =
-            "etcd-s3-endpoint-ca has no certificate: expected PEM files, or such a file in base64";
-        return Err(BucketError::Unusable(text.to_owned()));
-    }
-    Ok(RootCerts::new_with_certs(&found))
-}
-
 fn agent(s3: &S3) -> Result<Agent, BucketError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .root_certs(authorities(&s3.authorities)?)
+        .unversioned_rustls_crypto_provider(Arc::clone(&provider))
+        .root_certs(RootCerts::PlatformVerifier)
         .disable_verification(!s3.verify);
     let timeout = Some(s3.timeout).filter(|timeout| !timeout.is_zero());
     let mut config = Agent::config_builder()
@@ -199,13 +203,29 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
         };
         config = config.proxy(proxy);
     }
-    Ok(config.build().new_agent())
+    if s3.authorities.is_empty() || !s3.verify {
+        return Ok(config.build().new_agent());
+    }
+    let connector = tls::connector(&s3.authorities, provider).map_err(BucketError::Unusable)?;
+    Ok(Agent::with_parts(config.build(), connector, DefaultResolver::default()))
 }
 
 /// The text of an XML element, wherever it is. Errors differ between services in everything else.
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
+}
+
+/// An answer in Amazon's XML namespace. Google has its own, and some services have none.
+fn in_namespace(xml: &str) -> String {
+    let is_root = |at: &usize| xml[at + 1..].starts_with(char::is_alphabetic);
+    let root = xml.match_indices('<').map(|(at, _)| at).find(is_root);
+    let Some((tag, rest)) = root.and_then(|at| xml[at..].split_once('>')) else {
+        return xml.to_owned();
+    };
+    let (tag, end) = tag.strip_suffix('/').map_or((tag, ">"), |tag| (tag, "/>"));
+    let words: Vec<_> = tag.split_whitespace().filter(|word| !word.starts_with("xmlns=")).collect();
+    format!("{} xmlns=\"{NAMESPACE}\"{end}{rest}", words.join(" "))
 }
 
 fn text(answer: &mut Response<Body>, limit: u64) -> Result<String, ureq::Error> {
@@ -219,8 +239,8 @@ fn refused(status: StatusCode, xml: &str) -> BucketError {
 }
 
 impl Bucket {
-    /// Asks nobody yet.
-    pub fn open(s3: &S3) -> Result<Self, BucketError> {
+    /// Sends no request yet.
+    pub(super) fn open(s3: &S3) -> Result<Self, BucketError> {
         let style = if s3.in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let wrong = |why: String| {
             let text = format!(
@@ -249,7 +269,7 @@ impl Bucket {
     }
 
     /// Where a backup is, as K3s writes it.
-    pub fn location(&self, name: &str) -> String {
+    pub(super) fn location(&self, name: &str) -> String {
         format!("s3://{}/{}", self.place.name(), self.key(name))
     }
 
@@ -300,12 +320,12 @@ impl Bucket {
         Err(refused(answer.status(), &xml))
     }
 
-    /// The backups there.
-    pub fn list(&self) -> Result<Vec<Object>, BucketError> {
+    /// The objects in the folder.
+    pub(super) fn list(&self) -> Result<Vec<Entry>, BucketError> {
         let strange = || BucketError::Strange(self.place.base_url().to_string());
         let prefix = self.key("");
-        let (mut objects, mut next): (Vec<Object>, Option<String>) = (Vec::new(), None);
-        loop {
+        let (mut objects, mut next): (Vec<Entry>, Option<String>) = (Vec::new(), None);
+        for _ in 0..LIST_PAGES_MAX {
             let mut action = self.place.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
             // Not what is in folders of this one.
@@ -315,13 +335,17 @@ impl Bucket {
             }
             let mut answer = self.ask(&action, None, 0)?;
             let xml = text(&mut answer, LIST_BYTES_MAX).map_err(|error| self.silent(error))?;
-            let page = ListObjectsV2::parse_response(&xml).map_err(|_error| strange())?;
-            let before = objects.len();
+            let page =
+                ListObjectsV2::parse_response(&in_namespace(&xml)).map_err(|_error| strange())?;
+
             objects.extend(page.contents.into_iter().filter_map(|object| {
-                let name = object.key.strip_prefix(&prefix).filter(|name| !name.is_empty())?;
+                let name = object
+                    .key
+                    .strip_prefix(&prefix)
+                    .filter(|name| !name.is_empty() && !name.contains('/'))?;
                 let changed = object.last_modified.and_then(|time| time.parse::<Timestamp>().ok());
                 let changed = changed.and_then(|time| SystemTime::try_from(time).ok());
-                Some(Object {
+                Some(Entry {
                     name: name.to_owned(),
                     bytes: object.size.unwrap_or(0),
                     changed: changed.unwrap_or(SystemTime::UNIX_EPOCH),
@@ -331,14 +355,17 @@ impl Bucket {
             if next.is_none() {
                 return Ok(objects);
             }
-            if objects.len() == before && page.common_prefixes.is_empty() {
-                return Err(strange());
-            }
         }
+        Err(strange())
     }
 
     /// Brings a backup there, in the place of one of its name.
-    pub fn put(&self, name: &str, bytes: u64, source: &mut Source<'_>) -> Result<(), BucketError> {
+    pub(super) fn put(
+        &self,
+        name: &str,
+        bytes: u64,
+        source: &mut Source<'_>,
+    ) -> Result<(), BucketError> {
         let key = self.key(name);
         if bytes <= PART_BYTES {
             let mut all = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX)];
@@ -349,12 +376,12 @@ impl Bucket {
         let action = self.place.create_multipart_upload(Some(&self.credentials), &key);
         let mut answer = self.ask(&action, Some(&[]), 0)?;
         let xml = text(&mut answer, ERROR_BYTES_MAX).map_err(|error| self.silent(error))?;
-        let created = CreateMultipartUpload::parse_response(&xml)
+        let created = CreateMultipartUpload::parse_response(&in_namespace(&xml))
             .map_err(|_error| BucketError::Strange(self.place.base_url().to_string()))?;
         let upload = created.upload_id();
         let done = self.put_parts(&key, upload, bytes, source);
         if done.is_err() {
-            // Parts that nobody completes cost room. What is wrong is told already.
+            // Parts of an incomplete upload cost room. What is wrong is told already.
             let action = self.place.abort_multipart_upload(Some(&self.credentials), &key, upload);
             drop(self.ask_once(&action, None, 0));
         }
@@ -390,48 +417,84 @@ impl Bucket {
         let mut answer = self.ask(&action, Some(body.as_bytes()), 0)?;
         // It may be an error all the same.
         let xml = text(&mut answer, ERROR_BYTES_MAX).map_err(|error| self.silent(error))?;
-        let completed = CompleteMultipartUploadResponse::parse(&xml);
+        let completed = CompleteMultipartUploadResponse::parse(&in_namespace(&xml));
         completed.map(drop).map_err(|_error| refused(answer.status(), &xml))
     }
 
-    /// Reads a backup, and goes on where an answer broke off.
-    pub fn get(
-        &self,
-        name: &str,
-        take: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    ) -> Result<(), BucketError> {
+    /// Reads an object from an offset on.
+    pub(super) fn get(&self, name: &str, from: u64) -> Result<Download<'_>, BucketError> {
         let key = self.key(name);
-        let (mut at, mut broken, mut piece) = (0_u64, 0, vec![0; 256 << 10]);
-        loop {
-            let action = self.place.get_object(Some(&self.credentials), &key);
-            let answer = self.ask(&action, None, at)?;
-            if at != 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
-                return Err(BucketError::Strange(self.place.base_url().to_string()));
-            }
-            let end = answer.body().content_length().map(|left| at + left);
-            let mut reader = answer.into_body().into_with_config().limit(u64::MAX).reader();
-            let error = loop {
-                match reader.read(&mut piece) {
-                    Ok(0) if end.is_none_or(|end| at == end) => return Ok(()),
-                    Ok(0) => break io::ErrorKind::UnexpectedEof.into(),
-                    Ok(length) => {
-                        take(&piece[..length])?;
-                        at += length as u64;
-                    }
-                    Err(error) => break error,
-                }
-            };
-            broken += 1;
-            if broken == ATTEMPTS {
-                return Err(self.silent(ureq::Error::Io(error)));
-            }
-            thread::sleep(PAUSE);
-        }
+        let answer = self.ask(&self.place.get_object(Some(&self.credentials), &key), None, from)?;
+        // A storage may ignore the range and send everything.
+        let begin = if answer.status() == StatusCode::PARTIAL_CONTENT { from } else { 0 };
+        let end = answer.body().content_length().map(|left| begin + left);
+        let mut body = answer.into_body().into_with_config().limit(u64::MAX).reader();
+        let skipped = io::copy(&mut (&mut body).take(from - begin), &mut io::sink());
+        skipped.map_err(|error| self.silent(error.into()))?;
+        Ok(Download { bucket: self, name: name.to_owned(), body, at: from, end, broken: 0 })
     }
 
     /// Removes a backup. One that is not there is none.
-    pub fn remove(&self, name: &str) -> Result<(), BucketError> {
+    pub(super) fn remove(&self, name: &str) -> Result<(), BucketError> {
         let key = self.key(name);
         self.ask(&self.place.delete_object(Some(&self.credentials), &key), None, 0).map(drop)
+    }
+}
+
+/// An object's bytes. Goes on where an answer broke off.
+pub(super) struct Download<'a> {
+    bucket: &'a Bucket,
+    name: String,
+    body: BodyReader<'static>,
+    at: u64,
+    end: Option<u64>,
+    broken: u32,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let error = match self.body.read(buffer) {
+                Ok(0) if !buffer.is_empty() && self.end.is_some_and(|end| self.at < end) => {
+                    io::ErrorKind::UnexpectedEof.into()
+                }
+                Ok(length) => {
+                    self.at += length as u64;
+                    return Ok(length);
+                }
+                Err(error) => error,
+            };
+            let broken = self.broken + 1;
+            if broken == ATTEMPTS {
+                return Err(io::Error::other(self.bucket.silent(ureq::Error::Io(error))));
+            }
+            thread::sleep(PAUSE);
+            let again = self.bucket.get(&self.name, self.at).map_err(io::Error::other)?;
+            *self = Self { broken, ..again };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_read_in_any_namespace() {
+        for attributes in [
+            "",
+            " xmlns='http://doc.s3.amazonaws.com/2006-03-01'",
+            " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"",
+        ] {
+            let xml = format!(
+                "<?xml version='1.0' encoding='UTF-8'?>\n<ListBucketResult{attributes}><Name>b</Name>\
+                 <IsTruncated>false</IsTruncated><Contents><Key>a-1</Key><Generation>17</Generation>\
+                 <Size>5</Size></Contents></ListBucketResult>"
+            );
+            let page = ListObjectsV2::parse_response(&in_namespace(&xml)).unwrap();
+            let found: Vec<_> = page.contents.iter().map(|one| (&*one.key, one.size)).collect();
+            assert_eq!(found, [("a-1", Some(5))], "{attributes}");
+        }
+        assert!(ListObjectsV2::parse_response(&in_namespace("<html>Log in</html>")).is_err());
     }
 }

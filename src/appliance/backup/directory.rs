@@ -1,0 +1,167 @@
+//! Lists, reads and deletes the backups in a directory, which may hold any other file as well.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::env::{Env, Open};
+use k3s_server_base::layout::BACKUPS;
+use k3s_server_base::proto::node::BackupFile;
+use k3s_server_settings::config::Config;
+
+use super::catalog::{self, Catalog, Done, Entry, Place};
+use super::ledger::Ledger;
+use super::write::FREE_BYTES_MIN;
+use super::{name, retention};
+use crate::etcd_file::label::{self, Label};
+use crate::etcd_file::snapshot::Part;
+
+/// Where a server with this configuration has its backups.
+pub fn directory(config: &Config) -> PathBuf {
+    config.backups.dir.clone().unwrap_or_else(|| config.db_dir.join(BACKUPS))
+}
+
+/// See the module documentation.
+#[derive(Clone, Debug)]
+pub(super) struct Directory {
+    env: Env,
+    catalog: Arc<Catalog>,
+    server: String,
+    db_dir: PathBuf,
+    path: PathBuf,
+}
+
+impl Directory {
+    /// The one of this configuration.
+    pub(super) fn of(config: &Config, env: &Env, catalog: Arc<Catalog>) -> Self {
+        let (server, db_dir) = (config.node_name.clone(), config.db_dir.clone());
+        Self { env: env.clone(), catalog, server, db_dir, path: directory(config) }
+    }
+
+    /// Another one of the same server.
+    pub(super) fn at(&self, path: &Path) -> Self {
+        Self { path: path.to_owned(), ..self.clone() }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether it is the one in the data directory, where no other server writes.
+    pub(super) fn is_private(&self) -> bool {
+        self.path == self.db_dir.join(BACKUPS)
+    }
+
+    /// The server makes no directory but its own: the disk of another one may be missing.
+    pub(super) fn prepare(&self) -> io::Result<()> {
+        if self.is_private() { self.env.disk.create_dir_all(&self.path) } else { Ok(()) }
+    }
+
+    /// Which file an error is about is half of its message.
+    pub(super) fn error(&self, name: &str, error: &io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("{}: {error}", self.path.join(name).display()))
+    }
+
+    /// The largest backup that may be written here now.
+    pub(super) fn room(&self) -> u64 {
+        let free = |path| blocking(|| self.env.disk.free_bytes(path));
+        let free = free(&self.path)
+            .or_else(|error| if self.is_private() { free(&self.db_dir) } else { Err(error) });
+        free.unwrap_or(0).saturating_sub(FREE_BYTES_MIN)
+    }
+
+    pub(super) fn place(&self) -> Place {
+        Place {
+            url: format!("file://{}", self.path.join("").display()),
+            holder: self.server.clone(),
+        }
+    }
+
+    /// The visible files. The length of one that cannot be opened is 0.
+    fn entries(&self) -> io::Result<Vec<Entry>> {
+        let disk = &*self.env.disk;
+        let paths = match disk.list(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            paths => paths.map_err(|error| self.error("", &error))?,
+        };
+        let entry = |path: &PathBuf| {
+            let name = path.file_name()?.to_str().filter(|name| name::is_plain(name))?;
+            // Before it is opened: opening a pipe would wait for ever.
+            let changed = disk.changed(path).ok()??;
+            let bytes = disk.open(path, Open::Read).and_then(|file| file.len());
+            Some(Entry { name: name.to_owned(), bytes: bytes.unwrap_or(0), changed })
+        };
+        Ok(paths.iter().filter_map(entry).collect())
+    }
+
+    fn label(&self, name: &str) -> io::Result<Label> {
+        let file = self.env.disk.open(&self.path.join(name), Open::Read)?;
+        let bytes = file.len()?;
+        label::read(bytes, &|from| Ok(Box::new(Part::new(Arc::clone(&file), from..bytes))))
+    }
+
+    /// The backups, also those of K3s and of other clusters; the oldest first.
+    pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
+        blocking(|| {
+            let (place, entries) = (self.place(), self.entries()?);
+            let ledger = Ledger::load(&self.env, &self.db_dir);
+            self.catalog.keep(&place, &entries);
+            let describe = |entry: &Entry| {
+                let file = self.catalog.describe(&place, entry, || self.label(&entry.name))?;
+                Some(BackupFile { copy: ledger.has(entry), ..file })
+            };
+            let mut files: Vec<BackupFile> = entries.iter().filter_map(describe).collect();
+            files.sort_by(|a, b| retention::order(a).cmp(&retention::order(b)));
+            Ok(files)
+        })
+    }
+
+    /// A piece of a backup; empty at its end.
+    pub(super) fn read(&self, name: &str, from: u64, bytes: u64) -> io::Result<Vec<u8>> {
+        let path = self.path.join(name);
+        let is_file = name::is_plain(name) && self.env.disk.changed(&path)?.is_some();
+        if !is_file || (from == 0 && self.label(name)? == Label::NoBackup) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "that is no name of a backup"));
+        }
+        let file = self.env.disk.open(&path, Open::Read)?;
+        let (end, mut piece) = (file.len()?.min(from.saturating_add(bytes)), Vec::new());
+        blocking(|| Part::new(file, from..end).read_to_end(&mut piece))?;
+        Ok(piece)
+    }
+
+    /// Notes that this server has written this file as a copy.
+    pub(super) async fn note_copy(&self, name: &str) -> io::Result<()> {
+        Ledger::add(&self.env, &self.db_dir, name, &self.entries()?).await
+    }
+
+    /// Deletes backups that [`Self::list`] has shown.
+    pub(super) fn delete<'a>(
+        &self,
+        files: impl Iterator<Item = &'a BackupFile>,
+        reason: &str,
+    ) -> Done {
+        let disk = &*self.env.disk;
+        let remove = |file: &BackupFile| match disk.remove(&self.path.join(&file.name)) {
+            // Another server that shares the directory was quicker.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            removed => removed.and_then(|()| disk.sync_dir(&self.path)).map(|()| true),
+        };
+        Done::deleting(files, |file| catalog::delete(file, reason, || remove(file)))
+    }
+
+    /// Deletes the backups of these names. Any other file of such a name is refused.
+    pub(super) fn delete_named(&self, names: &[String], reason: &str) -> io::Result<Done> {
+        let listed = self.list()?;
+        let found = |name: &String| {
+            listed.iter().find(|file| file.name == *name).cloned().or_else(|| {
+                let entry = Entry { name: name.clone(), bytes: 0, changed: UNIX_EPOCH };
+                let is_there = self.env.disk.exists(&self.path.join(name)).unwrap_or(false);
+                (name::is_plain(name) && is_there).then(|| self.place().file(&entry))
+            })
+        };
+        let files: Vec<BackupFile> = names.iter().filter_map(found).collect();
+        Ok(self.delete(files.iter(), reason))
+    }
+}

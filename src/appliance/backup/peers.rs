@@ -1,0 +1,159 @@
+//! Asks the other servers about backups: what they have, for a copy, and to make one that this
+//! server cannot make.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::backups_request::Operation;
+use k3s_server_base::proto::node::{BackupFile, BackupsReply, BackupsRequest, Nothing, ReadBackup};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::Member;
+use tonic::transport::Channel;
+
+use super::copies::Inventory;
+use super::name;
+use super::service::BackupService;
+use super::write::{self, Out, Target};
+
+/// A server that has not said by then what it has counts as not answering.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A large datastore on a slow card takes minutes, because the log comes first.
+const SAVE_TIMEOUT: Duration = Duration::from_hours(1);
+
+pub(super) fn request(operation: Operation) -> BackupsRequest {
+    BackupsRequest { operation: Some(operation), ..BackupsRequest::default() }
+}
+
+/// What the other servers have, as far as they answer.
+pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
+    let status = service.node().status();
+    let names: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
+    let ask = async |member: &Member| {
+        let channel = service.connection().to(&member.client_urls).open().await.ok()?;
+        let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
+        let BackupsReply { files, room, .. } = reply.ok()?.into_inner();
+        let files = files.into_iter().filter_map(|file| understood(file, &names)).collect();
+        Some(Inventory { server: member.id, files, room })
+    };
+    let others = status.members.iter().filter(|member| member.id != status.node);
+    let answers = others.map(|member| tokio::time::timeout(ANSWER_TIMEOUT, ask(member)));
+    let all: Vec<Inventory> = join_all(answers).await.into_iter().flatten().flatten().collect();
+    for file in all.iter().flat_map(|one| &one.files).filter(|file| file.ours()) {
+        service.catalog().saw(file.serial);
+    }
+    all
+}
+
+/// An older release lists every file and says nothing about it. Those with the name of a member
+/// are taken for backups: enough to copy them, and not enough to delete anything.
+fn understood(file: BackupFile, members: &[&str]) -> Option<BackupFile> {
+    if !name::is_plain(&file.name) {
+        return None;
+    }
+    if file.ours.is_some() {
+        return Some(file);
+    }
+    let series = name::series(&file.name, members)?.to_owned();
+    let original = name::series(&file.name, &[&file.server]) == Some(&series);
+    Some(BackupFile { series, original, serial: file.made.unsigned_abs(), ..file })
+}
+
+/// The servers that may make a backup in the place of this one, in the order in which they are
+/// asked.
+pub(super) fn fallbacks(service: &BackupService) -> Vec<Member> {
+    let status = service.node().status();
+    let others = status.members.iter().filter(|one| one.id != status.node && !one.learner);
+    let mut others: Vec<Member> = others.cloned().collect();
+    others.sort_by_key(|member| (member.id < status.node, member.id));
+    others
+}
+
+/// Has the first server that can make a backup, after this one has failed for a reason.
+pub(super) async fn pass_on(
+    service: &BackupService,
+    save: BackupsRequest,
+    reason: &io::Error,
+) -> io::Result<BackupsReply> {
+    let save = BackupsRequest { passed_on: true, ..save };
+    let ask = async |member: &Member| {
+        let connection = service.connection().to(&member.client_urls);
+        let channel = connection.open_for(SAVE_TIMEOUT).await.map_err(|_| "no answer")?;
+        let reply = AdminClient::new(channel).backups(save.clone()).await;
+        reply.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+    };
+    let mut reasons = vec![reason.to_string()];
+    for member in fallbacks(service) {
+        match ask(&member).await {
+            Ok(reply) => {
+                if let Some(file) = reply.files.first() {
+                    tracing::info!("{} has made the backup instead: {}", member.name, file.name);
+                    service.made(file);
+                }
+                return Ok(reply);
+            }
+            Err(why) => reasons.push(format!("on {}: {why}", member.name)),
+        }
+    }
+    let error = io::Error::new(reason.kind(), reasons.join("; "));
+    service.failed(service.directory(), &error);
+    Err(error)
+}
+
+/// Copies a backup of another server.
+pub(super) async fn fetch(
+    service: &BackupService,
+    from: NodeId,
+    file: &BackupFile,
+) -> io::Result<()> {
+    let gone = || io::Error::new(io::ErrorKind::NotFound, "the server that has it has left");
+    let urls = service.node().status().member(from).ok_or_else(gone)?.client_urls.clone();
+    let channel = service.connection().to(&urls).open().await.map_err(io::Error::other)?;
+    let (service, file) = (service.clone(), file.clone());
+    let handle = tokio::runtime::Handle::current();
+    let work = tokio::task::spawn_blocking(move || {
+        handle.block_on(service.source().unless_stopping(copy(&service, channel, &file)))
+    });
+    work.await.map_err(io::Error::other)?
+}
+
+async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> io::Result<()> {
+    let fill = async |out: &mut Out<'_>| {
+        let (mut server, mut offset) = (AdminClient::new(channel), 0);
+        loop {
+            let read = request(Operation::Read(ReadBackup { name: file.name.clone(), offset }));
+            let piece = server.backups(read).await.map_err(io::Error::other)?.into_inner().piece;
+            offset += piece.len() as u64;
+            if piece.is_empty() || file.bytes < offset {
+                break;
+            }
+            out.put(&piece).await?;
+        }
+        if offset == file.bytes { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    };
+    let directory = service.directory();
+    directory.prepare()?;
+    let path = directory.path().join(&file.name);
+    let target = Target { path: &path, is_private: directory.is_private() };
+    write::into_file(service.node(), target, file.bytes, fill).await?;
+    directory.note_copy(&file.name).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_the_files_of_an_older_release_only_those_named_after_a_member_are_backups() {
+        let listed = |name: &str| {
+            let file = BackupFile { name: name.into(), server: "b".into(), ..Default::default() };
+            understood(file, &["a", "b", "my-b"])
+                .map(|file| (file.series, file.original, file.ours))
+        };
+        assert_eq!(listed("s-b-17"), Some(("s".into(), true, None)));
+        assert_eq!(listed("s-my-b-17"), Some(("s".into(), false, None)));
+        assert_eq!([listed("volumes.tar"), listed("../s-b-17")], [None, None]);
+    }
+}

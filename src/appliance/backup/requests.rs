@@ -1,0 +1,154 @@
+//! Does what `etcd-snapshot` or another server asks for: in a directory first, then in S3.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use k3s_server_api::etcd::Backups;
+use k3s_server_base::env::BoxFuture;
+use k3s_server_base::proto::node::backups_request::Operation;
+use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
+use k3s_server_settings::config::S3Texts;
+use tonic::Status;
+
+use super::catalog::Done;
+use super::directory::Directory;
+use super::service::{BackupService, Job, Named};
+use super::upload::{self, Task};
+use super::{name, peers, retention};
+
+/// What another server reads of a backup at once; gRPC's clients take messages of 4 MiB.
+const READ_BYTES: u64 = 1 << 20;
+
+/// How long a server may take to catch up before it makes a backup for another one.
+const CATCH_UP: Duration = Duration::from_secs(10);
+
+const DELETE: &str = "`etcd-snapshot delete` names it";
+
+impl Backups for BackupService {
+    fn carry_out(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
+        Box::pin(async move {
+            let done = carry_out(self, &request).await;
+            done.map_err(|error| Status::failed_precondition(error.to_string()))
+        })
+    }
+}
+
+fn invalid(text: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, text)
+}
+
+fn series(asked: &str) -> String {
+    if asked.is_empty() { name::ON_DEMAND } else { asked }.to_owned()
+}
+
+async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Result<BackupsReply> {
+    let directory = match Path::new(&request.dir) {
+        _ if request.dir.is_empty() => service.directory().clone(),
+        path if path.is_absolute() => service.directory().at(path),
+        path => {
+            return Err(invalid(format!("{}: expected a path that begins with /", path.display())));
+        }
+    };
+    let s3 = S3Texts::given(&request.s3);
+    if let Some(unused) = service.options().s3.under(&s3).unused(&request.s3_flags) {
+        return Err(invalid(unused));
+    }
+    let (here, there) = match &request.operation {
+        Some(Operation::Save(asked)) => return save(service, request, asked, directory).await,
+        Some(Operation::Read(read)) => {
+            let piece = service.directory().read(&read.name, read.offset, READ_BYTES)?;
+            return Ok(BackupsReply { piece: piece.into(), ..BackupsReply::default() });
+        }
+        Some(Operation::List(_)) => (directory.list().map(Done::from), Task::List),
+        Some(Operation::Delete(delete)) => {
+            let names = delete.names.clone();
+            (directory.delete_named(&names, DELETE), Task::Delete { names, reason: DELETE })
+        }
+        Some(Operation::Prune(PruneBackups { name, retention })) => {
+            let series = series(name);
+            let asked = retention.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+            let here = prune(&directory, &series, asked.unwrap_or(service.options().retention));
+            // `--s3-retention` is the more exact of the two flags.
+            let own = request.s3_flags.iter().find(|flag| *flag == "etcd-s3-retention");
+            let own = own.and_then(|flag| request.s3.get(flag)?.parse().ok());
+            (here, Task::Prune { series, retention: own.or(asked) })
+        }
+        None => {
+            let text = "this release does not know what it is asked to do with its backups";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        }
+    };
+    if !request.with_s3 {
+        return Ok(reply(service, here?));
+    }
+    // A directory that cannot be read does not hide what S3 has.
+    let here =
+        here.unwrap_or_else(|error| Done { files: vec![], troubles: vec![error.to_string()] });
+    Ok(reply(service, with_s3(service, here, there, &s3).await))
+}
+
+fn prune(directory: &Directory, series: &str, count: usize) -> io::Result<Done> {
+    let files = directory.list()?;
+    let surplus = retention::surplus(files.iter(), series, count);
+    let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
+    Ok(directory.delete(surplus, &retention::reason(series, count)))
+}
+
+async fn save(
+    service: &BackupService,
+    request: &BackupsRequest,
+    asked: &SaveBackup,
+    directory: Directory,
+) -> io::Result<BackupsReply> {
+    if request.passed_on {
+        // A follower that has fallen behind would save an old state under a new name.
+        let deadline = service.node().env().clock.now() + CATCH_UP;
+        let _caught_up = service.node().read_barrier(deadline).await.map_err(io::Error::other)?;
+        service.catalog().saw(asked.after_serial);
+    }
+    let may_pass = !request.passed_on && request.dir.is_empty();
+    let may_pass = may_pass && !peers::fallbacks(service).is_empty();
+    let job = Job {
+        directory: directory.clone(),
+        named: Named::Series(series(&asked.name)),
+        compress: asked.compress.unwrap_or(service.options().compress),
+        has_fallback: may_pass || request.passed_on,
+    };
+    let file = match service.make(job).await {
+        Ok(file) => file,
+        Err(error) if may_pass && error.kind() == io::ErrorKind::StorageFull => {
+            return peers::pass_on(service, request.clone(), &error).await;
+        }
+        Err(error) => {
+            use io::ErrorKind::{InvalidInput, ResourceBusy};
+            if may_pass && ![InvalidInput, ResourceBusy].contains(&error.kind()) {
+                service.failed(&directory, &error);
+            }
+            return Err(error);
+        }
+    };
+    let task = Task::Put(directory.path().join(&file.name));
+    let mut done = Done::from(vec![file]);
+    // The uploader brings a scheduled one, and tries again until it is there.
+    if !asked.scheduled {
+        done = with_s3(service, done, task, &S3Texts::given(&request.s3)).await;
+    }
+    Ok(reply(service, done))
+}
+
+async fn with_s3(service: &BackupService, mut done: Done, task: Task, asked: &S3Texts) -> Done {
+    match upload::carry_out(service, task, asked).await {
+        Ok(there) => {
+            done.files.extend(there.files);
+            done.troubles.extend(there.troubles);
+        }
+        Err(error) => done.troubles.push(format!("S3: {error}")),
+    }
+    done
+}
+
+fn reply(service: &BackupService, Done { files, troubles }: Done) -> BackupsReply {
+    let (trouble, room) = (troubles.join("\n"), Some(service.room_for_a_copy()));
+    BackupsReply { files, trouble, room, ..BackupsReply::default() }
+}
