@@ -49,7 +49,10 @@ fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() 
     old.release = None;
     let said = old.refused();
     assert!(said.contains("is in format 2 (raised with release 0.2.0-pretended)"), "{said}");
-    assert!(said.contains("release 0.1.0 reads up to 1"), "{said}");
+    assert!(
+        said.contains(concat!("release ", env!("CARGO_PKG_VERSION"), " reads up to 1")),
+        "{said}"
+    );
     assert!(said.contains("the data is untouched"), "{said}");
     old.release = Some("next");
     old.up();
@@ -88,7 +91,11 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
     assert!(said.contains("the cluster's data is in format 2"), "{said}");
     assert!(image.join("state.redb").exists());
     let told = |machine: &Machine| {
-        machine.printed().contains("pi-3 runs release 0.1.0, which reads data up to format 1")
+        machine.printed().contains(concat!(
+            "pi-3 runs release ",
+            env!("CARGO_PKG_VERSION"),
+            ", which reads data up to format 1"
+        ))
     };
     assert!(cluster.machines.iter().any(told), "no server logged it");
     let old = &mut cluster.machines[2];
@@ -117,7 +124,11 @@ fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
     stranger.stop();
     stranger.release = Some("far");
     let said = stranger.refused();
-    let both = "release 0.9.0-pretended speaks versions 8 to 9, release 0.1.0 speaks version 1";
+    let both = concat!(
+        "release 0.9.0-pretended speaks versions 8 to 9, release ",
+        env!("CARGO_PKG_VERSION"),
+        " speaks version 1"
+    );
     assert!(said.contains(both), "{said}");
     assert!(said.contains("upgrade one server at a time"), "{said}");
     let heard = (0..2).filter(|at| cluster.machines[*at].printed().contains(both)).count();
@@ -129,7 +140,14 @@ fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
     joiner.configure(&lines);
     joiner.release = Some("far");
     let said = joiner.refused();
-    assert!(said.contains("release 0.1.0 of this server speaks version 1"), "{said}");
+    assert!(
+        said.contains(concat!(
+            "release ",
+            env!("CARGO_PKG_VERSION"),
+            " of this server speaks version 1"
+        )),
+        "{said}"
+    );
     assert!(said.contains("release 0.9.0-pretended of the joiner versions 8 to 9"), "{said}");
     assert_untouched(joiner.db_dir());
     cluster.machines[0].says("release 0.9.0-pretended of the joiner versions 8 to 9");
