@@ -18,7 +18,8 @@ use bytes::Bytes;
 use k3s_server::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
-use support::{Endpoint, Options, etcd, ours};
+use support::machine::Machine;
+use support::{Endpoint, Options, etcd};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -52,8 +53,8 @@ fn main() {
     let time = Duration::from_secs(seconds.unwrap_or(3));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
 
-    let ours = ours::Ours::start(&Options::default());
-    let mine = runtime.block_on(measure(ours.endpoint(), time));
+    let ours = Machine::like_etcd(&Options::default()).started();
+    let mine = runtime.block_on(measure(&ours.endpoint(), time));
     drop(ours);
     let Some(release) = etcd::Release::newest() else {
         println!("no etcd below target/etcd to compare with; `.ci/setup` gets one");

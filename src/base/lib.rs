@@ -2,7 +2,6 @@
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
-pub mod events;
 pub mod layout;
 pub mod limits;
 pub mod mutants;
@@ -15,6 +14,8 @@ pub mod env;
 pub mod hardware;
 pub mod metrics;
 pub mod timings;
+
+pub mod events;
 
 pub mod systemd;
 

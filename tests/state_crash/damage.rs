@@ -100,8 +100,8 @@ fn no_flipped_bit_outside_the_data_costs_anything() {
     let bytes = disk.content(Path::new(PATH)).unwrap();
     let mut flips = 0;
     for at in others(&disk) {
-        for byte in at..at + 4096 {
-            let is_zero = bytes[byte] == 0;
+        for (byte, value) in (at..).zip(&bytes[at..at + 4096]) {
+            let is_zero = *value == 0;
             // Padding and free places take the most part; a few bits of them will do. Every bit of a part that is decoded has its
             // turn in the unit tests of the map.
             if !byte.is_multiple_of(if is_zero { 3_989 } else { 7 }) {

@@ -215,13 +215,8 @@ impl Node {
         let mark = Arc::new(CheckpointMark::new(applied));
         let counters = Arc::new(counters(&env, options, &wal, &store)?);
         let log_store = LogStore::new(wal.clone(), Arc::clone(&mark));
-        let machine = StateMachine::new(
-            store.clone(),
-            wal.clone(),
-            mark.clone(),
-            followers,
-            counters.clone(),
-        );
+        let (state, log) = (store.clone(), wal.clone());
+        let machine = StateMachine::new(state, log, mark.clone(), followers, counters.clone());
         let silent_max = limits::leader_silent_max(options.election_max);
         let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
