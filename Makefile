@@ -49,11 +49,12 @@ deb:
 release:
 	PROFILE=$(PROFILE) packaging/release $(ARCH)
 
-# The image for Raspberry Pis, target/image/*.img.zst, from the arm64 package; see docs/image.md. Needs root.
+# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian for a stand-in. See docs/image.md.
+# Needs root.
 image:
 	PROFILE=$(PROFILE) image/build
 
-# Boots that image on an emulated board, writes, cuts the power, and looks whether it is all there.
+# Boots the stand-in on two emulated boards, cuts their power, and boots them again.
 test-image:
 	PROFILE=$(PROFILE) image/test-boot
 
