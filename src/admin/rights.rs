@@ -20,7 +20,7 @@ const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// in any of them.
 const DEPTH: usize = 2;
 
-/// Who will run the server, as far as this host shows.
+/// The account that will run the server, as far as this host shows.
 struct Runner {
     account: Account,
     /// By the package's unit.

@@ -236,7 +236,7 @@ impl Places {
                 dqlite.display()
             ),
             fix: format!(
-                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move {} away, start anew, and apply them",
+                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move {} away, start again, and apply them",
                 dqlite.display()
             ),
             again: false,
@@ -420,7 +420,7 @@ mod tests {
                 "DIR/server/db/state.dqlite is a dqlite datastore of K3s 1.18 or before: neither this program nor any release of K3s converts it; DIR/server/db/state.db is older and does not have what was written since; nothing was touched"
             ],
             expect![
-                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move DIR/server/db/state.dqlite away, start anew, and apply them"
+                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move DIR/server/db/state.dqlite away, start again, and apply them"
             ],
         );
     }

@@ -173,7 +173,7 @@ pub enum ImportError {
     #[error(transparent)]
     Token(#[from] ObtainError),
     /// The backup is that of a cluster whose token is not known here.
-    #[error("{}: its authority is encrypted with another token than this server's", .0.display())]
+    #[error("{}: its CA is encrypted with another token than this server's", .0.display())]
     OtherToken(PathBuf),
     /// An etcd without its main file.
     #[error("found no database file, expected one")]

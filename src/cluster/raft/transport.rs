@@ -1,4 +1,4 @@
-//! The way to other nodes, as this module needs it: messages in, answers out.
+//! The transport that Raft needs: calls and streams to other nodes.
 //!
 //! What a message says is encoded and decoded here (`wire`), so every carrier carries the same
 //! bytes: `peers` over mutual TLS, the simulator in memory. A carrier knows addresses and

@@ -32,7 +32,7 @@ pub enum CommandError {
     /// The operator said no, or there is no terminal to ask on.
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
-    /// Who this server is cannot be read.
+    /// This server's identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The request could not be kept.

@@ -1,5 +1,4 @@
-//! Tells what the server that the configuration names in `server:` is to this one, which has a
-//! datastore already.
+//! Finds out how the server named in `server:` relates to this one, which has a datastore already.
 //!
 //! K3s ignores `server:` then, and so do we; but a card that was copied for the other boards, a
 //! board that began alone by mistake, and one that was left over from a former cluster all have a

@@ -1,4 +1,4 @@
-//! Compares a state that was set aside with the cluster's: which writes did only that card have?
+//! Finds the writes that only a quarantined state had, by comparing it with the cluster's.
 //!
 //! Two histories of one cluster are the same up to some revision. The last write that both have,
 //! with the same revision, key and value, is at or before that point; whatever the old state has

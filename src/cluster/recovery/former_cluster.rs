@@ -41,8 +41,8 @@ pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
     }
 }
 
-/// Calls a member that does not answer as who it was. Whatever comes of it is for the other end to
-/// act on.
+/// Calls a member that does not answer under its old identity. Whatever comes of it is for the
+/// other end to act on.
 pub async fn call(
     env: &Env,
     dial: &Arc<dyn Dial>,

@@ -1,5 +1,5 @@
-//! Takes a node that has forgotten what it promised out of service, and lets it come back as a new
-//! one.
+//! Quarantines a node that has lost votes or acknowledged entries, and lets it rejoin under a new
+//! id.
 //!
 //! Its log and state may lack votes and acknowledgements that others build on, so nothing of them
 //! is used again. They are set aside, not deleted: should the other cards be lost, they may be all

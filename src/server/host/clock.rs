@@ -1,4 +1,4 @@
-//! Follows the wall clock until it can be believed, and tells.
+//! Watches the wall clock until it is synchronised, and logs that.
 //!
 //! Nothing waits for it: timers and leases are monotonic, and certificates are checked as
 //! [`k3s_server_cluster::pki`] explains. But times in the journal are wrong until then, and a

@@ -297,7 +297,7 @@ fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError>
     }
 }
 
-/// Who this node is, this start counted.
+/// This node's identity, this start counted.
 async fn identify(
     config: &Config,
     context: &ProcessContext,

@@ -1,4 +1,4 @@
-//! What stands before a new cluster: its token, and the K3s that may have data on this board.
+//! The checks before a bootstrap: the token, and a K3s that may have data on this board.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! What a node that takes part still has to do before it is ready: be admitted, be known as
-//! started, be found where it is.
+//! The steps between taking part and being ready: admission, and recording this start and this
+//! address in the cluster.
 //!
 //! Runs beside everything else: other nodes and clients are answered meanwhile. Each step is tried
 //! until it is done; what cannot be done ends the server with the reason.

@@ -183,7 +183,7 @@ pub(crate) async fn clear_alarms_of_former_members(node: Node) {
     }
 }
 
-/// Who has raised the alarm. A store that cannot be read tells it elsewhere.
+/// What has raised the alarm. A store that cannot be read tells it elsewhere.
 fn alarmed(node: &Node) -> BTreeSet<NodeId> {
     let no_space = i32::from(AlarmType::Nospace);
     let alarms = node.store().read().and_then(|view| view.alarms()).unwrap_or_default();

@@ -25,7 +25,7 @@ const VARIABLE: &str = "K3S_CONFIG_FILE";
 /// file: a line that the owner writes there later must count.
 const CARRIED: &str = "00-from-k3s.yaml";
 
-/// Where files are looked for when nobody names one.
+/// Where files are looked for when the command line and the environment name none.
 #[derive(Clone, Debug)]
 pub struct Paths {
     /// Ours.

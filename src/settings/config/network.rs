@@ -156,7 +156,8 @@ impl Check<'_> {
         }
     }
 
-    /// Only the packaged CoreDNS asks for these addresses. Who runs another DNS knows where it is.
+    /// Only the packaged CoreDNS asks for these addresses. An owner who runs another DNS knows
+    /// where it is.
     fn cluster_dns(&mut self, services: &[Cidr]) -> Vec<IpAddr> {
         let given = self.addresses("cluster-dns");
         if given.is_empty() {

@@ -530,7 +530,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
             }
             Form::Map(_) => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(Value::Unusable("the braces of a template, which nobody has filled in"))
+                Ok(Value::Unusable("the braces of a template that was not filled in"))
             }
             Form::Tagged => {
                 IgnoredAny::deserialize(deserializer)?;

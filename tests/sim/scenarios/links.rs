@@ -114,7 +114,7 @@ impl Scene {
             let begin = self.world.elapsed();
             while self.world.elapsed() - begin < Duration::from_secs(20) {
                 self.write_large(&leader).await?;
-                // Streams that begin anew during a pause must not look lost either.
+                // Streams that start over during a pause must not look lost either.
                 self.cluster.around.network.reset(before.node, others[0]);
                 sleep(Duration::from_millis(300)).await;
                 let named = leader.node.broken_links();

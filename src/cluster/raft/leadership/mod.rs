@@ -1,4 +1,4 @@
-//! Who leads, and what a leader does besides replicating.
+//! Elections, failover, and what a leader does besides replicating.
 //!
 //! `duties` decides about learners and formats, and `lead` acts on it. `failover` elects at once
 //! when the leader's process or host is gone. `check_quorum` silences a leader that no quorum

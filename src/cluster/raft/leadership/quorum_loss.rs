@@ -3,12 +3,12 @@
 //!
 //! A leader that is cut off goes on leading for itself: openraft has no reason to end its term. A
 //! follower that no leader speaks to looks for one, and openraft names the old one until there is
-//! another. To those who write it is the same. So both ask the other voters once a second, the one
-//! because it leads and does it anyway.
+//! another. To clients that write it is the same. So both ask the other voters once a second, the
+//! one because it leads and does it anyway.
 //!
 //! # Shape
 //!
-//! [`Ear`] decides from who answered. [`Node::silence`] is what came of it.
+//! [`Ear`] decides from the answers. [`Node::silence`] is what came of it.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -81,7 +81,7 @@ impl Silences {
 }
 
 impl Node {
-    /// Whether writes wait for a quorum, and for whom; follows it.
+    /// Whether writes wait for a quorum, and for which servers; follows it.
     pub fn silence(&self) -> watch::Receiver<Option<QuorumLoss>> {
         self.silences().now.subscribe()
     }
