@@ -66,7 +66,8 @@ mutants! {
     RollbackAccepted = "rollback-accepted",
     /// A node takes entries from another one of which it has never heard.
     StrangerHeard = "stranger-heard",
-    /// A restore keeps only the members of the data that it replaces, not its resets and former nodes.
+    /// A restore keeps only the members of the data that it replaces, not its resets and former
+    /// nodes.
     RestoreForgetsPast = "restore-forgets-past",
     /// A node believes one that a reset has left behind.
     LeftBehindHeard = "left-behind-heard",

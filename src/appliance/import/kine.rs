@@ -48,8 +48,8 @@ pub struct Kine {
 }
 
 impl Kine {
-    /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead log.
-    /// Errors name its `origin`. `doubt` is what the check of that log has left.
+    /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead
+    /// log. Errors name its `origin`. `doubt` is what the check of that log has left.
     pub fn open(path: &Path, origin: &Path, doubt: Option<String>) -> Result<Self, ReadError> {
         let failed = |source| ReadError::Sqlite { path: origin.to_owned(), source };
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;

@@ -3,9 +3,9 @@
 //!
 //! The first is root and understands nothing of datastores: it holds the files open and locked,
 //! names them, and sends the bytes that it is asked for. The second is the daemon's user and has
-//! every line that reads a foreign format. They speak through two pipes: the quota and the datastore, a line of JSON each, then
-//! `send N` and the bytes of file N, as often as wanted. Between questions the second says how it
-//! goes (`say TEXT`).
+//! every line that reads a foreign format. They speak through two pipes: the quota and the
+//! datastore, a line of JSON each, then `send N` and the bytes of file N, as often as wanted.
+//! Between questions the second says how it goes (`say TEXT`).
 //!
 //! # Invariants
 //!

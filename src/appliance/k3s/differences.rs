@@ -1,4 +1,5 @@
-//! Compares what K3s runs with to this program's configuration, for `check`, `adopt` and the import.
+//! Compares what K3s runs with to this program's configuration, for `check`, `adopt` and the
+//! import.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -177,7 +177,8 @@ impl Handover<'_> {
         }
     }
 
-    /// Whether the data of the K3s that has run here is in the datastore. No, if it does not answer.
+    /// Whether the data of the K3s that has run here is in the datastore. No, if it does not
+    /// answer.
     async fn holds_data_of_k3s(&self) -> bool {
         let (Some(theirs), Ok(seen)) =
             (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)

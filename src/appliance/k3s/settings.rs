@@ -39,8 +39,8 @@ const MOVING: [(&str, &str, &str); 3] = [
     ("kube-controller-manager-arg", "node-monitor-grace-period", GRACE),
 ];
 
-/// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here replaces
-/// theirs.
+/// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here
+/// replaces theirs.
 pub type Elsewhere = BTreeMap<String, Vec<String>>;
 
 /// Keys of K3s that it does not get from the owner: the servers' token comes from the store, and

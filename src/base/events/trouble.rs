@@ -2,8 +2,8 @@
 //! last error that is not over, and a notice that holds for as long as the server runs.
 //!
 //! An error is over when the journal tells the success that ends it, or when the part that failed
-//! says so. One that tells of a moment and not of a state is also over when it has not been repeated
-//! for an hour.
+//! says so. One that tells of a moment and not of a state is also over when it has not been
+//! repeated for an hour.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,4 +1,5 @@
-//! What the cluster knows of itself: its critical flags, its resets, and every node that ever started.
+//! What the cluster knows of itself: its critical flags, its resets, and every node that ever
+//! started.
 //!
 //! Records beside the keys, replicated and carried by snapshots like them. Changing one costs no
 //! revision: etcd's clients never see it.

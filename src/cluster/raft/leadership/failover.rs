@@ -196,7 +196,8 @@ impl LeaderMonitor {
         }
     }
 
-    /// Completes when this leader resigns from now on: it takes writes again if no election follows.
+    /// Completes when this leader resigns from now on: it takes writes again if no election
+    /// follows.
     async fn resigns(&self, leader: Vote) {
         let mut resigned = self.resigned.clone();
         resigned.mark_unchanged();

@@ -7,8 +7,8 @@
 //!
 //! A leader resigns by a flag in one probe, and the followers go on as if its process had ended
 //! (`failover`). openraft's transfer would not do: it needs a successor with the whole log, and
-//! ends the leader's writes whether or not an election follows. Here nothing changes unless a quorum
-//! of the followers reach each other.
+//! ends the leader's writes whether or not an election follows. Here nothing changes unless a
+//! quorum of the followers reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
