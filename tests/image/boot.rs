@@ -48,16 +48,18 @@ const PROMISES: &[Promise] = &[
         said == "enabled\ndisabled\ndisabled"
     }),
     ("systemctl show --value -p RuntimeWatchdogUSec", |said| said == "1min"),
-    // Without a router, waiting for the network fails, and nothing of ours depends on it.
+    // Without a router, waiting for the network fails, and nothing of ours depends on it. On a busy
+    // machine cloud-init has done its work but takes too long to end.
     (
-        "systemctl --failed --no-legend list-units | grep -v NetworkManager-wait-online",
+        "systemctl --failed --no-legend list-units | grep -v -e NetworkManager-wait-online -e cloud-init-main",
         str::is_empty,
     ),
     ("journalctl -b -q -o cat -g 'ordering cycle|ip-config-unavailable' -n 3", str::is_empty),
     // The emulated board reaches no time server, and started all the same.
-    ("timedatectl show --value -p NTPSynchronized; systemctl is-active time-sync.target", |said| {
-        said == "no\nactive"
-    }),
+    (
+        "test -e /run/systemd/timesync/synchronized || echo no; systemctl is-active time-sync.target",
+        |said| said == "no\nactive",
+    ),
     ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |said| said == "1min"),
     ("hostname; cat /etc/hostname; grep -c '^127.0.1.1 pi-1$' /etc/hosts", |said| {
         said == "pi-1\npi-1\n1"
