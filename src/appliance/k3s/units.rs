@@ -46,6 +46,10 @@ pub fn forget(runtime_dir: &Path) -> std::io::Result<()> {
 
 /// Stops K3s if it runs or is about to. [`start`] then starts it again.
 pub fn stop(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
+    // Without systemd there is no unit that could run.
+    if !Path::new("/run/systemd/system").is_dir() {
+        return Ok(());
+    }
     if matches!(property("ActiveState", unit)?.as_str(), "inactive" | "failed") {
         return Ok(());
     }
