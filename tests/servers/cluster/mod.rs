@@ -13,6 +13,7 @@
 mod ledger;
 mod storage;
 
+mod backups;
 mod broken_links;
 mod failures;
 mod flags;

@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
+use crate::cluster::backups::save;
 use crate::cluster::storage::{Storage, Trouble};
 use crate::support::cluster::Cluster;
 use crate::support::machine::{Machine, until};
@@ -113,4 +114,58 @@ fn scheduled_backups_reach_s3_after_trouble_and_old_ones_go() {
         let status: Value = serde_json::from_str(&machine.run(&["status", "-o", "json"])).unwrap();
         status["server"]["backup"]["servers"] == serde_json::json!(["pi-1", "S3"])
     });
+}
+
+#[test]
+fn retention_in_s3_counts_a_former_name_and_leaves_what_others_have_made() {
+    let storage = Storage::new();
+    let lines = storage.lines().replace("home/pi", "./home//pi/");
+    let nightly = ["--name=nightly", "--snapshot-compress"];
+    let neighbour = Machine::configured("cellar", &lines).started();
+    let mut stay = vec![save(&neighbour, &nightly[..1]), "nightly-cellar-1700000000".to_owned()];
+    fs::write(storage.folder().join(&stay[1]), "a file of the owner").unwrap();
+    let mut machine = Machine::configured("shed", &lines).started();
+    let old = [save(&machine, &nightly), save(&machine, &nightly[..1])];
+    machine.stop();
+    let renamed = fs::read_to_string(machine.config()).unwrap().replace(": shed", ": attic");
+    fs::write(machine.config(), renamed).unwrap();
+    machine.up();
+    stay.push(save(&machine, &nightly));
+
+    machine.run(&["etcd-snapshot", "prune", "--name=nightly", "--s3-retention=1"]);
+    let (status, said) = machine.command(&["etcd-snapshot", "delete", &stay[0]]);
+
+    assert!(status == 1 && said.contains("is not deleted"), "{said}");
+    stay.sort();
+    assert_eq!(storage.names(), stay);
+    for name in old {
+        machine.says(&format!("deleted the backup s3://backups/home/pi/{name}: the retention"));
+        assert!(machine.db_dir().join("backups").join(name).exists(), "the card keeps five");
+    }
+}
+
+#[test]
+fn storage_with_a_self_signed_certificate_or_without_tls_is_reached_by_the_printed_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let certificate = dir.path().join("nas.crt");
+    let (plain, encrypted) = (Storage::new(), Storage::self_signed(&certificate));
+    let machine = Machine::configured("pi-1", &plain.lines()).started();
+    let save = |storage: &Storage, host: &str, flag: &str| {
+        let endpoint = format!("--s3-endpoint={host}:{}", storage.port());
+        machine.command(&["etcd-snapshot", "save", &endpoint, flag])
+    };
+    let trust = format!("--s3-endpoint-ca={}", certificate.display());
+
+    for (storage, host, flag, remedy) in [
+        (&plain, "127.0.0.1", "--s3-skip-ssl-verify", "set `etcd-s3-insecure: true`"),
+        (&encrypted, "127.0.0.1", "--s3", "name its certificate or its CA in etcd-s3-endpoint-ca"),
+        (&encrypted, "localhost", &trust, "write a name of its certificate into etcd-s3-endpoint"),
+    ] {
+        let (status, said) = save(storage, host, flag);
+        assert!(status == 1 && said.contains(remedy), "{flag}: {said}");
+    }
+    for (storage, flag) in [(&plain, "--s3-insecure"), (&encrypted, &trust)] {
+        let (status, said) = save(storage, "127.0.0.1", flag);
+        assert_eq!((status, storage.names().len()), (0, 1), "{flag}: {said}");
+    }
 }

@@ -3,19 +3,21 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s_fs::FileSystem;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
+use tokio_rustls::TlsAcceptor;
 
 const BUCKET: &str = "backups";
 
@@ -59,7 +61,12 @@ fn refusal(trouble: &Mutex<Trouble>, request: &Request<Incoming>) -> Option<Resp
     }
 }
 
-async fn serve(listener: TcpListener, service: S3Service, trouble: Arc<Mutex<Trouble>>) {
+async fn serve(
+    listener: TcpListener,
+    service: S3Service,
+    trouble: Arc<Mutex<Trouble>>,
+    tls: Option<TlsAcceptor>,
+) {
     loop {
         let Ok((socket, _)) = listener.accept().await else { continue };
         let (service, trouble) = (service.clone(), Arc::clone(&trouble));
@@ -73,12 +80,40 @@ async fn serve(listener: TcpListener, service: S3Service, trouble: Arc<Mutex<Tro
             }
         });
         let connection = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(connection.serve_connection(TokioIo::new(socket), service));
+        let tls = tls.clone();
+        tokio::spawn(async move {
+            let Some(tls) = tls else {
+                return drop(connection.serve_connection(TokioIo::new(socket), service).await);
+            };
+            if let Ok(socket) = tls.accept(socket).await {
+                drop(connection.serve_connection(TokioIo::new(socket), service).await);
+            }
+        });
     }
 }
 
 impl Storage {
     pub fn new() -> Self {
+        Self::with(None)
+    }
+
+    /// With a certificate for 127.0.0.1 as `openssl req -x509` makes it, which goes to this file.
+    pub fn self_signed(file: &Path) -> Self {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&key).unwrap();
+        fs::write(file, certificate.pem()).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
+        Self::with(Some(Arc::new(config.unwrap()).into()))
+    }
+
+    fn with(tls: Option<TlsAcceptor>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(BUCKET)).unwrap();
         let mut builder = S3ServiceBuilder::new(FileSystem::new(dir.path()).unwrap());
@@ -86,7 +121,7 @@ impl Storage {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let (address, trouble) = (listener.local_addr().unwrap(), Arc::default());
-        runtime.spawn(serve(listener, builder.build(), Arc::clone(&trouble)));
+        runtime.spawn(serve(listener, builder.build(), Arc::clone(&trouble), tls));
         Self { dir, address, trouble, _runtime: runtime }
     }
 
@@ -97,6 +132,10 @@ impl Storage {
              etcd-s3-access-key: the-key\netcd-s3-secret-key: the-secret\n",
             self.address
         )
+    }
+
+    pub const fn port(&self) -> u16 {
+        self.address.port()
     }
 
     pub fn have(&self, trouble: Trouble) {

@@ -156,6 +156,11 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "trouble_with_s3_is_named_and_the_backup_on_the_card_stays",
     ),
     (
+        "owns and can reach",
+        "tests/servers/cluster/backups.rs",
+        "a_directory_that_the_server_may_not_enter_is_named_by_check",
+    ),
+    (
         "create the bucket, or correct etcd-s3-bucket",
         "tests/servers/cluster/outside.rs",
         "trouble_with_s3_is_named_and_the_backup_on_the_card_stays",
@@ -244,6 +249,7 @@ const BY_NOBODY: &[(&str, &str)] = &[
         "an image with two slots and an update that fails",
     ),
     ("; correct etcd-s3-region", "storage with regions"),
+    ("; check etcd-s3-endpoint, and that", "storage that answers plain HTTP on its TLS port"),
     ("; let this key list, read, write and delete", "storage whose keys have rights"),
     ("; correct the clock of this host", "a host whose clock is wrong"),
     ("a pause now and then is normal", "a card that pauses"),

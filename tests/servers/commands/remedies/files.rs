@@ -126,6 +126,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
          etcd-s3-config-secret: s3\n",
         &[S3, "etcd-s3: true\netcd-s3-config-secret: s3\n"],
     ),
+    ("secrets-encryption: true\netcd-s3: true\netcd-s3-config-secret: s3\n", &[S3]),
     // Networks.
     ("node-ip: 192.0.2.77\n", &["node-ip: 127.0.0.1\n"]),
     (

@@ -1,0 +1,260 @@
+//! Which backups stay and which go: beside other files, in a shared directory, after wrong clocks
+//! and other names, and on servers without room.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+
+use crate::support::cluster::Cluster;
+use crate::support::machine::{Machine, until};
+use crate::support::skip;
+
+/// A backup is due all the time.
+const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
+
+/// One backup is due at the start, and no other.
+const ONCE: &str = "etcd-snapshot-schedule-cron: \"@every 24h\"\n";
+
+/// The server looks at its backups every second.
+fn hurry(machine: &mut Machine) {
+    machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
+}
+
+/// Makes a backup and returns its name.
+pub fn save(machine: &Machine, flags: &[&str]) -> String {
+    let said = machine.run(&[&["etcd-snapshot", "save"], flags].concat());
+    said.split_whitespace().nth(1).unwrap().to_owned()
+}
+
+fn names(dir: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+fn own(machine: &Machine) -> PathBuf {
+    machine.db_dir().join("backups")
+}
+
+/// The names in the journal's lines that have these words, in their order.
+fn logged(machine: &Machine, words: &str) -> Vec<String> {
+    let name = |line: &str| {
+        let path = line.split_once(words)?.1.split_whitespace().find(|word| word.contains('/'))?;
+        Some(path.rsplit('/').next()?.trim_end_matches(':').to_owned())
+    };
+    machine.printed().lines().filter_map(name).collect()
+}
+
+fn written(machine: &Machine) -> Vec<String> {
+    logged(machine, "wrote a backup")
+}
+
+fn deleted(machine: &Machine) -> Vec<String> {
+    logged(machine, "deleted the backup")
+}
+
+/// Every file in the directory once counted as a copy, and went when copies took too much room.
+#[test]
+fn a_disk_keeps_every_file_that_this_cluster_has_not_made() {
+    let disk = tempfile::tempdir().unwrap();
+    let (dir, path) = (disk.path(), disk.path().to_str().unwrap());
+    let neighbour = Machine::configured("pi-1", "").started();
+    let same_name = ["--dir", path, "--name", "etcd-snapshot"];
+    let theirs = save(&neighbour, &same_name);
+    save(&neighbour, &[&same_name[..], &["--snapshot-compress"]].concat());
+    fs::File::create(dir.join("volumes.tar")).unwrap().set_len(600 << 20).unwrap();
+    for name in ["token.txt", "etcd-snapshot-pi-1-1700000000", "report-2024.unfinished"] {
+        fs::write(dir.join(name), "mine").unwrap();
+        fs::File::open(dir.join(name)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    symlink("circle", dir.join("circle")).unwrap();
+    nix::unistd::mkfifo(&dir.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut machine = Machine::configured("pi-1", &format!("{OFTEN}etcd-snapshot-dir: {path}\n"));
+    let before = names(dir);
+
+    hurry(&mut machine);
+    machine.up();
+    machine.wait_until("two old backups are gone", |machine| 2 <= deleted(machine).len());
+
+    assert!(names(dir).is_superset(&before), "{:?}", names(dir));
+    assert_eq!(deleted(&machine)[..2], written(&machine)[..2]);
+    machine.says(": the retention keeps the newest 2 of the backups named etcd-snapshot");
+    let list = machine.run(&["etcd-snapshot", "ls"]);
+    assert!(list.contains(&theirs) && !list.contains("token.txt"), "{list}");
+    for name in [&theirs, "volumes.tar"] {
+        let (status, said) = machine.command(&["etcd-snapshot", "delete", name]);
+        assert!(status == 1 && said.contains("is not deleted"), "{said}");
+    }
+    machine.run(&["etcd-snapshot", "prune", "--name=etcd-snapshot", "--snapshot-retention=1"]);
+    assert!(names(dir).is_superset(&before), "{:?}", names(dir));
+}
+
+/// Each once took the backups of the two others for its copies.
+#[test]
+fn servers_that_share_a_directory_delete_nothing_of_each_other() {
+    let nas = tempfile::tempdir().unwrap();
+    let lines = format!("{OFTEN}backup-copies: 0\netcd-snapshot-dir: {}\n", nas.path().display());
+    let cluster = Cluster::with(3, &lines, hurry);
+    let follower = &cluster.machines[cluster.followers()[0]];
+    let by_hand = save(follower, &["--name", "etcd-snapshot-before-upgrade"]);
+    let all =
+        |of: fn(&Machine) -> Vec<String>| Vec::from_iter(cluster.machines.iter().flat_map(of));
+
+    let before = all(deleted).len();
+    until("three more old backups are gone", || before + 3 <= all(deleted).len());
+
+    assert!(nas.path().join(&by_hand).exists());
+    for machine in &cluster.machines {
+        let said = machine.printed();
+        assert!(!said.contains("copied the backup") && !said.contains("`backup-copies`"), "{said}");
+    }
+}
+
+#[test]
+fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
+    let mut cluster = Cluster::with(2, ONCE, hurry);
+    until("the scheduled backup is on both", || {
+        cluster
+            .machines
+            .iter()
+            .all(|machine| names(&own(machine)).iter().any(|name| !name.contains('.')))
+    });
+    let [lost, kept] = ["lost", "kept"].map(|name| save(&cluster.machines[0], &["--name", name]));
+    let [first, second] = &mut cluster.machines[..] else { unreachable!() };
+    for name in [&lost, &kept] {
+        second.says(&format!("copied the backup {name}"));
+    }
+    second.stop();
+    fs::remove_file(own(first).join(&lost)).unwrap();
+
+    second.set("backup-copies: 0\n");
+    second.up();
+    second.says(&format!("{kept}: newer copies fill `backup-copies`"));
+
+    assert!(own(second).join(&lost).exists() && own(first).join(&kept).exists());
+}
+
+/// Five such backups once pushed out each new one, and the next was made at once, for ever.
+#[test]
+fn backups_of_a_clock_that_was_ahead_and_of_a_former_name_go_first() {
+    let mut machine = Machine::configured("cellar", "").started();
+    let model = own(&machine).join(save(&machine, &[]));
+    machine.stop();
+    let ahead = [5_000_000_000_u64, 5_000_043_200].map(|at| format!("etcd-snapshot-cellar-{at}"));
+    for name in &ahead {
+        fs::copy(&model, own(&machine).join(name)).unwrap();
+    }
+    let renamed = fs::read_to_string(machine.config()).unwrap().replace(": cellar", ": attic");
+    fs::write(machine.config(), format!("{renamed}{ONCE}etcd-snapshot-retention: 2\n")).unwrap();
+
+    hurry(&mut machine);
+    machine.up();
+    machine.wait_until("an old backup is gone", |machine| !deleted(machine).is_empty());
+
+    let new = written(&machine);
+    assert_eq!((new.len(), deleted(&machine)), (1, vec![ahead[0].clone()]));
+    assert!(new[0].starts_with("etcd-snapshot-attic-") && own(&machine).join(&new[0]).exists());
+}
+
+/// With `--etcd-snapshot-name`, `prune` once deleted the backups made by hand.
+#[test]
+fn save_and_prune_obey_the_name_of_the_configuration_key() {
+    let machine = Machine::configured("pi-1", "").started();
+    let by_hand = [(); 2].map(|()| save(&machine, &[]));
+    let nightly = [(); 2].map(|()| save(&machine, &["--etcd-snapshot-name=nightly"]));
+
+    let prune = ["etcd-snapshot", "prune", "--etcd-snapshot-retention=1"];
+    let said = machine.run(&[&prune[..], &["--etcd-snapshot-name=nightly"]].concat());
+
+    assert_eq!(said, format!("Snapshot {} deleted.\n", nightly[0]));
+    assert_eq!(names(&own(&machine)), by_hand.into_iter().chain([nightly[1].clone()]).collect());
+    let (status, said) = machine.command(&["etcd-snapshot", "save", "--s3-bucket=b"]);
+    assert!(status == 1 && said.contains("S3 is off: add --etcd-s3"), "{said}");
+}
+
+/// A file system with less room than a backup leaves free.
+struct FullDisk(tempfile::TempDir);
+
+impl FullDisk {
+    fn mount() -> Option<Self> {
+        let dir = tempfile::tempdir().unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=8m", "disk"]).arg(dir.path());
+        mount.output().ok()?.status.success().then(|| Self(dir))
+    }
+}
+
+impl Drop for FullDisk {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(self.0.path()).status());
+    }
+}
+
+#[test]
+fn a_server_without_room_passes_backups_and_copies_to_the_others() {
+    let Some(disk) = FullDisk::mount() else { return skip("mounting a small disk needs root") };
+    let cluster = Cluster::with(3, ONCE, |machine| {
+        hurry(machine);
+        fs::create_dir_all(machine.db_dir()).unwrap();
+        if machine.name == "pi-1" {
+            symlink(disk.0.path(), own(machine)).unwrap();
+        }
+    });
+    let [full, second, third] = &cluster.machines[..] else { unreachable!() };
+    let on_both = |begin: &str| {
+        let has = |machine| {
+            names(&own(machine)).iter().any(|name| name.starts_with(begin) && !name.contains('.'))
+        };
+        until(&format!("{begin} is on both servers with room"), || has(second) && has(third));
+    };
+
+    on_both("etcd-snapshot-");
+    let by_hand = [full, second, third].map(|machine| save(machine, &[]));
+
+    assert!(!by_hand[0].contains("pi-1"), "{by_hand:?}");
+    by_hand.iter().for_each(|name| on_both(name));
+    assert_eq!(names(disk.0.path()), BTreeSet::new());
+    let status = full.run(&["status"]);
+    assert!(!status.contains("FAILED"), "{status}");
+}
+
+/// Such a line once kept the datastore from starting.
+#[test]
+fn a_wrong_schedule_is_a_warning_and_backups_are_made_all_the_same() {
+    for schedule in ["'0 \\*/6 \\* \\* \\*'", "\"0 3 * * 7\"", "\"\""] {
+        let lines = format!("etcd-snapshot-schedule-cron: {schedule}\n");
+        let mut machine = Machine::configured("pi-1", &lines);
+        hurry(&mut machine);
+        machine.up();
+        machine.says("wrote a backup");
+        let said = machine.run(&["check"]);
+        for text in [&said, &machine.printed()] {
+            assert!(text.contains("etcd-snapshot-schedule-cron is"), "{text}");
+        }
+        assert!(said.contains("warning"), "{said}");
+    }
+}
+
+#[test]
+fn a_directory_that_the_server_may_not_enter_is_named_by_check() {
+    use std::os::unix::fs::{PermissionsExt as _, chown};
+    let closed = tempfile::tempdir().unwrap();
+    let mode = |mode| fs::set_permissions(closed.path(), fs::Permissions::from_mode(mode)).unwrap();
+    let dir = closed.path().join("snapshots");
+    let machine = Machine::configured("pi-1", &format!("etcd-snapshot-dir: {}\n", dir.display()));
+    let Ok(Some(user)) = nix::unistd::User::from_name("daemon") else { return skip("no user") };
+    for own in [machine.db_dir(), &dir] {
+        fs::create_dir_all(own).unwrap();
+        if chown(own, Some(user.uid.as_raw()), None).is_err() {
+            return skip("giving a directory away needs root");
+        }
+    }
+    let warns = || machine.command(&["check"]).1.contains("owns and can reach");
+
+    mode(0o700);
+    assert!(warns());
+    mode(0o755);
+    assert!(!warns());
+}
