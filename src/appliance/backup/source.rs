@@ -46,7 +46,7 @@ struct Inner {
     pki: Pki,
     password: Current,
     stopping: watch::Receiver<bool>,
-    /// The authority under the seal of a token, which takes a second to make.
+    /// The CA under the seal of a token, which takes a second to make.
     authority: Mutex<Option<(Password, Option<Vec<u8>>)>>,
 }
 
@@ -148,7 +148,7 @@ impl Moment {
 }
 
 impl Inner {
-    /// The authority, sealed with this password.
+    /// The CA, sealed with this password.
     fn authority(&self, cluster: ClusterId, password: Password) -> Option<Vec<u8>> {
         let mut sealed = self.authority.lock().unwrap_or_else(PoisonError::into_inner);
         match &*sealed {
@@ -161,7 +161,7 @@ impl Inner {
         }
     }
 
-    /// A node that cannot read its authority's key makes backups without it.
+    /// A node that cannot read its CA's key makes backups without it.
     fn seal(&self, cluster: ClusterId, password: &Password) -> Option<Vec<u8>> {
         let authority_key_pem = match self.pki.authority_key_pem() {
             Ok(key) => key?.into(),

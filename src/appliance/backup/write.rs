@@ -1,8 +1,8 @@
 //! Writes a backup to a file without getting in the way of the log.
 //!
-//! Both may be on one card, and a card that has megabytes to write lets a write barrier wait. So a
-//! backup goes there and is read back in small pieces, each followed by a pause ([`pause`]); while
-//! a barrier of the log waits, no piece begins.
+//! Both may be on one card, and a card that has megabytes to write lets an fsync wait. So a backup
+//! goes there and is read back in small pieces, each followed by a pause ([`pause`]); while an
+//! fsync of the log waits, no piece begins.
 //!
 //! # Invariants
 //!
@@ -27,7 +27,7 @@ use crate::etcd_file::label::Stamp;
 /// No server works on an unfinished file that has not changed for so long.
 const ABANDONED: Duration = Duration::from_hours(1);
 
-/// What goes to the card at once: a barrier of the log waits some 3 ms for it.
+/// What goes to the card at once: an fsync of the log waits some 3 ms for it.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// Room that a backup leaves on its file system: the datastore comes first.

@@ -41,7 +41,7 @@ fn certificates(texts: &[String]) -> Result<Vec<CertificateDer<'static>>, String
     Ok(found)
 }
 
-/// Connects as ureq does, and trusts these authorities.
+/// Connects as ureq does, and trusts these CAs.
 pub(super) fn connector(
     authorities: &[String],
     provider: Arc<CryptoProvider>,

@@ -8,7 +8,8 @@
 //!
 //! [`Plan::measure`] runs over the content once to learn where the root will be, [`Plan::write`]
 //! runs over the same content again and produces the file front to back. Neither keeps more than
-//! one page per tree level. [`Reader`] opens a file somebody else wrote and trusts nothing in it.
+//! one page per tree level. [`Reader`] opens a file that another program wrote and trusts nothing
+//! in it.
 //!
 //! # Invariants
 //!
