@@ -126,10 +126,14 @@ fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
     for name in [&lost, &kept] {
         second.says(&format!("copied the backup {name}"));
     }
-    second.stop();
+    // On both: the first would fetch its lost backup again.
+    for machine in [&mut *first, &mut *second] {
+        machine.kill();
+        machine.set("backup-copies: 0\n");
+    }
     fs::remove_file(own(first).join(&lost)).unwrap();
 
-    second.set("backup-copies: 0\n");
+    first.start();
     second.up();
     second.says(&format!("{kept}: newer copies fill `backup-copies`"));
 

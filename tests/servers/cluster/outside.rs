@@ -110,6 +110,10 @@ fn scheduled_backups_reach_s3_after_trouble_and_old_ones_go() {
         let names = storage.names();
         names.len() == 2 && 3 <= machine.printed().matches("to S3").count()
     });
+    // On a slow host each upload would be behind the newest backup.
+    machine.stop();
+    machine.set("etcd-snapshot-schedule-cron: \"@every 24h\"\n");
+    machine.up();
     until("the status says it", || {
         let status: Value = serde_json::from_str(&machine.run(&["status", "-o", "json"])).unwrap();
         status["server"]["backup"]["servers"] == serde_json::json!(["pi-1", "S3"])
