@@ -155,6 +155,7 @@ impl Peers {
         if let Some(peer) = peer {
             peer.forget();
         }
+        lock(&self.0.dialer.sightings).remove(&node);
         self.0.doors.cut(node);
     }
 
@@ -184,7 +185,10 @@ impl Shared {
     pub(super) fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = lock(&self.peers);
         if let Some(peer) = peers.get(&node) {
-            return Some(Arc::clone(peer));
+            // A removed node that answers in a member's place is an old image, and has to be told.
+            if !(peer.is_forgotten() && lock(&self.dialer.sightings).contains_key(&node)) {
+                return Some(Arc::clone(peer));
+            }
         }
         if node == self.node || NODES_MAX <= peers.len() {
             return None;

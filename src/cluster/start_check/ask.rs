@@ -19,8 +19,10 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
 use super::book::{HelloBook, Incarnation};
+use super::find::Finder;
 use super::sides::{Past, Side};
-use super::verdict::{Own, Said, Verdict, decide};
+use super::successor::Successor;
+use super::verdict::{Forgotten, Own, Said, Verdict, decide};
 use super::wire;
 use crate::identity::Identity;
 use crate::raft::storage::stored;
@@ -62,6 +64,9 @@ pub struct Hello {
     others: Vec<Member>,
     compare: CompareFlags,
     said: BTreeMap<NodeId, Said>,
+    finder: Finder,
+    /// The member that has this node's place, as each of the others says.
+    successors: BTreeMap<NodeId, Successor>,
 }
 
 /// Everything a [`Hello`] works with.
@@ -144,7 +149,22 @@ impl Hello {
         let (compare, said) = (asked.compare, BTreeMap::new());
         let is_voter = own.voters.all().contains(&identity.node);
         let member = Member { learner: !is_voter, ..member.clone() };
-        Ok(Self { env, transport, book, own, member, request, others, compare, said })
+        let (cluster, node) = (identity.cluster, identity.node);
+        let finder = Finder { cluster, node, incarnation, transport: Arc::clone(&transport) };
+        let successors = BTreeMap::new();
+        Ok(Self {
+            env,
+            transport,
+            book,
+            own,
+            member,
+            request,
+            others,
+            compare,
+            said,
+            finder,
+            successors,
+        })
     }
 
     /// What this node has, as it is compared.
@@ -167,7 +187,9 @@ impl Hello {
                     continue;
                 }
             }
-            let Verdict::Wait { missing } = &verdict else { return verdict };
+            let Verdict::Wait { missing } = &verdict else {
+                return self.check_successor(verdict).await;
+            };
             if rounds.is_multiple_of(MENTION_EVERY) {
                 self.mention(missing);
                 // In the first round others may still be starting.
@@ -187,6 +209,19 @@ impl Hello {
     fn is_anybody_silent(&self) -> bool {
         let others = self.others.iter().filter(|other| !other.learner);
         !self.own.joining && others.into_iter().any(|other| !self.said.contains_key(&other.id))
+    }
+
+    /// A node that was replaced is an old image like any other, if its successor is gone.
+    async fn check_successor(&self, verdict: Verdict) -> Verdict {
+        let Verdict::Retired { who, .. } = verdict else { return verdict };
+        let Some(Successor { member, membership }) = self.successors.get(&who) else {
+            return verdict;
+        };
+        if !self.finder.answering(std::slice::from_ref(member)).await.is_empty() {
+            return verdict;
+        }
+        self.book.note_told(membership);
+        Verdict::Amnesia { what: Forgotten::Member { known: member.id }, who }
     }
 
     fn mention(&self, missing: &BTreeSet<NodeId>) {
@@ -328,6 +363,8 @@ impl Hello {
         let incarnation = Incarnation { number: reply.incarnation, member: other.clone() };
         self.book.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);
+        let successor = Successor::of(self.own.node, &self.member.name, reply);
+        self.successors.extend(successor.map(|successor| (other.id, successor)));
         let last = reply.last.as_ref().map(wire::log_id);
         if let Some(last) = last.filter(|last| last.leader == self.own.node) {
             self.book.note_led_to(last);

@@ -29,6 +29,7 @@ use prost::Message;
 use super::book::HelloBook;
 use super::history::{self, Shown};
 use super::sides::{Past, Side};
+use super::successor::Successor;
 use super::verdict::{Forgotten, Own, Restored};
 use super::wire;
 use crate::raft::storage::stored;
@@ -253,7 +254,13 @@ impl Inquirer {
             Side::Same if has_called => {
                 return self.compare(node, who, reply).await.map(Finding::Outdated);
             }
-            Side::Same => return None,
+            // An old image whose id is retired: no member calls it under that id.
+            Side::Same => {
+                if self.book.serves() && reply.serves {
+                    self.prompt(&place).await;
+                }
+                return None;
+            }
             Side::Restored(on) => return Some(Finding::Restored(wire::restored(on, who, reply))),
             Side::LeftBehind { .. } => self.note_left_behind(who, &reply),
             Side::Ahead(words) | Side::Apart(words) if reply.serves => {
@@ -286,6 +293,16 @@ impl Inquirer {
         if let Some(what) = forgot {
             let membership = reply.membership.unwrap_or_default();
             return Some(Outdated { what, who: caller, membership });
+        }
+        let name = node.status().name_of(self.own.node);
+        if let Some(Successor { member, membership }) = Successor::of(self.own.node, &name, &reply)
+            && self.hello(&member).await.is_none()
+        {
+            return Some(Outdated {
+                what: Forgotten::Member { known: member.id },
+                who: caller,
+                membership,
+            });
         }
         let met = |node| self.own.has_met(node);
         match history::read(self.own.node, &self.own.voters, &said.voters, &met) {

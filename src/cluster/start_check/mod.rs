@@ -30,6 +30,7 @@ pub mod sides;
 pub mod verdict;
 pub mod witness;
 
+mod successor;
 mod wire;
 
 #[cfg(test)]

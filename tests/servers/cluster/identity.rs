@@ -327,3 +327,33 @@ fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
     cluster.machines.iter().for_each(|machine| ledger.check(machine));
     cluster.serves("three again");
 }
+
+#[test]
+fn same_old_image_comes_back_each_time_unless_its_successor_was_removed() {
+    let mut cluster = Cluster::of(3, "");
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let image = cluster.dir().join("image");
+    cluster.machines[at].stop();
+    cluster.machines[at].image(&image);
+    cluster.machines[at].up();
+    let put_back = |machine: &Machine| {
+        fs::remove_dir_all(machine.db_dir()).unwrap();
+        crate::support::machine::copy_dir(&image, machine.db_dir());
+    };
+    for round in ["first", "second", "third"] {
+        cluster.machines[leader].put("round", round);
+        let before = cluster.machines[at].id();
+        cluster.machines[at].kill();
+        put_back(&cluster.machines[at]);
+        cluster.machines[at].up();
+        cluster.settled(3);
+        assert!(members(&cluster.machines[leader]).iter().all(|member| member["ID"] != before));
+        cluster.all_have("round", round);
+        assert!(!cluster.machines[at].run(&["status"]).contains("last error"), "it is over");
+    }
+    cluster.machines[at].kill();
+    cluster.machines[leader].run(&["member", "remove", &cluster.machines[at].name, "--yes"]);
+    put_back(&cluster.machines[at]);
+    let said = cluster.machines[at].refused();
+    assert!(said.contains("this server was removed from the cluster"), "{said}");
+}

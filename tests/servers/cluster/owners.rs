@@ -348,3 +348,23 @@ fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
     cluster.machines[1].says("belongs to another cluster");
     cluster.machines[1].says("run `k3s-server join`");
 }
+
+#[test]
+fn first_servers_image_gives_way_each_time_that_it_is_put_back() {
+    let (mut cluster, image) = with_an_image_of_the_founder();
+    for round in ["once", "twice"] {
+        let card = cluster.dir().join(round);
+        crate::support::machine::copy_dir(&image, &card);
+        let ledger = put_back(&mut cluster, card, &[0]);
+        cluster.machines[0].start();
+        cluster.machines[0].says("admitted by the leader");
+        let own = cluster.machines[0].id();
+        until("it has replaced the node before it", || {
+            let members = members(&cluster.machines[1]);
+            members.len() == 3 && members.iter().any(|member| member["ID"] == own)
+        });
+        cluster.machines[0]
+            .wait_until("is ready", |own| own.get("/readyz").starts_with("HTTP/1.1 200"));
+        cluster = comes_back(cluster, &ledger);
+    }
+}
