@@ -4,6 +4,7 @@
 //! ```text
 //! <db-dir>/lock              held while a server runs
 //!          node.json         who this server is; written first, at the bootstrap
+//!          node.json.spare   a block with which a start is counted on a full card
 //!          token             what others join with; token.former: those that it had before
 //!          tls/              certificates and keys
 //!          wal/              the log since the last checkpoint

@@ -108,3 +108,60 @@ pub fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let temporary = unfinished(path);
     if disk.exists(&temporary)? { disk.remove(&temporary) } else { Ok(()) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testkit::disk::{Fault, random};
+    use crate::testkit::{self, FaultDisk, ManualClock, Random, wait};
+
+    const PATH: &str = "db/file";
+
+    fn version(number: u8) -> Vec<u8> {
+        vec![number; 1_500]
+    }
+
+    fn full_card(has_spare: bool) -> (FaultDisk, Env) {
+        let disk = FaultDisk::with_dir(Path::new("db"));
+        let env = testkit::env(&disk, &ManualClock::new(), 1);
+        wait(replace(&env, Path::new(PATH), &version(0))).unwrap();
+        if has_spare {
+            wait(keep_spare(&env, Path::new(PATH))).unwrap();
+        }
+        disk.set_capacity(1);
+        (disk, env)
+    }
+
+    #[test]
+    fn full_card_refuses_a_file_without_a_spare_and_keeps_the_old_one() {
+        let (disk, env) = full_card(false);
+        let error = wait(replace(&env, Path::new(PATH), &version(1))).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        assert_eq!(read(&disk, Path::new(PATH)).unwrap(), Some(version(0)));
+    }
+
+    /// First the process dies at some step, then the power goes at some step of the next one.
+    #[test]
+    fn file_with_a_spare_is_whole_on_a_full_card_wherever_it_is_cut() {
+        let path = Path::new(PATH);
+        for (crash, cut, seed) in (1..12).flat_map(|crash| {
+            (1..12).flat_map(move |cut| (0..4).map(move |seed| (crash, cut, seed)))
+        }) {
+            let (disk, env) = full_card(true);
+            let mut promised = 0;
+            for (number, nth) in [(1, crash), (2, cut)] {
+                disk.restart();
+                disk.fail(Fault::power_loss(nth));
+                if wait(replace(&env, path, &version(number))).is_ok() {
+                    promised = number;
+                }
+            }
+            disk.power_cut(random(Random::new(seed)));
+
+            let found = read(&disk, path).unwrap().unwrap();
+            assert!((promised..=2).any(|number| found == version(number)), "{crash} {cut} {seed}");
+            wait(replace(&env, path, &version(3))).unwrap();
+            assert_eq!(disk.durable(path), Some(version(3)));
+        }
+    }
+}

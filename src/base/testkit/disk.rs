@@ -468,6 +468,12 @@ impl Disk for FaultDisk {
         world.rename(from, to)
     }
 
+    fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
+        let mut world = self.lock();
+        world.begin(Operation::Rename)?;
+        world.exchange(one, other)
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut world = self.lock();
         world.begin(Operation::Remove)?;

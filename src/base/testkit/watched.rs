@@ -70,6 +70,10 @@ impl Disk for Watched {
         self.after(Operation::Rename, to)?.rename(from, to)
     }
 
+    fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
+        self.after(Operation::Rename, other)?.exchange(one, other)
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.after(Operation::Remove, path)?.remove(path)
     }

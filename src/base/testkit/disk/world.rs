@@ -54,6 +54,7 @@ enum NameChange {
     Link(PathBuf, Node),
     Unlink(PathBuf),
     Rename(PathBuf, PathBuf),
+    Exchange(PathBuf, PathBuf),
 }
 
 #[derive(Default)]
@@ -257,7 +258,8 @@ impl World {
         for change in std::mem::take(&mut self.name_changes) {
             let (NameChange::Link(path, _)
             | NameChange::Unlink(path)
-            | NameChange::Rename(_, path)) = &change;
+            | NameChange::Rename(_, path)
+            | NameChange::Exchange(_, path)) = &change;
             let piece = Unsynced { path, offset: 0, len: 0, ordinal };
             ordinal += 1;
             if fate(&piece).kept != 0 {
@@ -373,6 +375,14 @@ impl World {
         Ok(())
     }
 
+    pub(super) fn exchange(&mut self, one: &Path, other: &Path) -> io::Result<()> {
+        if !self.names.contains_key(one) || !self.names.contains_key(other) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        self.change_name(NameChange::Exchange(one.to_owned(), other.to_owned()));
+        Ok(())
+    }
+
     pub(super) fn remove(&mut self, path: &Path) -> io::Result<()> {
         if !matches!(self.names.get(path), Some(Node::File(_))) {
             return Err(io::ErrorKind::NotFound.into());
@@ -390,7 +400,8 @@ impl World {
         let synced = self.name_changes.extract_if(.., |change| {
             let (NameChange::Link(path, _)
             | NameChange::Unlink(path)
-            | NameChange::Rename(_, path)) = change;
+            | NameChange::Rename(_, path)
+            | NameChange::Exchange(_, path)) = change;
             path.parent() == Some(dir)
         });
         for change in synced {
@@ -537,6 +548,11 @@ fn rename_in(names: &mut BTreeMap<PathBuf, Node>, change: &NameChange) {
         }
         NameChange::Unlink(path) => {
             names.remove(path);
+        }
+        NameChange::Exchange(one, other) => {
+            if let (Some(&first), Some(&second)) = (names.get(one), names.get(other)) {
+                names.extend([(one.clone(), second), (other.clone(), first)]);
+            }
         }
         NameChange::Rename(from, to) => {
             if let Some(node) = names.remove(from) {
