@@ -47,6 +47,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LAST: Duration = Duration::from_secs(2);
 /// Rounds between two lines of the journal.
 const MENTION_EVERY: u32 = 8;
+/// Calls that a successor has to miss to count as gone: a busy board misses the first.
+const SUCCESSOR_CALLS: u32 = 3;
 
 /// Compares recorded flags with this node's: how they differ, or `None`.
 pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
@@ -217,8 +219,10 @@ impl Hello {
         let Some(Successor { member, membership }) = self.successors.get(&who) else {
             return verdict;
         };
-        if !self.finder.answering(std::slice::from_ref(member)).await.is_empty() {
-            return verdict;
+        for _ in 0..SUCCESSOR_CALLS {
+            if !self.finder.answering(std::slice::from_ref(member)).await.is_empty() {
+                return verdict;
+            }
         }
         self.book.note_told(membership);
         Verdict::Amnesia { what: Forgotten::Member { known: member.id }, who }

@@ -11,7 +11,7 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use prost::Message;
 
-use super::plan::{Change, ChangeError, Leaving, Plan, Roster, leaving, plan};
+use super::plan::{Change, ChangeError, Plan, Roster, leaving, plan};
 use super::wire::{reply, wanted};
 use crate::raft::Node;
 use crate::raft::quorum::QuorumNumbers;
@@ -175,7 +175,7 @@ impl Node {
         self.propose_members(ChangeMembers::AddVoterIds(BTreeSet::new()), roster).await?;
         for id in &roster.leaving {
             // If that fails now, the leader's duties do it.
-            drop(self.retire(*id, Leaving::Removed.words().to_owned()).await);
+            drop(self.retire(*id, roster.why_left(*id)).await);
         }
         Ok(())
     }

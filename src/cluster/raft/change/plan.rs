@@ -132,6 +132,14 @@ impl Roster {
         self.members.iter().find(|member| member.id == id).ok_or(ChangeError::NotFound)
     }
 
+    /// Why a node has left, for a leader that finishes a change which another one began.
+    pub(in crate::raft) fn why_left(&self, id: NodeId) -> String {
+        match self.members.iter().find(|member| member.replaces == Some(id) && !member.learner) {
+            Some(successor) => format!("{REPLACED_BY}{}", successor.id),
+            None => Leaving::Removed.words().to_owned(),
+        }
+    }
+
     /// What people call it.
     pub(in crate::raft) fn name(&self, id: NodeId) -> String {
         match self.find(id) {
@@ -373,5 +381,16 @@ mod tests {
         let moved = Member { peer_urls: vec!["https://pi-2:2380".to_owned()], ..member(2, false) };
         assert!(plan(&Change::Update(moved.clone()), &roster(&[1, 2], &[])).unwrap().is_some());
         assert_eq!(plan(&Change::Update(moved), &roster(&[1], &[])), Err(ChangeError::NotFound));
+    }
+
+    #[test]
+    fn node_has_left_by_replacement_if_a_voter_has_taken_its_place() {
+        let mut roster = roster(&[1, 2], &[3]);
+        for member in &mut roster.members {
+            member.replaces = Some(id(member.id.get() + 10));
+        }
+        assert!(Leaving::was_replaced(&roster.why_left(id(12))));
+        assert_eq!(roster.why_left(id(13)), Leaving::Removed.words(), "a learner has not yet");
+        assert_eq!(roster.why_left(id(9)), Leaving::Removed.words());
     }
 }

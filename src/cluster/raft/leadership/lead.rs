@@ -240,7 +240,7 @@ impl Node {
                 );
                 Ok(())
             }
-            Duty::Retire(id) => self.retire(id, Leaving::Removed.words().to_owned()).await,
+            Duty::Retire(id) => self.retire(id, roster.why_left(id)).await,
             Duty::Evict(id) => self.change_to_its_end(Change::Remove(id, Leaving::Removed)).await,
             Duty::RaiseFormat(format) => self.raise_format(format).await,
         }
