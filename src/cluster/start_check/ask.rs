@@ -148,12 +148,11 @@ impl Hello {
         book.note_own(member);
         let others = wire::others(&membership, identity.node);
         let (env, request) = (env.clone(), request.encode_to_vec().into());
-        let (compare, said) = (asked.compare, BTreeMap::new());
+        let (compare, said, successors) = (asked.compare, BTreeMap::new(), BTreeMap::new());
         let is_voter = own.voters.all().contains(&identity.node);
         let member = Member { learner: !is_voter, ..member.clone() };
         let (cluster, node) = (identity.cluster, identity.node);
         let finder = Finder { cluster, node, incarnation, transport: Arc::clone(&transport) };
-        let successors = BTreeMap::new();
         Ok(Self {
             env,
             transport,
