@@ -85,7 +85,7 @@ impl Inode {
         let content = Arc::make_mut(content);
         match change {
             Change::Write { offset, bytes } => write(content, *offset, bytes),
-            Change::SetLen(len) => content.resize(*len, 0),
+            Change::SetLen(len) => resize(content, *len),
         }
     }
 
@@ -165,10 +165,16 @@ impl Inode {
     }
 }
 
+/// `Vec::resize` goes byte by byte in an unoptimised build, and a slot of the log has millions.
+fn resize(content: &mut Vec<u8>, len: usize) {
+    content.truncate(len);
+    content.extend_from_slice(&vec![0; len - content.len()]);
+}
+
 fn write(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     if content.len() < end {
-        content.resize(end, 0);
+        resize(content, end);
     }
     content[offset..end].copy_from_slice(bytes);
 }
