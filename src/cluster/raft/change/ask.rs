@@ -162,7 +162,7 @@ impl Node {
                     return Ok(());
                 }
                 // The leader ends the connections of a node that it removes, before it answers.
-                Err(ChangeError::TimedOut) if self.is_leaving(change) => {
+                Err(ChangeError::TimedOut) if self.is_own_removal(change) => {
                     (may_be_done, is_unknown) = (true, true);
                     if !trail.missed(None).await {
                         return Err(ChangeError::Stopped);
@@ -187,6 +187,12 @@ impl Node {
     /// Whether the change takes this node out.
     fn is_leaving(&self, change: &Change) -> bool {
         matches!(change, Change::Remove(id, _) | Change::Replace { old: id, .. } if *id == self.id())
+    }
+
+    /// Whether an operator removes this node. One that sets itself aside does not ask again: the
+    /// refusal would start its rejoin a second time, beside its caller.
+    fn is_own_removal(&self, change: &Change) -> bool {
+        *change == Change::Remove(self.id(), Leaving::Removed)
     }
 
     fn follows_another(&self) -> bool {
@@ -234,7 +240,7 @@ impl Node {
             Ok(bytes) => read_reply(wire::ChangeMembersReply::decode(bytes).unwrap_or_default()),
             Err(CallError::Interrupted(_)) => Err(ChangeError::TimedOut),
             Err(CallError::Refused(Refused::Removed(why)))
-                if self.is_leaving(change) && !Leaving::was_reset(&why) =>
+                if self.is_own_removal(change) && !Leaving::was_reset(&why) =>
             {
                 Ok(())
             }
