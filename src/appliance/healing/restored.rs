@@ -4,7 +4,8 @@
 //! K3s keeps copies of the cluster's keys and passwords in files, and ends if those are newer than
 //! the datastore's. Its controllers have caches of the data that was replaced. The hand-over deals
 //! with both when the file of `known_resets` names another restore than at its last run. It runs as
-//! root, so the daemon cannot start it: `k3s-server-handover.path` does, when [`SIGNAL`] is written.
+//! root, so the daemon cannot start it: `k3s-server-handover.path` does, when [`SIGNAL`] is
+//! written.
 
 use std::path::{Path, PathBuf};
 
