@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 mod circles;
 mod links;
 mod text;
+mod wording;
 
 use text::{blank_comments_and_strings, blank_test_modules, is_test};
 
