@@ -50,6 +50,18 @@ pub(super) fn surplus<'a>(
     names.filter(|name| seen.insert(*name)).skip(retention).collect()
 }
 
+/// The serial below which a backup of a series is too old to be copied. A server of an older
+/// release may still have such a one, and its copy would be deleted at once.
+pub(super) fn oldest_kept<'a>(
+    files: impl Iterator<Item = &'a BackupFile>,
+    series: &str,
+    retention: usize,
+) -> Option<u64> {
+    let proven = files.filter(|file| file.ours() && file.series == series);
+    let serials: BTreeSet<u64> = proven.map(|file| file.serial).collect();
+    serials.into_iter().nth_back(retention.checked_sub(1)?)
+}
+
 /// What the journal says of a backup that [`surplus`] names.
 pub(super) fn reason(series: &str, retention: usize) -> String {
     format!("the retention keeps the newest {retention} of the backups named {series}")
@@ -95,6 +107,8 @@ mod tests {
         assert_eq!(gone(2), ["s-attic-99999", "s-cellar-100"]);
         assert_eq!(gone(4), [""; 0]);
         assert_eq!(gone(0), [""; 0]);
+        let oldest = [2, 5, 0].map(|retention| oldest_kept(files.iter(), "s", retention));
+        assert_eq!(oldest, [Some(100_000), None, None]);
     }
 
     #[test]

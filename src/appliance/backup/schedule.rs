@@ -186,8 +186,10 @@ impl Scheduler {
         let own = all.last().into_iter().flat_map(|own| &own.files);
         let own = own.filter(|file| file.ours() && surplus.contains(&file.name));
         self.service.directory().delete(own, &retention::reason(series, count)).warn();
+        let oldest = retention::oldest_kept(files(&all), series, count).unwrap_or(0);
+        let is_too_old = |file: &BackupFile| file.series == *series && file.serial < oldest;
         for one in &mut all {
-            one.files.retain(|file| !surplus.contains(&file.name));
+            one.files.retain(|file| !surplus.contains(&file.name) && !is_too_old(file));
         }
         self.copy(&all, now).await;
     }
