@@ -89,6 +89,9 @@ pub enum BucketError {
     Io(#[from] io::Error),
 }
 
+/// The code of a refusal without one of S3, as a TLS port answers plain HTTP.
+const BAD_REQUEST: &str = "HTTP 400 Bad Request";
+
 /// What the owner can do about an error of S3.
 fn remedy(code: &str) -> &'static str {
     match code {
@@ -103,7 +106,7 @@ fn remedy(code: &str) -> &'static str {
         | "AuthorizationHeaderMalformed"
         | "AuthorizationQueryParametersError"
         | "IllegalLocationConstraintException" => "; correct etcd-s3-region",
-        "HTTP 400 Bad Request" => {
+        BAD_REQUEST => {
             "; check etcd-s3-endpoint, and that etcd-s3-insecure is set only for a storage without TLS"
         }
         _ => "",
