@@ -419,7 +419,7 @@
 # ===== Agent: networking =====
 
 # Addresses of this node; the first one decides the IP family.
-# Default: that of the default route.
+# Default: that of flannel-iface, else that of the default route.
 #node-ip: []
 
 # Addresses at which others reach this node.
@@ -435,7 +435,7 @@
 # Environment: K3S_RESOLV_CONF.
 #resolv-conf:
 
-# Network interface for flannel. [for K3s]
+# Network interface for flannel.
 #flannel-iface:
 
 # flannel's configuration file. [for K3s]

@@ -710,7 +710,7 @@ mod tests {
               log         entry 120 committed, 100 applied (20 behind), state on the card up
                           to 90
               datastore   12.4 MiB of 2.0 GiB, revision 5678
-              fsyncs    20123; half took up to 4 ms, 90 % up to 8 ms, 99 % up to 512 ms,
+              fsyncs      20123; half took up to 4 ms, 90 % up to 8 ms, 99 % up to 512 ms,
                           the slowest up to more than 30 s
               written     312.0 MiB today, since 09:12 UTC
               memory      18.1 MiB
