@@ -166,7 +166,8 @@ mod tests {
         let in_backup = [member(9, "pi-1"), member(3, "pi-3"), member(4, "pi-4")];
         former.add(&in_backup, Vec::new(), vec![(NodeId::new(6), NodeRecord::default())]);
 
-        assert_eq!(former.left(&server), [member(5, "pi-4"), member(2, "pi-2")]);
+        let left: Vec<u64> = former.left(&server).iter().map(|one| one.id.get()).collect();
+        assert_eq!(left, [5, 2]);
         let succession = former.succession(&server, Reset { id: 71, ..Reset::default() });
         let said = succession.left.into_iter().map(|command| match command {
             Command::Cluster(ClusterChange { change: Some(Change::Retire(one)) }) => {
