@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use thiserror::Error;
+use tokio::sync::OnceCell;
 
 use super::consistency::{self, CheckError, Mismatch};
 use super::start_over::{self, CarryOutError, NoStartOver};
@@ -198,6 +200,8 @@ pub struct DataDir {
     pub wal: Wal,
     /// What opening the log found.
     pub recovery: Recovery,
+    /// Set once the order to rejoin is on the card. Several tasks may find a reason at one moment.
+    pub(crate) rejoining: Arc<OnceCell<()>>,
     /// To be dropped when everything above is closed.
     pub lock: Lock,
 }
@@ -304,7 +308,8 @@ impl Locked {
         writer.spawn_thread().map_err(|source| directory_error(&path, source))?;
         // What keeps the card from it, full or broken, is told by the store.
         drop(store.settled().await);
-        Ok(DataDir { path, identity, created, space, store, wal, recovery, lock })
+        let rejoining = Arc::default();
+        Ok(DataDir { path, identity, created, space, store, wal, recovery, rejoining, lock })
     }
 }
 

@@ -1,6 +1,9 @@
 //! Gives a node a new id, under which it comes back once its instance has ended.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::OnceCell;
 
 use super::ending::HealError;
 use super::ending::Next;
@@ -23,13 +26,15 @@ pub struct Rejoin {
     identity: Identity,
     store: Store,
     wal: Wal,
+    written: Arc<OnceCell<()>>,
 }
 
 impl Rejoin {
     /// Of the node in this data directory.
     pub fn of(env: &Env, dir: &DataDir) -> Self {
         let (store, wal) = (dir.store.clone(), dir.wal.clone());
-        Self { env: env.clone(), path: dir.path.clone(), identity: dir.identity, store, wal }
+        let (path, written) = (dir.path.clone(), Arc::clone(&dir.rejoining));
+        Self { env: env.clone(), path, identity: dir.identity, store, wal, written }
     }
 
     /// The caller closes everything and starts over; the data is set aside then.
@@ -40,7 +45,8 @@ impl Rejoin {
     /// As [`Rejoin::begin`], for a node whose own membership is of the past: the others are found
     /// by theirs.
     pub async fn begin_among(&self, others: StoredMembership) -> Result<Next, HealError> {
-        quarantine::begin(&self.env, &self.path, self.identity, &others).await?;
+        let write = quarantine::begin(&self.env, &self.path, self.identity, &others);
+        self.written.get_or_try_init(|| async move { write.await.map(drop) }).await?;
         Ok(Next::BeginAnew)
     }
 
@@ -53,7 +59,14 @@ impl Rejoin {
         self.write_down(reason == Leaving::GivenUp.words()).await
     }
 
+    /// Once only: the resync and the watch for a removal both learn of the same removal, and two
+    /// writers of the same files would fail each other.
     async fn write_down(&self, given_up: bool) -> Result<Next, HealError> {
+        self.written.get_or_try_init(|| self.write(given_up)).await?;
+        Ok(Next::BeginAnew)
+    }
+
+    async fn write(&self, given_up: bool) -> Result<(), HealError> {
         let Self { env, path, identity, .. } = self;
         let membership = match self.membership() {
             Some(membership) => membership,
@@ -65,7 +78,7 @@ impl Rejoin {
         } else {
             quarantine::begin(env, path, *identity, &membership).await?;
         }
-        Ok(Next::BeginAnew)
+        Ok(())
     }
 
     /// Of the log, or of the state if the log is damaged: that is as good for finding the others.
