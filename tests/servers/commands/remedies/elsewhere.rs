@@ -248,6 +248,23 @@ const BY_NOBODY: &[(&str, &str)] = &[
         "`journalctl -u k3s-server -b` has the details",
         "an image with two slots and an update that fails",
     ),
+    (
+        "large packets are lost: compare the MTU",
+        "a link with a small MTU: tests/servers/cluster/broken_links.rs",
+    ),
+    (
+        "let TCP port 2380 through the firewall of each server",
+        "a firewall: tests/servers/cluster/broken_links.rs",
+    ),
+    (
+        "let TCP port 2380 through the firewall of each server, and",
+        "a firewall: tests/servers/cluster/broken_links.rs",
+    ),
+    (
+        "correct `flannel-iface`, or bring",
+        "an interface that comes late: tests/servers/cluster/broken_links.rs",
+    ),
+    ("write `node-ip: {first}`, or the other one", "an interface with two IPv4 addresses"),
     ("; correct etcd-s3-region", "storage with regions"),
     ("; check etcd-s3-endpoint, and that", "storage that answers plain HTTP on its TLS port"),
     ("; let this key list, read, write and delete", "storage whose keys have rights"),

@@ -95,6 +95,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ("cluster-init:\n", &[""]),
     ("node-external-ip: here\n", &["node-external-ip: 127.0.0.1\n"]),
     ("node-ip: here\n", &["node-ip: 127.0.0.1\n"]),
+    ("node-ip: fe80::1\n", &["node-ip: 127.0.0.1\n"]),
     ("https-listen-port: 06443\n", &["https-listen-port: 6443\n"]),
     (
         "cluster-cidr: “10.44.0.0/16”\n",
