@@ -1,6 +1,7 @@
 //! A whole restore on a disk that fails at each of its steps.
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -54,22 +55,26 @@ async fn next_start(dir: &Path) -> usize {
     resets
 }
 
-/// On a new card, then over the data that this has left. Each attempt goes on from what the one
-/// before has left, and ends one step later.
+/// On a new card, then over the data that this has left. Each attempt ends one step later than
+/// the one before, and begins with the same files: every restore adds steps to the next one.
 #[test]
 fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
     let place = tempfile::tempdir().unwrap();
     let (config, backup) = (config(place.path()), place.path().join("backup"));
     std::fs::write(&backup, with_sum(database(9))).unwrap();
-    for is_new in [true, false] {
+    let restored = place.path().join("restored");
+    for before in [0, 1] {
         let (mut kept, mut finished) = (0, 0);
         for steps in 0.. {
-            if is_new {
-                drop(std::fs::remove_dir_all(&config.db_dir));
+            assert!(steps < 1_000, "the restore never ends");
+            drop(std::fs::remove_dir_all(&config.db_dir));
+            if before == 1 {
+                let copied =
+                    Command::new("cp").arg("-a").args([&restored, &config.db_dir]).status();
+                assert!(copied.unwrap().success());
             }
             let env =
                 Env { disk: Arc::new(Mortal(Arc::new(AtomicU64::new(steps)))), ..host::env() };
-            let before = if is_new { 0 } else { block_on(next_start(&config.db_dir)).unwrap() };
             let is_done = block_on(restores(&config, &env, &backup)).unwrap();
             let after = block_on(next_start(&config.db_dir)).unwrap();
             match (after.checked_sub(before), is_done) {
@@ -80,5 +85,8 @@ fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
             }
         }
         assert!(20 < kept && 20 < finished, "{kept} and {finished}");
+        if before == 0 {
+            std::fs::rename(&config.db_dir, &restored).unwrap();
+        }
     }
 }
