@@ -150,7 +150,7 @@ mod tests {
             ("flannel-iface: absent", "", &[Warning]),
             ("node-ip: 192.0.2.10,fe80::10", "192.0.2.10", &[Note]),
             ("node-ip: 192.0.2.10,fd08::1", "192.0.2.10,fd08::1", &[]),
-            // The warning: IPv6 comes first here, and not in the cluster's networks.
+            // The warning: the default networks are IPv6 then, and the usable address is not.
             ("node-ip: fe80::10,192.0.2.10", "", &[Error, Warning]),
         ] {
             assert_eq!(chosen(file), (addresses.to_owned(), said.to_vec()), "{file}");
