@@ -166,7 +166,7 @@ impl Inner {
         let authority_key_pem = match self.pki.authority_key_pem() {
             Ok(key) => key?.into(),
             Err(error) => {
-                tracing::warn!(%error, "backups are made without the cluster's authority");
+                tracing::warn!(%error, "backups are made without the cluster's CA");
                 return None;
             }
         };

@@ -87,7 +87,7 @@ fn decide(situation: &Situation) -> Decision {
         let ago = wall.duration_since(*last).unwrap_or_default();
         if ago < limits::REFILL_REST {
             return Decision::Stay(format!(
-                "the other servers have filled it again {} days ago already, so it is failing: replace it",
+                "the other servers have resynchronised it {} days ago already, so it is failing: replace it",
                 ago.as_secs() / 86_400
             ));
         }

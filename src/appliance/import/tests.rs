@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io::{BufReader, Cursor, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use expect_test::expect;
@@ -19,10 +18,10 @@ use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
 use crate::etcd_file::snapshot::tests::{with_sum, zipped};
 use k3s_server_base::env::host::{self, HostDisk};
-use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Env, Open};
+use k3s_server_base::env::{Disk, Env, Open};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::testkit::disk::{Fate, Fault, random};
-use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
+use k3s_server_base::testkit::disk::{Fate, Fault, Operation, changes, random};
+use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random, Watched};
 use k3s_server_base::types::{LeaseId, LogId, LogIndex, Revision, Term};
 use k3s_server_cluster::identity::{Identity, Phase};
 use k3s_server_store::mvcc::{DrainOn, KeyRange, LeaseRecord, Options, Store, View};
@@ -455,70 +454,9 @@ fn power_cut_at_any_step_is_made_good_by_the_next_start() {
     assert!(40 < cuts, "only {cuts} steps were cut");
 }
 
-/// A disk that is gone after so many steps; what was written before that is there.
-#[derive(Clone, Debug)]
-pub(crate) struct Mortal(pub(crate) Arc<AtomicU64>);
-
-impl Mortal {
-    fn step(&self) -> io::Result<()> {
-        let left = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
-        left.map(drop).map_err(|_| io::Error::other("the power is gone"))
-    }
-}
-
-#[derive(Debug)]
-struct MortalFile(Mortal, Arc<dyn DiskFile>);
-
-impl Disk for Mortal {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        self.step()?;
-        Ok(Arc::new(MortalFile(self.clone(), HostDisk.open(path, how)?)))
-    }
-    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        HostDisk.list(dir)
-    }
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.step().and_then(|()| HostDisk.create_dir_all(dir))
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.step().and_then(|()| HostDisk.rename(from, to))
-    }
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.step().and_then(|()| HostDisk.remove(path))
-    }
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.step().and_then(|()| HostDisk.sync_dir(dir))
-    }
-    fn exists(&self, path: &Path) -> io::Result<bool> {
-        HostDisk.exists(path)
-    }
-    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        HostDisk.free_bytes(path)
-    }
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        HostDisk.lock(path)
-    }
-}
-
-impl DiskFile for MortalFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.1.read_at(buffer, offset)
-    }
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.step().and_then(|()| self.1.write_at(bytes, offset))
-    }
-    fn len(&self) -> io::Result<u64> {
-        self.1.len()
-    }
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.step().and_then(|()| self.1.set_len(len))
-    }
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        match self.0.step() {
-            Ok(()) => self.1.sync(),
-            Err(error) => Box::pin(std::future::ready(Err(error))),
-        }
-    }
+/// The host's disk, gone after so many steps; what was written before that is there.
+pub(crate) fn ending_after(steps: u64) -> Watched {
+    Watched::ending_after(HostDisk, steps, |step| step == Operation::Open || changes(step))
 }
 
 /// SQLite reads the copy from a real disk, so this one is real too.
@@ -538,7 +476,7 @@ fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
     let mut steps = 0;
     loop {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Mortal(Arc::new(AtomicU64::new(steps)));
+        let disk = ending_after(steps);
         let whole = start(&Env { disk: Arc::new(disk), ..host::env() }, dir.path()).is_ok();
         start(&host::env(), dir.path()).unwrap_or_else(|error| panic!("step {steps}: {error}"));
         let seen = see(&host::env(), &dir.path().join("state.redb"));

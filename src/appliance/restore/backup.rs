@@ -182,7 +182,7 @@ impl Backup {
     /// What it holds, and which token it needs.
     pub(super) fn in_words(&self) -> String {
         let token = match (&self.secrets, self.password()) {
-            (Secrets::None, _) => "it has no authority of a cluster, so that of the server stays",
+            (Secrets::None, _) => "it has no CA of a cluster, so that of the server stays",
             (_, None) => "it needs the token that the cluster had then, which is not this one",
             (_, Some(_)) if self.by_former_token => {
                 "a former token opens it, which this server has kept and a new card lacks"

@@ -169,6 +169,7 @@ mod tests {
         let left: Vec<u64> = former.left(&server).iter().map(|one| one.id.get()).collect();
         assert_eq!(left, [5, 2]);
         let succession = former.succession(&server, Reset { id: 71, ..Reset::default() });
+        #[allow(clippy::wildcard_enum_match_arm, reason = "any other command fails the test")]
         let said = succession.left.into_iter().map(|command| match command {
             Command::Cluster(ClusterChange { change: Some(Change::Retire(one)) }) => {
                 let how = if Leaving::was_reset(&one.reason) { "left" } else { "removed" };

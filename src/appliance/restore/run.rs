@@ -79,7 +79,7 @@ pub async fn preview(
     let others = former.left(&server);
     let others = if others.is_empty() { String::new() } else { format!(", {}", names(&others)) };
     Ok(format!(
-        "{}: {}\nIt takes the place of the data on {}{others}. Every write since the backup is taken back, and K3s starts anew.",
+        "{}: {}\nIt takes the place of the data on {}{others}. Every write since the backup is taken back, and K3s restarts.",
         backup.path.display(),
         backup.in_words(),
         server.name

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use k3s_server_base::env::{Env, host};
 use k3s_server_base::layout::{RESTORING, STATE};
@@ -17,7 +16,7 @@ use k3s_server_store::mvcc::{DrainOn, Options, Store};
 use super::{Request, for_all};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::restore;
-use crate::import::tests::{Mortal, database};
+use crate::import::tests::{database, ending_after};
 
 fn config(place: &Path) -> Config {
     let request = config::Request {
@@ -73,8 +72,7 @@ fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
                     Command::new("cp").arg("-a").args([&restored, &config.db_dir]).status();
                 assert!(copied.unwrap().success());
             }
-            let env =
-                Env { disk: Arc::new(Mortal(Arc::new(AtomicU64::new(steps)))), ..host::env() };
+            let env = Env { disk: Arc::new(ending_after(steps)), ..host::env() };
             let is_done = block_on(restores(&config, &env, &backup)).unwrap();
             let after = block_on(next_start(&config.db_dir)).unwrap();
             match (after.checked_sub(before), is_done) {
