@@ -123,6 +123,7 @@ struct Scene {
     written: u64,
 }
 
+#[allow(clippy::too_many_lines, reason = "a table of scenarios")]
 async fn scenario(name: String, world: World) {
     let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
     let mut scene =

@@ -141,7 +141,7 @@ fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
     let built = Command::new(root().join("packaging/board/build")).arg(out.path()).status();
     assert!(built.unwrap().success());
     let package = fs::read_dir(out.path()).unwrap().next().unwrap().unwrap().path();
-    host.write("/root/board.deb", &fs::read(package).unwrap());
+    host.write("/root/board.deb", fs::read(package).unwrap());
     // Edited on the board since it was adopted.
     host.write(CONFIG, b"cluster-init: true\nnode-name: pi-1\n# mine\n");
     host.shell(OLDER_CARD);
