@@ -126,15 +126,19 @@ impl Outage {
         // By the clock of now: it may have been set since.
         let ago = clock.now().saturating_duration_since(self.since);
         let since = date(clock.wall().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
+        format!("writes wait for {}, since {since}", self.awaited())
+    }
+
+    /// What writes wait for.
+    pub fn awaited(&self) -> String {
         let names: Vec<String> =
             self.silent.iter().map(|(name, place)| format!("{name} ({place})")).collect();
-        let whom = match self.missing() {
+        match self.missing() {
             0 => "the servers to agree on a leader".to_owned(),
             _ if names.is_empty() => "a majority of the servers".to_owned(),
             _ if names.len() == 1 => names.join(""),
             missing => format!("{missing} of {}", names.join(", ")),
-        };
-        format!("writes wait for {whom}, since {since}")
+        }
     }
 
     /// How many more have to answer for a quorum.

@@ -90,7 +90,12 @@ impl<'a> Page<'a> {
     }
 
     /// One gauge per set of labels.
-    pub fn gauges_by(&mut self, name: &str, help: &str, rows: &[Labelled<u64>]) -> fmt::Result {
+    pub fn gauges_by<V: EncodeGaugeValue>(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: &[Labelled<V>],
+    ) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, value) in rows {
             encoder.encode_family(labels)?.encode_gauge(value)?;

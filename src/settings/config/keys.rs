@@ -56,6 +56,9 @@ pub static KEYS: &[Key] = &[
         .default_note("port 2381 on loopback; on every node-ip too with etcd-expose-metrics")
         .split()
         .ours(),
+    Key::new("status-page", K::Bool, G::Store, "Open port 2381 to the network, with the status page, metrics and health: on every node-ip and at the cluster's address")
+        .default("false")
+        .ours(),
     Key::new("backup-copies", K::Int(0, 1_000_000), G::Store, "Room in MiB for copies of the other servers' backups on this one's card; 0 keeps none")
         .default("512")
         .ours(),
