@@ -28,6 +28,10 @@ use std::ops::RangeInclusive;
 /// The format in which every cluster is bootstrapped.
 pub const FORMAT_FIRST: u32 = 1;
 
+/// While the datastore has this key, the format does not rise: an upgrade has begun and has not
+/// ended well, so every member must still be able to go back.
+pub const FORMAT_HOLD_KEY: &str = "/k3s-server/format-hold";
+
 /// What a release works with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {

@@ -239,6 +239,11 @@ events! {
         "nothing has to be done if the old card stays out; never start both: for the old one to become a server of its own, empty its data directory first";
     /// Data is written in a newer format from now on.
     FormatRaised = 0x5b1d0f6c3a8e4d27917c46e2f0ab83d4, INFO;
+    /// The window of `auto-upgrade` has opened, and an upgrade begins.
+    AutoUpgradeBegun = 0xa0f8c54de354b2f8b6656a24a145cf1a, INFO;
+    /// The upgrade of this window, or a part of it, is left out.
+    AutoUpgradeSkipped = 0x9263d5679a8994cf22f85a21e0ba794f, WARN,
+        "correct what the message names; the next window tries again, and `k3s-server upgrade` upgrades now";
     /// The other members run a release that this one cannot talk to.
     Incompatible = 0x2fd8b947ad137a10b6aeb8acfaa38676, ERROR,
         "upgrade the server with the older release; to upgrade a cluster, upgrade one server after the other";

@@ -41,6 +41,10 @@ pub enum Kind {
     Path,
     /// When something is done, as in cron.
     Schedule,
+    /// Days of the week and a time.
+    Window,
+    /// A directory on a web server.
+    Mirror,
     /// Anything, never to be shown.
     Secret,
 }
@@ -67,6 +71,8 @@ impl Kind {
             Self::Argument => "NAME=VALUE",
             Self::Path => "PATH",
             Self::Schedule => "SCHEDULE",
+            Self::Window => "TIME",
+            Self::Mirror => "URL",
             Self::Secret => "SECRET",
         }
     }

@@ -59,6 +59,12 @@ pub static KEYS: &[Key] = &[
     Key::new("status-page", K::Bool, G::Store, "Open port 2381 to the network, with the status page, metrics and health: on every node-ip and at the cluster's address")
         .default("false")
         .ours(),
+    Key::new("auto-upgrade", K::Window, G::Store, "When this server begins an upgrade of all boards, with apt's updates and K3s' patch releases, such as \"Sun 03:00\"")
+        .default_note("never")
+        .ours(),
+    Key::new("k3s-mirror", K::Mirror, G::Store, "Server from which this board downloads K3s in an upgrade; it has VERSION/FILE")
+        .default_note("K3s' own releases")
+        .ours(),
     Key::new("backup-copies", K::Int(0, 1_000_000), G::Store, "Room in MiB for copies of the other servers' backups on this one's card; 0 keeps none")
         .default("512")
         .ours(),

@@ -45,6 +45,7 @@ mod slips;
 mod suggest;
 mod text;
 mod unknown;
+mod upgrades;
 mod url;
 mod validate;
 mod values;
@@ -72,6 +73,7 @@ pub use schedule::Schedule;
 pub use secret::{REDACTED, Secret};
 pub use suggest::nearest;
 pub use text::{NoText, decode as decode_text};
+pub use upgrades::Window;
 pub use url::{PEER_PORT, ServerUrl};
 pub use values::{
     DatastoreArgument, Listen, Network, Passthrough, Start, StorageMedium, TokenSource, Values,

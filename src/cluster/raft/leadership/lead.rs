@@ -249,6 +249,13 @@ impl Node {
     /// Has the cluster write in this format; whether every member reads it is looked at once more
     /// where the entry is applied.
     async fn raise_format(&self, format: u32) -> Result<(), ChangeError> {
+        // The hold was written before the last member announced the format, so a state that has the
+        // announcement has the hold. It is not part of the view, which must not wait for the card.
+        let key = versions::FORMAT_HOLD_KEY.as_bytes();
+        let hold = self.store().read().and_then(|view| view.get(key, None));
+        if hold.map_err(|_store| ChangeError::Stopped)?.is_some() {
+            return Ok(());
+        }
         let release = versions::own().name.to_owned();
         let raise = cluster_change::Change::RaiseFormat(RaiseFormat { format, release });
         let command = Command::Cluster(ClusterChange { change: Some(raise) });

@@ -1,0 +1,109 @@
+//! The keys about upgrades: the window of `auto-upgrade`, and `k3s-mirror`.
+
+use std::time::{Duration, SystemTime};
+
+use super::primitives::Wrong;
+use super::schedule::Schedule;
+
+const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\", \"03:00\" for \
+                        every day, or \"Sat,Sun 03:00 Europe/Berlin\"";
+
+/// The times of the week at which an upgrade may begin, in this host's time zone or a named one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Window(Schedule);
+
+impl Window {
+    /// Reads `[DAYS] HH:MM [ZONE]`.
+    pub fn parse(text: &str) -> Result<Self, Wrong> {
+        let schedule = as_cron(text).and_then(|cron| Schedule::parse(&cron).ok());
+        schedule.map(Self).ok_or_else(|| Wrong::new("is not a time of the week", EXPECTED))
+    }
+
+    /// When it has opened, if that was less than `length` ago.
+    pub fn opened(&self, now: SystemTime, length: Duration) -> Option<SystemTime> {
+        self.next(now.checked_sub(length)?).filter(|opened| *opened <= now)
+    }
+
+    /// When it opens next.
+    pub fn next(&self, now: SystemTime) -> Option<SystemTime> {
+        self.0.after(now)
+    }
+}
+
+fn as_cron(text: &str) -> Option<String> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let at = words.iter().position(|word| word.contains(':'))?;
+    let is_days = |days: &str| days.chars().all(|c| c.is_ascii_alphabetic() || ",-".contains(c));
+    let days = match words[..at] {
+        [] => "*",
+        [days] if is_days(days) => days,
+        _ => return None,
+    };
+    let zone = match words[at + 1..] {
+        [] => String::new(),
+        [zone] => format!("CRON_TZ={zone} "),
+        _ => return None,
+    };
+    let (hour, minute) = words[at].split_once(':')?;
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_time = is_number(hour) && is_number(minute) && minute.len() == 2;
+    is_time.then(|| format!("{zone}{minute} {hour} * * {days}"))
+}
+
+/// A web server's directory. Without a password: the value is shown like any other.
+pub(super) fn mirror(text: &str) -> Result<(), Wrong> {
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    let is_plain = |c: char| c.is_ascii_graphic() && !"@?#".contains(c);
+    if rest.and_then(|rest| rest.split('/').next()).is_some_and(|host| !host.is_empty())
+        && text.chars().all(is_plain)
+    {
+        return Ok(());
+    }
+    Err(Wrong::new("is not the URL of a directory", "a URL such as https://mirror.lan/k3s"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+
+    /// Minutes after the beginning of Sunday, 4 January 1970.
+    fn at(minutes: u64) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(60 * (3 * 24 * 60 + minutes))
+    }
+
+    #[test]
+    fn window_is_open_from_its_time_for_its_length() {
+        const DAY: u64 = 24 * 60;
+        for (text, now, expected) in [
+            ("Sun 03:00 UTC", 179, None),
+            ("Sun 03:00 UTC", 180, Some(180)),
+            ("sun 3:00 UTC", 299, Some(180)),
+            ("Sun 03:00 UTC", 300, None),
+            ("Sun 03:00 UTC", DAY + 180, None),
+            ("03:00 UTC", DAY + 181, Some(DAY + 180)),
+            ("Sat,Sun 23:30 UTC", DAY + 30, Some(DAY - 30)),
+            ("Mon-Fri 00:05 UTC", 2 * DAY + 5, Some(2 * DAY + 5)),
+        ] {
+            let opened = Window::parse(text).unwrap().opened(at(now), Duration::from_hours(2));
+            assert_eq!(opened, expected.map(at), "{text} at {now}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_time_of_the_week_is_refused() {
+        let texts = ["true", "Sun", "Sun 24:00", "Sun 3:5", "Sun *:00", "0 03:00", "Sonntag 03:00"];
+        for text in texts.into_iter().chain(["Sun 03:00 Nowhere", "Sun :00", "Sat Sun 03:00"]) {
+            assert!(Window::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn mirror_is_a_plain_url() {
+        assert_eq!(mirror("http://10.0.0.5:8080/k3s/"), Ok(()));
+        for text in ["mirror.lan", "https://", "ftp://a", "https://u:p@a/", "https://a/?b"] {
+            assert!(mirror(text).is_err(), "{text}");
+        }
+    }
+}
