@@ -237,6 +237,14 @@ events! {
     /// The data was on another card when this node took part last.
     CardCopied = 0x233e31bdea726f20301b3987ba180be3, WARN,
         "nothing has to be done if the old card stays out; never start both: for the old one to become a server of its own, empty its data directory first";
+    /// The cluster address was set or removed, or this server took it or gave it up.
+    ClusterAddressChanged = 0x9dcf86d826ab7ab338d2e1f258e61786, INFO;
+    /// Another device answers for the cluster address.
+    ClusterAddressConflict = 0xf45baed8c0b858912a62429c3ff5877b, WARN,
+        "give that device another address, or run `k3s-server address set` with a free one outside the router's DHCP range";
+    /// This server cannot hold the cluster address.
+    ClusterAddressUnusable = 0x3c955d2aad98d34aeb50e0791820e331, WARN,
+        "run `k3s-server address set` with a free address in the network that the servers share";
     /// Data is written in a newer format from now on.
     FormatRaised = 0x5b1d0f6c3a8e4d27917c46e2f0ab83d4, INFO;
     /// The window of `auto-upgrade` has opened, and an upgrade begins.

@@ -28,7 +28,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -199,6 +199,8 @@ pub struct Listeners {
     listeners: Vec<TcpListener>,
     security: Security,
     purpose: &'static str,
+    /// One more address, which may change or be another host's, and the port there.
+    floating: Option<(watch::Receiver<Option<IpAddr>>, u16)>,
 }
 
 impl Listeners {
@@ -232,7 +234,16 @@ impl Listeners {
             };
             listeners.push(listener.map_err(|source| listen_error(purpose, address, source))?);
         }
-        Ok(Self { listeners, security, purpose })
+        Ok(Self { listeners, security, purpose, floating: None })
+    }
+
+    /// Also accepts at whatever address this names, whenever this host has it. It is not among
+    /// [`Listeners::addresses`], and not for plain TCP on loopback. Port 2380 lets only newcomers
+    /// in there: a connection between nodes would break whenever the address moves.
+    #[must_use]
+    pub fn also_at(self, address: watch::Receiver<Option<IpAddr>>, port: u16) -> Self {
+        let is_allowed = !matches!(self.security, Security::PlainLoopback);
+        Self { floating: is_allowed.then_some((address, port)), ..self }
     }
 
     /// Mutual TLS from here on.
@@ -285,11 +296,15 @@ impl Listeners {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let places = Places::new(caps);
         let signing = Arc::new(Semaphore::new(SIGNING_MAX));
-        let acceptor =
-            Acceptor { places, signing, metrics, tls, side, purpose: self.purpose, sender };
+        let (purpose, floats) = (self.purpose, false);
+        let acceptor = Acceptor { places, signing, metrics, tls, side, floats, purpose, sender };
         let (door, mut loops) = (Door::default(), JoinSet::new());
         for listener in self.listeners {
             loops.spawn(acceptor.clone().run(listener, door.closing.subscribe()));
+        }
+        if let Some((address, port)) = self.floating {
+            let acceptor = Acceptor { floats: true, ..acceptor };
+            loops.spawn(acceptor.follow(address, port, door.closing.subscribe()));
         }
         Incoming { receiver, door, _loops: loops }
     }
@@ -398,6 +413,8 @@ struct Acceptor {
     metrics: Connections,
     tls: Option<Arc<ServerConfig>>,
     side: Option<SideDoor>,
+    /// Whether it accepts at the address of [`Listeners::also_at`].
+    floats: bool,
     purpose: &'static str,
     sender: mpsc::Sender<Connection>,
 }
@@ -431,6 +448,33 @@ fn after(error: &io::Error) -> AfterError {
 }
 
 impl Acceptor {
+    /// Accepts at one address after the other.
+    async fn follow(
+        self,
+        mut address: watch::Receiver<Option<IpAddr>>,
+        port: u16,
+        closing: watch::Receiver<bool>,
+    ) {
+        loop {
+            let now = *address.borrow_and_update();
+            let listener = now.map(|ip| SocketAddr::new(ip, port)).and_then(|at| {
+                let tell = |source| tracing::warn!("{}", listen_error(self.purpose, at, source));
+                listen_on(at, Presence::Later).map_err(tell).ok()
+            });
+            let (acceptor, mut closing) = (self.clone(), closing.clone());
+            let accepts = async move {
+                match listener {
+                    Some(listener) => acceptor.run(listener, closing).await,
+                    None => drop(closing.wait_for(|closing| *closing).await),
+                }
+            };
+            tokio::select! {
+                () = accepts => return,
+                Ok(()) = address.changed() => {}
+            }
+        }
+    }
+
     async fn run(self, listener: TcpListener, mut closing: watch::Receiver<bool>) {
         let mut handshakes = JoinSet::new();
         let mut exhausted = false;
@@ -519,6 +563,9 @@ impl Acceptor {
             // The place among the nodes' handshakes is free again from here on.
             drop(place);
             return self.establish_newcomer(side, hello, caller).await;
+        }
+        if self.floats && self.side.is_some() {
+            return Ok(());
         }
         let stream = self.shake_hands(hello, tls).await?;
         let is_raw_stream = stream.get_ref().1.alpn_protocol() == Some(ALPN_RAW_STREAM);

@@ -4,7 +4,7 @@
 //! board that began alone by mistake, and one that was left over from a former cluster all have a
 //! file that says where they belong.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use crate::join::enrol::{Dial, is_own};
@@ -18,7 +18,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// What the named server is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Named {
-    /// Another member of the same cluster.
+    /// Another member of the same cluster, or this one at the cluster address.
     Fellow,
     /// Another process with this node's own id: this card is a copy of that one, or that one of
     /// this.
@@ -54,13 +54,29 @@ impl Question {
             if is_own(address, &self.listens, &self.local) {
                 continue;
             }
+            let was_here = self.is_here(address);
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, dial.connect(address)).await;
             let Ok(Ok(stranger)) = answer else { continue };
             if let Some(Ok(shown)) = stranger.chain.first().map(pki::Identity::of) {
-                return Some(judge(self.own, shown.cluster, shown.node));
+                let named = judge(self.own, shown.cluster, shown.node);
+                let is_itself = named == Named::Copy && (was_here || self.is_here(address));
+                return Some(if is_itself { Named::Fellow } else { named });
             }
         }
         None
+    }
+
+    /// Whether this is the server's own port at another address of its host, such as the cluster
+    /// address while it holds that. The kernel reaches such an address from the address itself.
+    fn is_here(&self, address: SocketAddr) -> bool {
+        let source = || {
+            let socket = UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+            socket.connect(address).ok()?;
+            Some(socket.local_addr().ok()?.ip())
+        };
+        !address.ip().is_loopback()
+            && self.listens.iter().any(|own| own.port() == address.port())
+            && source() == Some(address.ip())
     }
 }
 

@@ -97,6 +97,8 @@ pub static KEYS: &[Key] = &[
     Key::new("agent", K::Bool, G::Cluster, "Be a worker of the cluster that server names: run pods, hold no datastore")
         .default("false")
         .ours(),
+    Key::new("cluster-address", K::Address, G::Cluster, "Free IPv4 address in the servers' network that one living server holds; the cluster remembers it")
+        .ours(),
     Key::new("cluster-reset", K::Bool, G::Cluster, "Drop all other servers from the cluster and go on alone with this one's data")
         .env(&["K3S_CLUSTER_RESET"])
         .default("false")

@@ -53,6 +53,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
         node_name,
         node_ips: check.node_ips(host),
         node_external_ips: check.addresses("node-external-ip"),
+        cluster_address: check.cluster_address(&network),
         tls_sans: settings.items("tls-san").iter().map(|item| item.text.clone()).collect(),
         start,
         datastore_arguments,

@@ -138,6 +138,8 @@ pub struct Values {
     pub node_ips: Vec<IpAddr>,
     /// Addresses at which others reach this node.
     pub node_external_ips: Vec<IpAddr>,
+    /// `cluster-address`: for a cluster that has never had one.
+    pub cluster_address: Option<Ipv4Addr>,
     /// More names for certificates.
     pub tls_sans: Vec<String>,
     /// What to be.
