@@ -73,6 +73,12 @@ mutants! {
     LeftBehindHeard = "left-behind-heard",
     /// A node does not follow a restore that was made for all.
     RestoreNotFollowed = "restore-not-followed",
+    /// The turn of a board that does not come back passes to the next one.
+    TurnExpires = "turn-expires",
+    /// A board begins its job without a look at the others.
+    TurnUnchecked = "turn-unchecked",
+    /// A rollout that is stopped or cancelled leaves a node cordoned.
+    CordonLeft = "cordon-left",
 }
 
 #[cfg(feature = "mutants")]

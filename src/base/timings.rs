@@ -25,6 +25,8 @@ pub struct Timings {
     pub refill_retry: Duration,
     /// Between a start and the first scheduled backup, and between attempts to make one.
     pub backup_settle: Duration,
+    /// Before a board that does not come back in its turn stops the rollout.
+    pub turn_patience: Duration,
     /// Slots that the log fills ahead.
     pub wal_slots_min: usize,
     /// Size of the ballast.
@@ -42,6 +44,7 @@ impl Timings {
             scrub_settle: limits::SCRUB_SETTLE,
             refill_retry: limits::REFILL_RETRY,
             backup_settle: limits::BACKUP_SETTLE,
+            turn_patience: Duration::from_secs(10 * 60),
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
             pause_divisor: 1,
@@ -81,6 +84,7 @@ impl Timings {
             scrub_settle: seconds("SCRUB", base.scrub_settle),
             refill_retry: seconds("REFILL_RETRY", base.refill_retry),
             backup_settle: seconds("BACKUP", base.backup_settle),
+            turn_patience: seconds("TURN", base.turn_patience),
             ..base
         }
     }

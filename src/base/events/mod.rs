@@ -169,6 +169,11 @@ events! {
     ShutdownPrepared = 0x0d60dc3b1db8cb3f926e64039741de93, INFO;
     /// The configuration was read again.
     Reloaded = 0x17c0bf08ccbb808c1df2243878a1e273, INFO;
+    /// A rollout has begun, given a board its turn, or ended.
+    RolloutStep = 0xfcd6e798378a2d70dfd7cdfda000afb1, INFO;
+    /// A board has failed in its turn, or has not come back.
+    RolloutStopped = 0x97a3ee29e4cab150153f110e24edaab0, ERROR,
+        "repair that board, where `journalctl -u k3s-server-turn` has the details, then run `k3s-server rollout resume`; or end the rollout with `k3s-server rollout cancel`";
     /// A backup was written beside the datastore.
     BackupWritten = 0x58bf8ec73f2756bd556ba9e7fd3ceb13, INFO;
     /// A backup of this cluster was deleted.

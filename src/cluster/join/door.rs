@@ -23,7 +23,7 @@ use thiserror::Error;
 use tonic::{Code, Request, Response, Status};
 
 use super::attempts::{Attempts, Mentions, SessionId, TooMany};
-use super::pake::{self, Context, MESSAGE_BYTES, PakeError, Session};
+use super::pake::{self, Confirmed, Context, MESSAGE_BYTES, PakeError, Session};
 use crate::pki::{Caller, ChannelBinding};
 use crate::start_check::seeker::{Former, Seeker};
 use crate::token::AuthorityHash;
@@ -202,13 +202,8 @@ impl Door {
         caller: &Visitor,
         request: &FinishRequest,
     ) -> Result<FinishReply, JoinRefused> {
-        let now = self.env.clock.now();
-        let session = self.state().attempts.take(now, caller.address, &request.session);
-        let session = session.ok_or_else(|| self.note(caller, JoinRefused::UnknownSession))?;
-        let (confirmed, confirmation) = session
-            .confirm(&request.confirmation)
-            .map_err(|_| self.note_of(purpose(request), caller, JoinRefused::WrongPassword))?;
-        self.state().attempts.forgive(caller.address);
+        let (confirmed, confirmation) =
+            self.confirm(purpose(request), caller, &request.session, &request.confirmation)?;
         if request.member_of != 0 {
             let cluster = ClusterId::new(request.member_of);
             let seeker = Seeker { cluster, urls: request.member_urls.clone() };
@@ -221,6 +216,23 @@ impl Door {
             .map_err(|error| JoinRefused::NotReady(error.to_string()))?;
         tracing::info!("gave the cluster's credentials to a server at {}", caller.address);
         Ok(FinishReply { confirmation, sealed })
+    }
+
+    /// Ends an exchange: the caller knows the password, or is refused.
+    pub(super) fn confirm(
+        &self,
+        what: &str,
+        caller: &Visitor,
+        session: &[u8],
+        confirmation: &[u8],
+    ) -> Result<(Confirmed, Bytes), JoinRefused> {
+        let session = self.state().attempts.take(self.env.clock.now(), caller.address, session);
+        let session = session.ok_or_else(|| self.note(caller, JoinRefused::UnknownSession))?;
+        let confirmed = session
+            .confirm(confirmation)
+            .map_err(|_| self.note_of(what, caller, JoinRefused::WrongPassword))?;
+        self.state().attempts.forgive(caller.address);
+        Ok(confirmed)
     }
 
     /// Tells the journal of a refusal, not too often.
@@ -260,12 +272,12 @@ fn malformed(error: &PakeError) -> JoinRefused {
 }
 
 /// The caller, and its connection.
-struct Visitor {
+pub(super) struct Visitor {
     address: IpAddr,
     binding: ChannelBinding,
 }
 
-fn visitor<T>(request: &Request<T>) -> Result<Visitor, Status> {
+pub(super) fn visitor<T>(request: &Request<T>) -> Result<Visitor, Status> {
     let caller = request.extensions().get::<Caller>();
     let visitor = caller
         .and_then(|caller| Some(Visitor { address: caller.remote.ip(), binding: caller.binding? }));

@@ -6,6 +6,7 @@
 //! - [`pake`]: the proof that both sides know the token. [`attempts`]: how often a source may try.
 //! - [`door`]: the member's side of joining. [`enrol`]: the joiner's side; [`adopt`](mod@adopt):
 //!   what it keeps. [`admission`]: how the leader makes it a member.
+//! - [`visit`]: how a worker talks to a server, without becoming a member.
 //!
 //! # Invariants
 //!
@@ -27,6 +28,7 @@ pub mod door;
 pub mod enrol;
 
 pub mod adopt;
+pub mod visit;
 
 pub mod admission;
 

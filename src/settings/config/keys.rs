@@ -99,6 +99,9 @@ pub static KEYS: &[Key] = &[
         .ours(),
     Key::new("cluster-address", K::Address, G::Cluster, "Free IPv4 address in the servers' network that one living server holds; the cluster remembers it")
         .ours(),
+    Key::new("renew-certificates", K::Bool, G::Cluster, "Restart K3s on this board, in its turn, when its certificates have less than 90 days left")
+        .default("true")
+        .ours(),
     Key::new("cluster-reset", K::Bool, G::Cluster, "Drop all other servers from the cluster and go on alone with this one's data")
         .env(&["K3S_CLUSTER_RESET"])
         .default("false")
