@@ -8,6 +8,8 @@ pub mod etcd_file;
 pub mod supply;
 pub mod telemetry;
 
+pub mod boards;
+
 pub mod healing;
 pub mod k3s;
 

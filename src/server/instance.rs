@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::context::ProcessContext;
+use super::duties::Duties;
 use super::error::RunError;
 use super::host::address::Follower;
 use super::host::status_text;
@@ -26,6 +27,7 @@ use super::wiring::metrics::NodeMetrics;
 use k3s_server_api::etcd::{self, Api, Leases, Retention, Settings};
 use k3s_server_appliance::backup::source;
 use k3s_server_appliance::backup::{self, BackupService};
+use k3s_server_appliance::boards::{self, Boards};
 use k3s_server_appliance::data_dir::scrub::{self, ScrubMetrics, Scrubber};
 use k3s_server_appliance::data_dir::{DataDir, Lock};
 use k3s_server_appliance::healing::ending::{Next, stopped};
@@ -105,7 +107,7 @@ pub(super) async fn begin(
     let scrubbing = Arc::new(scrub::Progress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
     let api = Api::new(live.parts(env, settings, &entered));
-    dispatch.takes_part(RunningNode { node: live.node.clone(), api: api.clone() });
+    dispatch.takes_part(live.running(&api));
 
     let settling = settling(env, &live.node, &entered, *notifier);
     let unsettled = Unsettled { settling, settled, follower, stopping: stopping.clone() };
@@ -114,6 +116,7 @@ pub(super) async fn begin(
     let resync = resync(env, &live.node, &entered, timings, damaged.subscribe());
     watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
     let mut background = keep_in_touch(config, &live.node, &entered);
+    background.extend(live.duties(config, &entered, &stopping).start());
     let addresses = entered.member.client_urls.join(", ");
     let Entered { dir, clients, peers, mut serving, .. } = entered;
     background
@@ -124,7 +127,7 @@ pub(super) async fn begin(
     serving_latch.set();
     serving.spawn(resync::run(resync, stopping.clone()).err_into());
 
-    let Live { node, hub, leases, backups } = live;
+    let Live { node, hub, leases, backups, .. } = live;
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
     background.extend([
@@ -291,6 +294,7 @@ struct Live {
     hub: Hub,
     leases: Arc<Leases>,
     backups: BackupService,
+    boards: Boards,
 }
 
 impl Live {
@@ -307,7 +311,30 @@ impl Live {
         let node = start_node(config, env, entered, &hub, &leases).await?;
         let source = source::Source::new(&node, &entered.pki, &entered.password, stopping);
         let backups = BackupService::new(config, env, source);
-        Ok(Self { node, hub, leases, backups })
+        let run = env.entropy.next_u64();
+        let boards = Boards::new(node.watch_status(), Arc::clone(&env.clock), run);
+        Ok(Self { node, hub, leases, backups, boards })
+    }
+
+    /// What answers the other servers.
+    fn running(&self, api: &Api) -> RunningNode {
+        RunningNode { node: self.node.clone(), api: api.clone(), boards: self.boards.clone() }
+    }
+
+    fn duties<'a>(
+        &self,
+        config: &'a Config,
+        entered: &Entered,
+        stopping: &watch::Receiver<bool>,
+    ) -> Duties<'a> {
+        Duties {
+            config,
+            node: self.node.clone(),
+            boards: self.boards.clone(),
+            transport: Arc::clone(&entered.transport),
+            path: entered.dir.path.clone(),
+            stopping: stopping.clone(),
+        }
     }
 
     /// What the metrics page shows of it.
@@ -321,7 +348,7 @@ impl Live {
     }
 
     fn parts(&self, env: &Env, settings: Settings, entered: &Entered) -> etcd::Parts {
-        let node = &self.node;
+        let (node, boards) = (&self.node, self.boards.clone());
         let transport = Arc::clone(&entered.transport);
         etcd::Parts {
             node: node.clone(),
@@ -332,6 +359,7 @@ impl Live {
             leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone(), transport })),
             backup: self.backups.source().for_clients(),
             backups: Arc::new(self.backups.clone()),
+            boards: Arc::new(move || boards::reply(&boards)),
             defragment: defragment::defragment(node.clone()),
             settings,
             flags: Arc::clone(&entered.flags),

@@ -23,6 +23,7 @@
 //! together here.
 
 mod context;
+mod duties;
 mod error;
 mod instance;
 mod metrics_server;

@@ -68,7 +68,8 @@ impl Promises {
             | Method::Hello
             | Method::Admit
             | Method::Lease
-            | Method::Ping => {}
+            | Method::Ping
+            | Method::Report => {}
         }
     }
 
@@ -96,7 +97,8 @@ impl Promises {
             | Method::Hello
             | Method::Admit
             | Method::Lease
-            | Method::Ping => {}
+            | Method::Ping
+            | Method::Report => {}
         }
     }
 

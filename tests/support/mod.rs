@@ -17,6 +17,7 @@ pub mod client;
 pub mod cluster;
 pub mod etcd;
 pub mod init;
+pub mod k3s_port;
 pub mod lan;
 pub mod machine;
 pub mod process;

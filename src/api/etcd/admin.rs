@@ -26,9 +26,9 @@ use k3s_server_base::proto::node::admin_server::Admin;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::cluster_reply::Result as Answer;
 use k3s_server_base::proto::node::{
-    BackupStatus, BackupsReply, BackupsRequest, BrokenLink, ChangeFlagReply, ChangeFlagRequest,
-    ClusterChange, FlagsReply, FlagsRequest, KnownNode, NodesReply, NodesRequest, ServerStatus,
-    ServerStatusRequest, SetFlag,
+    BackupStatus, BackupsReply, BackupsRequest, BoardsReply, BrokenLink, ChangeFlagReply,
+    ChangeFlagRequest, ClusterChange, FlagsReply, FlagsRequest, KnownNode, NodesReply,
+    NodesRequest, Nothing, ServerStatus, ServerStatusRequest, SetFlag,
 };
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
@@ -255,6 +255,10 @@ impl Admin for AdminService {
         request: Request<BackupsRequest>,
     ) -> Result<Response<BackupsReply>, Status> {
         Ok(Response::new(self.0.parts().backups.carry_out(request.into_inner()).await?))
+    }
+
+    async fn boards(&self, _request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {
+        Ok(Response::new((self.0.parts().boards)()))
     }
 
     async fn nodes(&self, _request: Request<NodesRequest>) -> Result<Response<NodesReply>, Status> {

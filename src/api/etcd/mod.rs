@@ -217,6 +217,9 @@ pub type BackupSource = Arc<dyn Fn() -> io::Result<Backup> + Send + Sync>;
 /// Gives back the space of the store's file that holds nothing. May block.
 pub type Defragment = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
+/// What this server has heard from every member.
+pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsReply + Send + Sync>;
+
 /// What the services are made of.
 #[derive(Clone)]
 pub struct Parts {
@@ -236,6 +239,8 @@ pub struct Parts {
     pub backup: BackupSource,
     /// `k3s-server etcd-snapshot`.
     pub backups: Arc<dyn Backups>,
+    /// `k3s-server status`, for all boards.
+    pub boards: BoardReports,
     /// `etcdctl defrag`.
     pub defragment: Defragment,
     /// What an operator may set.

@@ -83,7 +83,8 @@ fn admit(standing: Standing, method: Method) -> Result<(), Refused> {
         | Method::ReadIndex
         | Method::ChangeMembers
         | Method::Lease
-        | Method::Ping => false,
+        | Method::Ping
+        | Method::Report => false,
     };
     if is_open_to_all { Ok(()) } else { admit_to_all(standing) }
 }

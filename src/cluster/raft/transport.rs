@@ -82,6 +82,8 @@ numbered! {
         Lease = 10,
         /// Nothing in, nothing out: a follower checks that it reaches its leader.
         Ping = 11,
+        /// The caller's report of its board in, the callee's out.
+        Report = 12,
     }
 }
 

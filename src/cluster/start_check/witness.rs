@@ -59,7 +59,8 @@ fn note(book: &HelloBook, node: NodeId, method: Method, reply: &Bytes) {
         | Method::Hello
         | Method::Admit
         | Method::Lease
-        | Method::Ping => {}
+        | Method::Ping
+        | Method::Report => {}
     }
 }
 
@@ -77,7 +78,8 @@ const fn tells_of_us(method: Method) -> bool {
         | Method::TransferLeader
         | Method::Hello
         | Method::Admit
-        | Method::Ping => false,
+        | Method::Ping
+        | Method::Report => false,
     }
 }
 

@@ -10,6 +10,7 @@ use futures_util::stream;
 
 use super::leases;
 use k3s_server_api::etcd::Api;
+use k3s_server_appliance::boards::{self, Boards};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::admission;
@@ -27,6 +28,7 @@ use k3s_server_store::mvcc::Store;
 pub(crate) struct RunningNode {
     pub(crate) node: Node,
     pub(crate) api: Api,
+    pub(crate) boards: Boards,
 }
 
 /// See the module documentation.
@@ -68,7 +70,7 @@ impl Answer for Dispatch {
         {
             return Box::pin(async { Err(refused) });
         }
-        let Some(RunningNode { node, api }) = self.taking.get().cloned() else {
+        let Some(RunningNode { node, api, boards }) = self.taking.get().cloned() else {
             return Box::pin(async { Err(starting()) });
         };
         match method {
@@ -77,6 +79,7 @@ impl Answer for Dispatch {
                 Box::pin(async move { admission::answer(&node, &waiting, from, request).await })
             }
             Method::Lease => Box::pin(async move { leases::answer(&api, request).await }),
+            Method::Report => Box::pin(async move { Ok(boards::answer(&boards, from, &request)) }),
             Method::Hello
             | Method::Ping
             | Method::Append

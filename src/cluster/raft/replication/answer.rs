@@ -58,7 +58,7 @@ impl Answer for Node {
                 }
                 Method::ChangeMembers => node.answer_change_members(request).await,
                 Method::Ping => Ok(Bytes::new()),
-                Method::Hello | Method::Admit | Method::Lease => {
+                Method::Hello | Method::Admit | Method::Lease | Method::Report => {
                     Err(Refused::NotReady(format!("raft does not answer {method:?}")))
                 }
             }

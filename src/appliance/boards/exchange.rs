@@ -1,0 +1,101 @@
+//! Carries reports between the servers, and from a server to commands.
+//!
+//! A call brings the caller's report and its answer the callee's, so a link that opens in one
+//! direction only is enough.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use super::record::RecordError;
+use super::reports::{Board, Boards, Report};
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_cluster::raft::{Member, member_from_wire, wire_member};
+
+/// Between two calls to a server while nothing changes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Calls every other member, for as long as the node runs. A silent one delays no other.
+pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
+    let (mut own, mut calls) = (boards.own_changes(), FuturesUnordered::new());
+    // A server is in `due` until it is called, and in `called` until that call has ended.
+    let (mut due, mut called) = (BTreeSet::new(), BTreeSet::new());
+    let mut tick = boards.clock().sleep(Duration::ZERO);
+    loop {
+        let is_round = tokio::select! {
+            () = &mut tick => {
+                tick = boards.clock().sleep(INTERVAL);
+                true
+            }
+            _ = own.changed() => true,
+            Some(id) = calls.next() => !called.remove(&id),
+        };
+        let status = boards.status();
+        let others = || status.members.iter().filter(|member| member.id != status.node);
+        if is_round {
+            let ids: Vec<NodeId> = others().map(|member| member.id).collect();
+            boards.expect(&ids);
+            due = ids.into_iter().collect();
+        }
+        for member in others() {
+            if !called.contains(&member.id) && due.remove(&member.id) {
+                called.insert(member.id);
+                calls.push(call(&boards, &*transport, member.clone()));
+            }
+        }
+    }
+}
+
+async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId {
+    let own = boards.own_report().encode().into();
+    let answer = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
+    match tokio::time::timeout(CALL_TIMEOUT, answer).await {
+        Ok(Ok(answer)) => boards.hear(to.id, Report::decode(&answer).unwrap_or_default()),
+        // A release without reports: it runs, and has nothing to say.
+        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => boards.hear(to.id, Report::default()),
+        Ok(Err(_)) | Err(_) => {}
+    }
+    to.id
+}
+
+/// The other end of a call.
+pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
+    boards.hear(from, Report::decode(request).unwrap_or_default());
+    boards.own_report().encode().into()
+}
+
+/// All that a server knows, for a command.
+pub fn reply(boards: &Boards) -> BoardsReply {
+    let report = |board: Board| BoardReport {
+        member: Some(wire_member(&board.member)),
+        learner: board.member.learner,
+        own: board.is_own,
+        silent_millis: u64::try_from(board.silent_for.as_millis()).unwrap_or(u64::MAX),
+        heard: board.was_heard,
+        report: board.report.encode().into(),
+    };
+    BoardsReply { boards: boards.all().into_iter().map(report).collect() }
+}
+
+/// Every member as the server behind this connection knows it. Needs no quorum.
+pub async fn ask(connection: &Connection) -> Result<Vec<Board>, RecordError> {
+    let reply = AdminClient::new(connection.open().await?).boards(Nothing {}).await?;
+    let board = |one: BoardReport| Board {
+        member: Member { learner: one.learner, ..member_from_wire(one.member.unwrap_or_default()) },
+        is_own: one.own,
+        silent_for: Duration::from_millis(one.silent_millis),
+        was_heard: one.heard,
+        report: Arc::new(Report::decode(&one.report).unwrap_or_default()),
+    };
+    Ok(reply.into_inner().boards.into_iter().map(board).collect())
+}

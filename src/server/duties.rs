@@ -1,0 +1,36 @@
+//! Starts the tasks by which the servers look after the cluster together.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use k3s_server_appliance::boards::{self, Boards, K3sWatch};
+use k3s_server_appliance::k3s::program;
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::raft::transport::Transport;
+use k3s_server_settings::config::Config;
+
+/// What these tasks are made of.
+#[allow(dead_code, reason = "each task takes its own part")]
+pub(super) struct Duties<'a> {
+    pub(super) config: &'a Config,
+    pub(super) node: Node,
+    pub(super) boards: Boards,
+    pub(super) transport: Arc<dyn Transport>,
+    /// The data directory.
+    pub(super) path: PathBuf,
+    pub(super) stopping: watch::Receiver<bool>,
+}
+
+impl Duties<'_> {
+    /// The tasks are aborted when the instance has stopped serving.
+    pub(super) fn start(&self) -> Vec<JoinHandle<()>> {
+        let Self { config, boards, transport, .. } = self;
+        vec![
+            tokio::spawn(boards::exchange(boards.clone(), Arc::clone(transport))),
+            tokio::spawn(K3sWatch::new(config, program::is_installed).run(boards.clone())),
+        ]
+    }
+}
