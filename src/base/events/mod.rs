@@ -250,6 +250,12 @@ events! {
     /// This server cannot hold the cluster address.
     ClusterAddressUnusable = 0x3c955d2aad98d34aeb50e0791820e331, WARN,
         "run `k3s-server address set` with a free address in the network that the servers share";
+    /// A message to the owner, or a heartbeat, has not reached its receiver.
+    MessageUndelivered = 0x3c9e51a7d0b84f62a15d7e8c40b9f236, WARN,
+        "run `k3s-server notify test`, which says what the receiver answers";
+    /// Some servers have no `notify-url`, so the failure of those with one would not be told.
+    MessagesUneven = 0xa2d7046be91c4d38b6f3c5091e7a8d54, WARN,
+        "write the same `notify-url` into /etc/k3s/config.yaml on every server, and restart k3s-server there";
     /// Data is written in a newer format from now on.
     FormatRaised = 0x5b1d0f6c3a8e4d27917c46e2f0ab83d4, INFO;
     /// The window of `auto-upgrade` has opened, and an upgrade begins.

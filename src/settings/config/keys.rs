@@ -71,6 +71,13 @@ pub static KEYS: &[Key] = &[
     Key::new("insecure-http", K::Bool, G::Store, "Serve the etcd client API without TLS, on loopback addresses only; for tests and demonstrations")
         .default("false")
         .ours(),
+    Key::new("notify-url", K::Secret, G::Store, "Where to send a message when the cluster needs its owner, and when that is over: ntfy, Gotify, Home Assistant, or any receiver of JSON")
+        .ours(),
+    Key::new("notify-format", K::OneOf(&["auto", "ntfy", "json"]), G::Store, "Form of those messages; auto: ntfy if the host in notify-url has ntfy in its name, else json")
+        .default("auto")
+        .ours(),
+    Key::new("heartbeat-url", K::Secret, G::Store, "Called every minute while all is well, for a service that tells when the calls end")
+        .ours(),
     // Cluster.
     Key::new("token", K::Secret, G::Cluster, "Secret that servers and agents share to join the cluster")
         .short('t')

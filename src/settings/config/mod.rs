@@ -38,6 +38,7 @@ mod odd;
 mod origin;
 mod primitives;
 mod problem;
+mod receivers;
 mod s3;
 mod scalar;
 mod schedule;
@@ -69,6 +70,7 @@ pub use merge::{Given, Settings, Variables};
 pub use odd::{disguised, is_unfilled};
 pub use origin::{Origin, Position};
 pub use problem::{Problem, Problems, Severity};
+pub use receivers::{MessageFormat, Receiver};
 pub use s3::{S3, S3Error, S3Texts};
 pub use scalar::upstream_reading;
 pub use schedule::Schedule;
@@ -158,6 +160,16 @@ impl Config {
     /// The value of a switch.
     pub fn boolean(&self, name: &str) -> bool {
         kinds::boolean(self.text(name)).unwrap_or(false)
+    }
+
+    /// Where messages go, if anywhere.
+    pub fn receiver(&self) -> Option<Receiver> {
+        Receiver::of(self.text("notify-url"), self.text("notify-format"))
+    }
+
+    /// What is called while all is well, if anything.
+    pub fn heartbeat_url(&self) -> Option<Secret> {
+        Some(self.text("heartbeat-url")).filter(|url| !url.is_empty()).map(Secret::new)
     }
 
     /// Where a key was set.

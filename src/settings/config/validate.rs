@@ -41,6 +41,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     let node_name = check.node_name(host);
     let datastore_arguments = check.datastore(host);
     check.contradictions();
+    check.receivers();
     let backups = check.backups();
     check.own_address(host);
     check.absent_addresses(host);

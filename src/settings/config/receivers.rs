@@ -1,0 +1,111 @@
+//! Where messages and the heartbeat go. These URLs are secrets: no problem shows one.
+
+use http::Uri;
+
+use super::check::Check;
+use super::origin::Origin;
+use super::problem::Problem;
+use super::secret::Secret;
+
+/// How a message is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageFormat {
+    /// Text, with ntfy's headers.
+    Ntfy,
+    /// JSON, with the fields that Gotify and Home Assistant read.
+    Json,
+}
+
+/// Where messages go.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Receiver {
+    /// `notify-url`.
+    pub url: Secret,
+    /// `notify-format`, decided.
+    pub format: MessageFormat,
+}
+
+/// The host of a URL that can be called, or what is wrong with it.
+fn host(text: &str) -> Result<String, &'static str> {
+    let scheme = text.split_once("://").map(|(scheme, _)| scheme.to_lowercase());
+    match scheme.as_deref() {
+        Some("http" | "https") => {}
+        Some(_) => return Err("a URL with another scheme"),
+        None => return Err("text without http:// or https:// in front"),
+    }
+    if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("a URL with a space, or with a character that has to be written as %XX");
+    }
+    if text.contains('#') {
+        return Err("a URL with #, behind which nothing would be sent; write it as %23");
+    }
+    let url = text.parse::<Uri>().map_err(|_| "text that is no URL")?;
+    let authority = url.authority().ok_or("a URL without a host")?;
+    let has_more = !authority.as_str().ends_with(authority.host());
+    if authority.host().is_empty() || (has_more && authority.port_u16().is_none()) {
+        return Err("a URL with a wrong host or port");
+    }
+    Ok(authority.host().to_lowercase())
+}
+
+impl Receiver {
+    /// From the values of `notify-url` and `notify-format`.
+    pub(super) fn of(url: &str, format: &str) -> Option<Self> {
+        let format = match (format, host(url).ok()?.contains("ntfy")) {
+            ("ntfy", _) | ("auto", true) => MessageFormat::Ntfy,
+            _ => MessageFormat::Json,
+        };
+        Some(Self { url: Secret::new(url), format })
+    }
+}
+
+impl Check<'_> {
+    pub(super) fn receivers(&mut self) {
+        for (name, example) in [
+            ("notify-url", "https://ntfy.sh/TOPIC"),
+            ("heartbeat-url", "https://hc-ping.com/CHECK"),
+        ] {
+            let text = self.text(name);
+            if let (false, Err(found)) = (text.is_empty(), host(text)) {
+                let problem =
+                    Problem::error(self.settings.origin(name), format!("{name} is wrong"))
+                        .found(found)
+                        .expected(format!("a URL such as {example}"))
+                        .fix("copy the whole URL from the receiver, and put it in quotes");
+                self.problems.push(problem);
+            }
+        }
+        let origin = self.settings.origin("notify-format");
+        if origin != Origin::Default && self.text("notify-url").is_empty() {
+            let problem =
+                Problem::warning(origin, "notify-format has no effect without notify-url");
+            self.problems.push(problem.fix("add `notify-url`, or remove the line"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_has_its_host_or_a_fault_that_does_not_repeat_it() {
+        for (url, expected) in [
+            ("https://NTFY.sh/secret", Ok("ntfy.sh")),
+            ("http://me:secret@nas:8080/message?token=secret", Ok("nas")),
+            ("http://[fd00::1]/secret", Ok("[fd00::1]")),
+            ("ntfy.sh/secret", Err("without http://")),
+            ("ntfy://secret", Err("another scheme")),
+            ("https://ntfy.sh/my secret", Err("a space")),
+            ("https://ntfy.sh/my#secret", Err("%23")),
+            ("https://nas:80800/secret", Err("port")),
+            ("https:///secret", Err("URL")),
+        ] {
+            match (host(url), expected) {
+                (Ok(found), Ok(expected)) => assert_eq!(found, expected),
+                (Err(found), Err(part)) => assert!(found.contains(part), "{url}: {found}"),
+                (found, _) => panic!("{url}: {found:?}"),
+            }
+        }
+    }
+}
