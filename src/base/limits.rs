@@ -272,9 +272,16 @@ pub const HAND_OVER_BYTES: u64 = 32 * MIB;
 /// Rest between two attempts to hand over.
 pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
 
+/// The longest pause of cards that only delays writes: none fails, and no server or K3s ends.
+pub const CARD_PAUSE_MAX: Duration = Duration::from_secs(25);
+
+/// Longest that a write waits for the cards of a quorum, if its client says that it has so much
+/// time. Kubernetes' API server has 34 s.
+pub const WRITE_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// A card that has not answered an fsync for so long will not: the node exits, and systemd starts
 /// it again.
-pub const CARD_HUNG_EXIT: Duration = Duration::from_secs(20);
+pub const CARD_HUNG_EXIT: Duration = Duration::from_secs(30);
 
 const _: () = {
     // A leader may be held up for so long, wherever in its beat that begins, without a follower
@@ -286,6 +293,8 @@ const _: () = {
     assert!(HAND_OVER_STALL_MIN.as_secs() < HAND_OVER_STALL.as_secs());
     // A look a second, a hand-over within two elections' pre-vote and vote.
     assert!(HAND_OVER_STALL.as_secs() + 3 <= CARD_HUNG_EXIT.as_secs());
+    assert!(CARD_PAUSE_MAX.as_secs() + 5 <= CARD_HUNG_EXIT.as_secs());
+    assert!(CARD_PAUSE_MAX.as_secs() + 5 <= WRITE_WAIT_MAX.as_secs());
     assert!(LEARNER_SILENT_MAX.as_secs() < LEARNER_STUCK_MAX.as_secs());
     // The next check after a resync must not start another one again.
     assert!(SCRUB_INTERVAL.as_secs() < REFILL_REST.as_secs());

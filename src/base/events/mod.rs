@@ -100,6 +100,10 @@ events! {
         "let TCP port 2380 through the firewall of each server, and compare the MTU in `ip link` on all of them; `k3s-server status` names the link";
     /// The node serves.
     Ready = 0xd997da6130b745d6af392af6d8f1ca03, INFO;
+    /// Kubernetes was told that a board is lost.
+    NodeLost = 0x4525c0972e916ad1a36beada30e6b190, INFO;
+    /// A lease of one of Kubernetes' controllers was released for its holder.
+    LeaseReleased = 0xb8de641bbc86bef557ceb50f468231db, INFO;
     /// The node has begun to stop.
     Stopping = 0x406aae4579e74fffb9b4db371e1a3f2a, INFO;
     /// The node has stopped; everything is on the card.
