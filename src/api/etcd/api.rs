@@ -21,7 +21,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::Revision;
 use k3s_server_cluster::raft;
 use k3s_server_cluster::raft::ReadBarrier;
-use k3s_server_store::apply::{ReadError, Refusal, Reply};
+use k3s_server_store::apply::{Outcome, ReadError, Refusal, Reply};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
@@ -57,7 +57,14 @@ pub struct Api {
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
+    /// Until when a write may wait for the cards of a quorum.
+    pub(super) latest: Instant,
     pub(super) account: Account,
+}
+
+fn applied(outcome: Result<Outcome, raft::ProposeError>) -> Result<Applied, Status> {
+    let outcome = outcome.map_err(EtcdError::from)?;
+    Ok((outcome.reply.map_err(EtcdError::from)?, outcome.revision))
 }
 
 /// How much of the store a read may touch.
@@ -137,15 +144,19 @@ impl Api {
     /// The caller. A request that came over no connection of ours has an account of its own.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Call {
         let account = request.extensions().get::<Account>().cloned();
+        let asked = asked_timeout(request.metadata().as_ref()).unwrap_or_default();
+        let latest = self.now() + asked.min(limits::WRITE_WAIT_MAX);
         Call {
             deadline: self.deadline(request.metadata()),
+            latest,
             account: account.unwrap_or_else(|| self.budget.open()),
         }
     }
 
     /// A request of ours on behalf of a caller.
     pub(super) fn own_call(&self, caller: &Account) -> Call {
-        Call { deadline: self.own_deadline(), account: caller.clone() }
+        let deadline = self.own_deadline();
+        Call { deadline, latest: deadline, account: caller.clone() }
     }
 
     pub(super) fn parts(&self) -> &Parts {
@@ -213,9 +224,13 @@ impl Api {
         command: Command,
         deadline: Instant,
     ) -> Result<Applied, Status> {
-        let outcome = self.parts.node.propose(command, deadline).await.map_err(EtcdError::from)?;
-        let reply = outcome.reply.map_err(EtcdError::from)?;
-        Ok((reply, outcome.revision))
+        applied(self.parts.node.propose(command, deadline).await)
+    }
+
+    /// Replicates a client's write, which outlasts a pause of the cards if the client does.
+    pub(super) async fn write(&self, command: Command, call: &Call) -> Result<Applied, Status> {
+        let class = command.class();
+        applied(self.parts.node.propose_until(command, class, call.deadline, call.latest).await)
     }
 
     /// Confirms with a quorum that a local read shows everything acknowledged.

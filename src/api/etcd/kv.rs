@@ -114,7 +114,7 @@ impl Api {
         validate::put(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
         let permit = self.room_for(Previous::of_put(&request), call).await?;
-        match self.propose(Command::Put(request), call.deadline).await? {
+        match self.write(Command::Put(request), call).await? {
             (Reply::Put(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(Held { answer: response, permit })
@@ -131,7 +131,7 @@ impl Api {
         validate::delete_range(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
         let permit = self.room_for(Previous::of_delete(&request), call).await?;
-        match self.propose(Command::DeleteRange(request), call.deadline).await? {
+        match self.write(Command::DeleteRange(request), call).await? {
             (Reply::DeleteRange(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(Held { answer: response, permit })
@@ -152,7 +152,7 @@ impl Api {
         }
         validate::size(&request, self.settings().request_bytes_max)?;
         let permit = self.room_for(Previous::of_txn(&request), call).await?;
-        match self.propose(Command::Txn(request), call.deadline).await? {
+        match self.write(Command::Txn(request), call).await? {
             (Reply::Txn(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(Held { answer: response, permit })

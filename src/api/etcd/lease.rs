@@ -177,7 +177,7 @@ impl Api {
         request: &pb::LeaseTimeToLiveRequest,
         deadline: Instant,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let call = Call { deadline, account: self.budget().open() };
+        let call = Call { deadline, latest: deadline, account: self.budget().open() };
         Ok(self.own_time_to_live(request, &call).await?.answer)
     }
 

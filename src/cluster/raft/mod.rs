@@ -9,6 +9,7 @@
 //! - [`storage`]: log, state machine and checkpoints. `replication`: messages between nodes, over a
 //!   [`transport`]. [`leadership`]: elections and a leader's duties. `requests`: writes and reads.
 //! - [`change`]: the membership. [`reset`]: the way back when the quorum is lost for good.
+//! - [`fence`]: keeps the writes of one member's Kubernetes out of the log.
 //!
 //! # Invariants
 //!
@@ -18,6 +19,7 @@
 //! - No answer promises what a power cut would undo (`promise`).
 
 pub mod change;
+pub mod fence;
 pub mod leadership;
 pub mod node;
 pub mod reset;

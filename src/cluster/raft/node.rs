@@ -14,6 +14,7 @@ use thiserror::Error;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
+use super::fence::Fences;
 use super::leadership::check_quorum::CheckQuorum;
 use super::leadership::failover::{Failover, LeaderMonitor};
 use super::leadership::lead;
@@ -125,6 +126,7 @@ pub(super) struct Shared {
     reads: mpsc::Sender<read::Request>,
     vote_guard: VoteGuard,
     room: Room,
+    fences: Fences,
     silences: Silences,
     failover: Failover,
     link_check: LinkCheck,
@@ -207,7 +209,7 @@ fn counters(
 impl Node {
     /// Starts taking part. Replays the log into the store before it returns.
     pub async fn start(parts: Parts, options: &Options) -> Result<Self, StartError> {
-        let Parts { env, cluster, member, wal, store, followers, transport, led_to } = parts;
+        let Parts { env, cluster, member, wal, store, mut followers, transport, led_to } = parts;
         let id = member.id;
         let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
         let vote_guard = VoteGuard::new(led_to, end);
@@ -215,7 +217,8 @@ impl Node {
         let mark = Arc::new(CheckpointMark::new(applied));
         let counters = Arc::new(counters(&env, options, &wal, &store)?);
         let log_store = LogStore::new(wal.clone(), Arc::clone(&mark));
-        let (state, log) = (store.clone(), wal.clone());
+        let (state, log, fences) = (store.clone(), wal.clone(), Fences::of(&store)?);
+        followers.insert(0, Arc::new(fences.clone()));
         let machine = StateMachine::new(state, log, mark.clone(), followers, counters.clone());
         let silent_max = limits::leader_silent_max(options.election_max);
         let check_quorum = CheckQuorum::new(silent_max);
@@ -263,6 +266,7 @@ impl Node {
             reads,
             vote_guard,
             room: Room::default(),
+            fences,
             silences: Silences::new(silent_max),
             failover: Failover::default(),
             link_check: LinkCheck::new(silent_max),
@@ -419,6 +423,16 @@ impl Node {
 
     pub(super) fn room(&self) -> &Room {
         &self.shared.room
+    }
+
+    /// Whether the writes of a member's Kubernetes are held back, as far as this node has applied.
+    pub fn is_fenced(&self, member: NodeId) -> bool {
+        self.shared.fences.has(member)
+    }
+
+    /// Whether the host of a member answers nothing, not even with a refusal. Takes up to 250 ms.
+    pub async fn is_off(&self, member: NodeId) -> bool {
+        self.shared.transport.is_off(member).await
     }
 
     pub(super) fn deliveries(&self) -> &Deliveries {

@@ -20,6 +20,8 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use openraft::errors::ClientWriteError;
@@ -28,7 +30,7 @@ use tokio::sync::{oneshot, watch};
 use super::outcome;
 use crate::raft::transport::{CallError, Refused};
 use crate::raft::types::{self, Waiter, Written};
-use crate::raft::{Member, Node, ProposeError, Status};
+use crate::raft::{Member, Node, ProposeError, Status, fence};
 use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
@@ -227,8 +229,20 @@ impl Node {
         class: Class,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
+        self.propose_until(command, class, deadline, deadline).await
+    }
+
+    /// The same, but a command that only waits for the cards of a quorum may wait until `latest`.
+    pub async fn propose_until(
+        &self,
+        command: Command,
+        class: Class,
+        deadline: Instant,
+        latest: Instant,
+    ) -> Result<Outcome, ProposeError> {
         let _pending = self.counters().proposal();
-        let result = self.propose_by(command.encode_as(class, self.format()), deadline).await;
+        let result =
+            self.propose_by(command.encode_as(class, self.format()), deadline, latest).await;
         self.counters().proposed(&result);
         result
     }
@@ -237,30 +251,42 @@ impl Node {
         &self,
         encoded: Encoded,
         deadline: Instant,
+        latest: Instant,
     ) -> Result<Outcome, ProposeError> {
         let room = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
         room.unwrap_or(Err(ProposeError::TooManyRequests))?;
-        let mut entered = false;
-        let attempts = self.propose_until_accepted(encoded, &mut entered);
-        match tokio::time::timeout_at(deadline.into(), attempts).await {
+        let entered = AtomicBool::new(false);
+        let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
+        let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
+        let waits_for_cards = || entered.load(Relaxed) && self.silence().borrow().is_none();
+        if ended.is_err() && deadline < latest && waits_for_cards() {
+            ended = tokio::time::timeout_at(latest.into(), attempts).await;
+        }
+        match ended {
             Ok(result) => result,
-            Err(_elapsed) if entered => Err(ProposeError::TimedOut),
+            Err(_elapsed) if entered.load(Relaxed) => Err(ProposeError::TimedOut),
             Err(_elapsed) => Err(ProposeError::NoLeader),
         }
+    }
+
+    /// Whether this node's own fence keeps a command out of the log.
+    fn holds_back(&self, encoded: &Encoded) -> bool {
+        self.is_fenced(self.id())
+            && encoded.decode().is_ok_and(|command| fence::is_of_kubernetes(&command))
     }
 
     /// `entered` is true while the command may be in a log.
     async fn propose_until_accepted(
         &self,
         encoded: Encoded,
-        entered: &mut bool,
+        entered: &AtomicBool,
     ) -> Result<Outcome, ProposeError> {
         let mut trail = Trail::new(self.watch_status());
         loop {
-            let attempt = match trail.target() {
+            let attempt = match trail.target().filter(|_| !self.holds_back(&encoded)) {
                 None => Attempt::NotEntered(None),
                 Some(leader) => {
-                    *entered = true;
+                    entered.store(true, Relaxed);
                     if leader.id == self.id() {
                         self.offer(&encoded, None).await
                     } else {
@@ -275,7 +301,7 @@ impl Node {
                 }
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotEntered(named) => {
-                    *entered = false;
+                    entered.store(false, Relaxed);
                     if !trail.missed(named).await {
                         return Err(ProposeError::Stopped);
                     }

@@ -27,7 +27,7 @@ use super::outcome;
 use super::relay::MESSAGE_BYTES;
 use crate::raft::transport::{BoxStream, CallError, MESSAGE_BYTES_MAX, Refused};
 use crate::raft::types::{Told, Waiter, Written};
-use crate::raft::{Node, ProposeError};
+use crate::raft::{Node, ProposeError, fence};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
@@ -124,7 +124,9 @@ impl Relayed {
         let inside = inside.map_err(|_closed| ProposeError::NoLeader)?;
         let encoded = Encoded::from_log(command);
         let fits = encoded.bytes().len() as u64 <= limits::WAL_RECORD_BYTES_MAX;
-        let good = fits && encoded.decode().is_ok();
+        let is_fenced =
+            |command| self.node.is_fenced(self.from) && fence::is_of_kubernetes(&command);
+        let good = fits && encoded.decode().is_ok_and(|command| !is_fenced(command));
         good.then_some((encoded, inside)).ok_or(ProposeError::NoLeader)
     }
 
