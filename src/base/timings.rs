@@ -27,6 +27,8 @@ pub struct Timings {
     pub backup_settle: Duration,
     /// Before a board that does not come back in its turn stops the rollout.
     pub turn_patience: Duration,
+    /// Between a start and an automatic upgrade by a clock that follows no time server.
+    pub clock_settle: Duration,
     /// Slots that the log fills ahead.
     pub wal_slots_min: usize,
     /// Size of the ballast.
@@ -45,6 +47,7 @@ impl Timings {
             refill_retry: limits::REFILL_RETRY,
             backup_settle: limits::BACKUP_SETTLE,
             turn_patience: Duration::from_secs(10 * 60),
+            clock_settle: Duration::from_mins(15),
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
             pause_divisor: 1,
@@ -85,6 +88,7 @@ impl Timings {
             refill_retry: seconds("REFILL_RETRY", base.refill_retry),
             backup_settle: seconds("BACKUP", base.backup_settle),
             turn_patience: seconds("TURN", base.turn_patience),
+            clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
             ..base
         }
     }
