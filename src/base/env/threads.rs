@@ -19,7 +19,7 @@ use std::pin::pin;
 use std::task::ready;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 /// Threads that may wait or work beside the one that runs the tasks; well below the unit's
 /// `TasksMax`. They are made when needed, and end after ten seconds without work.
@@ -58,8 +58,19 @@ pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// The same for each step of a future. No more steps run at a time than there are `turns`; between
-/// its steps a future holds none.
+/// Does what may wait for another host, on a thread with this name. The process does not wait for
+/// it when it ends, as it would for [`blocking`].
+pub async fn apart<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (done, answer) = oneshot::channel();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(done.send(work())))?;
+    answer.await.map_err(io::Error::other)
+}
+
+/// As [`blocking`], for each step of a future. No more steps run at a time than there are `turns`;
+/// between its steps a future holds none.
 pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>) -> T {
     let (mut work, mut turn) = (pin!(work), pin!(turns.acquire()));
     poll_fn(|cx| {

@@ -22,7 +22,6 @@ use rustls::CertificateError;
 use rusty_s3::actions::{CompleteMultipartUploadResponse, CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Bucket as Place, Credentials, S3Action, UrlStyle};
 use thiserror::Error;
-use tokio::sync::oneshot;
 use ureq::http::{Request, Response, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
 use ureq::unversioned::resolver::DefaultResolver;
@@ -174,9 +173,7 @@ pub(super) struct Bucket {
 pub(super) async fn apart<T: Send + 'static>(
     ask: impl FnOnce() -> Result<T, BucketError> + Send + 'static,
 ) -> Result<T, BucketError> {
-    let (done, answer) = oneshot::channel();
-    thread::Builder::new().name("s3".to_owned()).spawn(move || drop(done.send(ask())))?;
-    answer.await.map_err(io::Error::other)?
+    k3s_server_base::env::threads::apart("s3", ask).await?
 }
 
 fn agent(s3: &S3) -> Result<Agent, BucketError> {
