@@ -13,6 +13,7 @@ use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::member_node::NodeOfMember;
 use super::table;
 use super::{AdminError, Confirm, Format, majority};
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -336,8 +337,10 @@ pub async fn remove(
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
-    let roll = Roll::gather(connection, channel.clone()).await?;
+    let roll = Roll::gather(connection, channel).await?;
     let row = roll.find(wanted)?;
+    let name = roll.find(row.name()).is_ok().then(|| row.name());
+    let node = NodeOfMember::find(connection, row.id(), name, out).await?;
     let numbers = consequence(&roll, row);
     let question = format!(
         "{numbers}\n{} cannot come back with its data, only join as a new member. Remove it?",
@@ -346,11 +349,25 @@ pub async fn remove(
     if !confirm(&question) {
         return Err(AdminError::NotConfirmed);
     }
-    let request = pb::MemberRemoveRequest { id: row.member.id };
-    let mut client = ClusterClient::new(channel);
-    client.member_remove(request).await.map_err(|status| refused(&status, &numbers))?;
+    let after = roll.without(row.id());
+    // No pod is moved for a removal that the cluster will refuse, and a dead board ends none.
+    node.prepare(row.answer.is_some() && after.needed() <= after.answering, out)?;
+    let removal = async {
+        // The question and the drain may have outlasted a connection.
+        let mut client = ClusterClient::new(connection.open().await?);
+        let removed = client.member_remove(pb::MemberRemoveRequest { id: row.member.id }).await;
+        removed.map_err(|status| refused(&status, &numbers))
+    };
+    let through = match removal.await {
+        Ok(reply) => reply.into_inner().header.map(|header| header.member_id),
+        Err(error) => {
+            node.take_back(out)?;
+            return Err(error);
+        }
+    };
     writeln!(out, "{} ({}) is no member any more", row.name(), row.id())?;
-    writeln!(out, "{}", roll.without(row.id()))?;
+    node.finish(through == Some(row.member.id), out)?;
+    writeln!(out, "{after}")?;
     Ok(())
 }
 

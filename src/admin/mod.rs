@@ -22,6 +22,7 @@ pub mod flags;
 pub mod members;
 pub mod status;
 
+mod member_node;
 mod rights;
 mod table;
 

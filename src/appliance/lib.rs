@@ -14,6 +14,7 @@ pub mod healing;
 pub mod k3s;
 
 pub mod import;
+pub mod nodes;
 
 pub mod backup;
 pub mod doctor;

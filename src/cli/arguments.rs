@@ -14,7 +14,7 @@ use super::options::{
 };
 use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
-    k3s_install, restore, snapshot,
+    k3s_install, nodes, restore, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -45,7 +45,8 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
                 let show = Show { format: format(matches), all: matches.get_flag("all") };
                 Command::ConfigShow(given(matches), show)
             }
-            _ => unreachable!("clap asks for a subcommand of config"),
+            Some((_, new)) => Command::K3s(given(new), k3s::Action::NewBoard(nodes::order(new))),
+            None => unreachable!("clap asks for a subcommand of config"),
         },
         Some(("wal", matches)) => match matches.subcommand() {
             Some(("verify", matches)) => Command::WalVerify(wal(matches)),
@@ -268,7 +269,7 @@ fn check_parser() -> clap::Command {
 
 fn config_parser() -> clap::Command {
     clap::Command::new("config")
-                .about("Look at the configuration")
+                .about("Look at the configuration, or print that of a new board")
                 .subcommand_required(true)
                 .disable_help_subcommand(true)
                 .subcommand(
@@ -282,6 +283,7 @@ fn config_parser() -> clap::Command {
                                 .help("Show defaults too"),
                         ),
                 )
+                .subcommand(nodes::parser())
 }
 
 fn token_parser() -> clap::Command {
@@ -471,7 +473,7 @@ fn member_parser() -> clap::Command {
         )
         .subcommand(
             on_server(clap::Command::new("remove"))
-                .about("Remove a member for good; its card can join again as a new one")
+                .about("Remove a member for good, with its Node and its containers; its card can join again as a new one")
                 .arg(member())
                 .arg(
                     Arg::new("yes")

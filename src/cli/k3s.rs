@@ -8,16 +8,15 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{given, with_keys};
-use super::{Exit, Failure, World, k3s_install};
+use super::{Exit, Failure, World, k3s_install, nodes};
 use crate::server;
 use k3s_server_appliance::import::Request;
 use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::k3s::handover::{Handover, Outcome};
 use k3s_server_appliance::k3s::rotate::{self, RotateError};
 use k3s_server_appliance::k3s::store::Tokens as _;
-use k3s_server_appliance::k3s::{
-    Places, adopt, carry, differences, finalizers, kubeconfig, program, units,
-};
+use k3s_server_appliance::k3s::{Places, adopt, carry, differences, finalizers, kubeconfig, units};
+use k3s_server_appliance::nodes::password;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_settings::config::{Config, Given, Loaded};
@@ -32,6 +31,8 @@ pub enum Action {
     },
     /// Label this server's node, as soon as there is one.
     ShowRole,
+    /// Print the configuration file of a new board.
+    NewBoard(nodes::Order),
     /// Let this program configure the K3s of this board.
     Adopt,
     /// Give K3s its own configuration back.
@@ -47,10 +48,6 @@ pub enum Action {
         host: Option<String>,
     },
 }
-
-/// How often the node is looked for, and the pause in between.
-const ROLE_TRIES: u32 = 50;
-const ROLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long K3s' start waits for the removal of finalizers.
 const FINALIZERS_PATIENCE: Duration = Duration::from_secs(15);
@@ -147,7 +144,8 @@ pub fn run(
     let config = &Effective::read(&places).with_data_dir(config);
     match action {
         Action::Prepare { start } => prepare(config, &places, *start, out),
-        Action::ShowRole => show_role(config, &places),
+        Action::ShowRole => nodes::settle(config, &places, out),
+        Action::NewBoard(order) => nodes::new_board(config, order, out),
         Action::Adopt => {
             let holds = client::block_on(holds_data_of_k3s(config))??;
             let done = adopt::adopt(config, &places, &world.paths.default_file, holds);
@@ -232,6 +230,10 @@ fn prepare(
     if start && !places.is_handed_over() {
         units::start_next(&directory).map_err(failed)?;
     }
+    if start && !config.boolean("agent") {
+        let noted = password::note_new_card(Path::new(password::DIRECTORY));
+        noted.map_err(|error| Failure::failed(format!("{}: {error}", password::DIRECTORY)))?;
+    }
     let stop = &|| units::stop(units::SERVER, &directory);
     let handover = Handover { config, places, env: &env, store, runs, stop, address: &address };
     let outcome = client::block_on(handover.run())?;
@@ -255,10 +257,16 @@ fn prepare(
         Outcome::Left(_) if start => return units::forget(&directory).map_err(failed),
         Outcome::Left(_) => return Ok(()),
     };
-    if start {
-        units::start(unit, &directory).map_err(|error| Failure::failed(error.to_string()))?;
+    if !start {
+        return Ok(());
     }
-    Ok(())
+    let effective = Effective::read(places);
+    let mut fitted = nodes::follow_address(config, &effective, unit, &directory, out);
+    if unit == units::SERVER {
+        fitted = fitted.and_then(|()| nodes::forget_former(config, &effective, out));
+    }
+    // K3s starts all the same, and the unit tries again.
+    units::start(unit, &directory).and(fitted).map_err(|error| Failure::failed(error.to_string()))
 }
 
 /// A failure does not keep K3s from starting: the next hand-over tries again.
@@ -271,28 +279,6 @@ fn remove_finalizers(connection: &Connection, out: &mut dyn Write) -> io::Result
     })?;
     lines.extend(done.err().map(|error| format!("finalizers of K3s' etcd may be left: {error}")));
     lines.iter().try_for_each(|line| writeln!(out, "{line}"))
-}
-
-/// K3s is ready some time before its node is registered.
-fn show_role(config: &Config, places: &Places) -> Result<(), Failure> {
-    if config.boolean("disable-agent") {
-        // Without a kubelet there is no node.
-        return Ok(());
-    }
-    // An imported K3s keeps the name that its own file gives it.
-    let name = Effective::read(places).values("node-name").pop();
-    let clock = host::env().clock;
-    client::block_on(async {
-        let mut last = String::new();
-        for _ in 0..ROLE_TRIES {
-            match program::show_role(config, name.as_deref()) {
-                Ok(()) => return Ok(()),
-                Err(error) => last = error.to_string(),
-            }
-            clock.sleep(ROLE_PAUSE).await;
-        }
-        Err(Failure::failed(format!("this node cannot be labelled with its role: {last}")))
-    })?
 }
 
 fn rotate(

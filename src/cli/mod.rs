@@ -21,6 +21,7 @@ pub mod k3s;
 pub mod k3s_install;
 mod k3s_worker;
 pub mod man;
+pub mod nodes;
 mod options;
 mod report;
 pub mod restore;

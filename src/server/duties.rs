@@ -8,6 +8,7 @@ use tokio::task::JoinHandle;
 
 use k3s_server_appliance::boards::{self, Boards, K3sWatch};
 use k3s_server_appliance::k3s::program;
+use k3s_server_appliance::nodes;
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::raft::transport::Transport;
 use k3s_server_settings::config::Config;
@@ -31,6 +32,7 @@ impl Duties<'_> {
         vec![
             tokio::spawn(boards::exchange(boards.clone(), Arc::clone(transport))),
             tokio::spawn(K3sWatch::new(config, program::is_installed).run(boards.clone())),
+            tokio::spawn(nodes::members::follow(self.node.clone())),
         ]
     }
 }

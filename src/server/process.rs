@@ -7,6 +7,8 @@ use super::context::ProcessContext;
 use super::error::{Ended, RunError, tell};
 use super::restart_loop::RestartLoop;
 use super::upkeep::pulse;
+use k3s_server_appliance::k3s::own_address;
+use k3s_server_appliance::nodes::members;
 use k3s_server_appliance::supply;
 use k3s_server_appliance::telemetry::logging::{self, Logging, Logs, Output};
 use k3s_server_appliance::telemetry::repeat::Repeats;
@@ -61,7 +63,13 @@ async fn serve(
         tokio::spawn(super::host::run(Arc::clone(&context.dbus_state), context.env.clone()));
     let clock = Arc::clone(&context.env.clock);
     let on_supply = tokio::spawn(async move { supply::count(&*clock).await });
+    let clock = Arc::clone(&context.env.clock);
+    let on_address = tokio::spawn(async move { own_address::follow(&*clock).await });
+    members::note_own_removal(None);
     let ended = RestartLoop::new(config, &context).run().await;
+    if let Err(RunError::Retired(reason)) = &ended {
+        members::note_own_removal(Some(reason));
+    }
     match &ended {
         Ok(()) => context.phases.set(Phase::Stopping, "stopped"),
         Err(error) => {
@@ -71,6 +79,7 @@ async fn serve(
     }
     on_host.abort();
     on_supply.abort();
+    on_address.abort();
     signals.abort();
     ended
 }

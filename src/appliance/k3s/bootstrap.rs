@@ -26,6 +26,11 @@ impl Bootstrap {
         Self(keys.into_iter().filter(|(_, length)| *length != 0).map(|(key, _)| key).collect())
     }
 
+    /// Whether no K3s has run on this datastore.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether this password decrypts one.
     pub fn opens_with(&self, password: &str) -> bool {
         self.0.contains(&name(password))

@@ -12,17 +12,12 @@
 //! - An object is deleted only if its deletion has waited for that finalizer alone, as the API
 //!   server would do it.
 
-use prost::encoding::{self, DecodeContext, WireType};
 use serde_json::Value as Json;
 
+use super::objects::{Field, MAGIC, METADATA, Message, RAW, unless_changed};
 use super::store::StoreError;
-use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
-use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::Connection;
 
 /// Where the objects are, and the finalizer that they may have.
@@ -37,12 +32,7 @@ const KINDS: [(&str, &str); 2] = [
 /// Objects that are read at once.
 const PAGE: i64 = 16;
 
-/// What Kubernetes' protobuf begins with.
-const MAGIC: &[u8] = b"k8s\0";
-
-/// Numbers of fields: `Unknown.raw`, an object's `metadata`, and two of `ObjectMeta`.
-const RAW: u32 = 2;
-const METADATA: u32 = 1;
+/// Numbers of fields of `ObjectMeta`.
 const DELETION_TIMESTAMP: u32 = 9;
 const FINALIZERS: u32 = 14;
 
@@ -70,15 +60,15 @@ pub async fn remove(
             for object in &page.kvs {
                 if let Some(freed) = free(&object.value, finalizer) {
                     let name = object.key.escape_ascii();
-                    let done = match freed {
-                        Freed::Stays(_) => {
-                            format!("{name} no longer has the finalizer {finalizer}")
+                    let (value, done) = match freed {
+                        Freed::Stays(value) => {
+                            (Some(value), format!("{name} no longer has the finalizer {finalizer}"))
                         }
                         Freed::Goes => {
-                            format!("{name} is deleted: that had waited for {finalizer}")
+                            (None, format!("{name} is deleted: that had waited for {finalizer}"))
                         }
                     };
-                    if !client.txn(unless_changed(object, freed)).await?.into_inner().succeeded {
+                    if !client.txn(unless_changed(object, value)).await?.into_inner().succeeded {
                         continue 'pages;
                     }
                     tell(done);
@@ -91,27 +81,6 @@ pub async fn remove(
         }
     }
     Ok(())
-}
-
-fn unless_changed(object: &KeyValue, freed: Freed) -> TxnRequest {
-    let key = object.key.clone();
-    let unchanged = Compare {
-        key: key.clone(),
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(object.mod_revision)),
-        ..Compare::default()
-    };
-    let request = match freed {
-        Freed::Stays(value) => {
-            let (value, lease) = (value.into(), object.lease);
-            Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
-        }
-        Freed::Goes => {
-            Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
-        }
-    };
-    let success = vec![RequestOp { request: Some(request) }];
-    TxnRequest { compare: vec![unchanged], success, failure: Vec::new() }
 }
 
 /// `None`: it does not have the finalizer, or is encrypted.
@@ -151,61 +120,10 @@ fn free_protobuf(envelope: &[u8], finalizer: &str) -> Option<Freed> {
     Some(Freed::Stays([MAGIC, &envelope.with(RAW, &object)].concat()))
 }
 
-/// A protobuf message field by field: a derived one would drop the fields that it does not know.
-struct Message<'a>(Vec<Field<'a>>);
-
-struct Field<'a> {
-    number: u32,
-    /// As it is stored.
-    whole: &'a [u8],
-    /// Without number and length.
-    content: &'a [u8],
-}
-
-impl<'a> Message<'a> {
-    fn split(mut rest: &'a [u8]) -> Option<Self> {
-        let mut fields = Vec::new();
-        while !rest.is_empty() {
-            let start = rest;
-            let (number, kind) = encoding::decode_key(&mut rest).ok()?;
-            let mut content = rest;
-            encoding::skip_field(kind, number, &mut rest, DecodeContext::default()).ok()?;
-            if kind == WireType::LengthDelimited {
-                encoding::decode_varint(&mut content).ok()?;
-            }
-            let before_rest = |bytes: &'a [u8]| &bytes[..bytes.len() - rest.len()];
-            fields.push(Field { number, whole: before_rest(start), content: before_rest(content) });
-        }
-        Some(Self(fields))
-    }
-
-    fn content(&self, number: u32) -> Option<&'a [u8]> {
-        self.0.iter().find(|field| field.number == number).map(|field| field.content)
-    }
-
-    /// Its bytes, with another content in one field.
-    fn with(&self, number: u32, content: &[u8]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for field in &self.0 {
-            if field.number == number {
-                encoding::bytes::encode(number, &content.to_vec(), &mut bytes);
-            } else {
-                bytes.extend(field.whole);
-            }
-        }
-        bytes
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::objects::field;
     use super::*;
-
-    fn field(number: u32, content: &[u8]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        encoding::bytes::encode(number, &content.to_vec(), &mut bytes);
-        bytes
-    }
 
     /// With a name, a generation, and a status that is long enough for lengths of two bytes.
     fn node(finalizers: &[&str], is_deleted: bool) -> Vec<u8> {

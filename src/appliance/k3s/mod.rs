@@ -33,6 +33,10 @@ pub mod finalizers;
 mod grant;
 pub mod handover;
 pub mod kubeconfig;
+pub mod kubectl;
+pub mod objects;
+pub mod own_address;
+pub mod owner_file;
 pub mod program;
 pub mod rotate;
 pub mod secret;
@@ -98,6 +102,6 @@ impl Places {
 }
 
 /// A file in K3s' data directory.
-pub(crate) fn server_file(data_dir: &Path, name: &str) -> PathBuf {
+pub fn server_file(data_dir: &Path, name: &str) -> PathBuf {
     data_dir.join("server").join(name)
 }

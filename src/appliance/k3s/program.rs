@@ -1,20 +1,15 @@
-//! Calls the program `k3s` of this board: for its version, and for the label that shows this
-//! server's role.
+//! The program `k3s` of this board: its version, and the name that it gives its node.
 
 use std::fs;
-use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::effective::Effective;
 use k3s_server_settings::config::Config;
 
 /// Where K3s' installer and the image put it.
 pub const PROGRAM: &str = "/usr/local/bin/k3s";
-
-/// With an external datastore K3s calls its servers `control-plane` only. The kubelet may not set
-/// this label itself.
-const ROLE: &str = "node-role.kubernetes.io/etcd=true";
 
 /// The release, such as `v1.36.3+k3s1`; `None` where there is no K3s.
 pub fn version() -> Option<String> {
@@ -34,23 +29,10 @@ fn version_in(text: &str) -> Option<String> {
     rest.split_whitespace().next().map(str::to_owned)
 }
 
-/// Labels this board's node. Fails until K3s has registered it, with what `kubectl` says.
-/// `theirs` is the name in K3s' own files.
-pub fn show_role(config: &Config, theirs: Option<&str>) -> io::Result<()> {
-    let kubeconfig = super::server_file(&config.data_dir, "cred/admin.kubeconfig");
+/// The name of this board's Node. An imported K3s keeps the one that its own file gives it.
+pub fn own_node(config: &Config, effective: &Effective) -> String {
     let id = fs::read_to_string(NODE_ID).unwrap_or_default();
-    let output = Command::new(PROGRAM)
-        .arg("kubectl")
-        .arg("--kubeconfig")
-        .arg(kubeconfig)
-        .args(["label", "--overwrite", "node", &node_name(config, theirs, &id), ROLE])
-        .stdin(Stdio::null())
-        .output()?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("kubectl: {}: {}", output.status, said.trim())))
+    node_name(config, effective.values("node-name").pop().as_deref(), &id)
 }
 
 /// What `with-node-id` appends.

@@ -9,10 +9,11 @@ pub mod mdns;
 use std::io;
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::join4;
 use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phase, Phases, Shutdown};
 
+use super::own_address;
 use crate::supply;
 use crate::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::{Config, Problem};
@@ -66,7 +67,7 @@ pub fn run(config: &Config, clock: &dyn Clock) -> io::Result<()> {
         };
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join3(alive, mdns::follow(config, clock), supply::count(clock)) => {}
+            _ = join4(alive, mdns::follow(config, clock), own_address::follow(clock), supply::count(clock)) => {}
         }
         notifier.stopping();
         phases.set(Phase::Stopping, "stopped");

@@ -25,6 +25,7 @@ mod k3s_install;
 mod k3s_remedies;
 mod mismatches;
 mod network;
+mod nodes;
 mod package;
 mod real_k3s;
 mod rebooting;

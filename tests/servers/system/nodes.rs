@@ -1,0 +1,190 @@
+//! Nodes follow their boards and members: a new address, a new card, a removal.
+
+use std::fs;
+
+use prost::encoding::bytes::encode;
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, ready};
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+use crate::system::story::CONFIG;
+
+/// A pod's container below its shim, as containerd leaves them. It takes a second to end.
+const CONTAINER: &str = "cp -n /bin/dash /usr/local/bin/app
+    cp -n /bin/dash /usr/local/bin/containerd-shim-runc-v2
+    echo \"trap 'sleep 1; touch /run/ended-in-order; exit' TERM; while sleep 0.2; do :; done\" >/run/app
+    systemd-run --quiet containerd-shim-runc-v2 -c 'app /run/app; sleep 600' \
+        -address /run/k3s/containerd/containerd.sock";
+
+/// Servers whose K3s is `k3s-nodes-stand-in`, and after them hosts without a configuration.
+pub fn cluster(servers: usize, others: usize, lines: &str) -> Option<Lab> {
+    let here = root().join("tests/servers/system");
+    let lab = boot_with(servers + others, &here.join("k3s-nodes-stand-in"))?;
+    for host in &lab.hosts {
+        host.write("/usr/local/lib/k3s-stand-in", fs::read(here.join("k3s-stand-in")).unwrap());
+        host.shell("chmod 755 /usr/local/lib/k3s-stand-in");
+    }
+    for (at, host) in lab.hosts[..servers].iter().enumerate() {
+        let start = if at == 0 { "cluster-init: true" } else { "server: https://10.88.0.1:6443" };
+        host.write(CONFIG, format!("{start}\n{TOKEN}{lines}"));
+        host.run(&["systemctl", "enable", "--quiet", "--now", UNIT]);
+        ready(host, K3S);
+    }
+    Some(lab)
+}
+
+/// What the stand-in was told to do on any host, in order.
+pub fn done(host: &Host) -> Vec<String> {
+    let all = host.ctl(&["get", "--prefix", "--print-value-only", "/stand-in/done/"]);
+    all.lines().map(str::to_owned).collect()
+}
+
+fn nodes(host: &Host) -> String {
+    let keys = host.etcdctl(&["get", "--prefix", "--keys-only", "/stand-in/nodes/"]).1;
+    keys.replace("/stand-in/nodes/", "").split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// A field of a protobuf message, with these parts as its content.
+fn field(number: u32, parts: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(number, &parts.concat(), &mut bytes);
+    bytes
+}
+
+fn text(number: u32, text: &str) -> Vec<u8> {
+    field(number, &[text.as_bytes()])
+}
+
+/// Stores an object as the API server does.
+fn store(host: &Host, key: &str, fields: &[&[u8]]) {
+    host.write("/run/object", [b"k8s\0".to_vec(), field(2, fields)].concat());
+    host.shell(&format!(
+        "cd /var/lib/k3s-server/tls; ETCDCTL_API=3 etcdctl --command-timeout=15s --cacert=ca.crt \
+         --cert=client.crt --key=client.key --endpoints=https://127.0.0.1:2379 put {key} </run/object"
+    ));
+}
+
+fn register(host: &Host, address: &str) {
+    let role = field(11, &[&text(1, "node-role.kubernetes.io/control-plane"), &text(2, "true")]);
+    let hint = field(12, &[&text(1, "k3s.io/internal-ip"), &text(2, address)]);
+    let status = field(3, &[&field(5, &[&text(1, "InternalIP"), &text(2, address)])]);
+    let metadata = field(1, &[&text(1, host.name()), &role, &hint]);
+    store(host, &format!("/registry/minions/{}", host.name()), &[&metadata, &status]);
+}
+
+fn move_to(host: &Host, address: &str) {
+    host.shell(&format!(
+        "ip -4 address flush eth0; ip address add {address}/24 dev eth0; ip route add default via 10.88.0.254"
+    ));
+}
+
+fn runs_at(host: &Host, unit: &str, address: &str) {
+    let line = format!("grep -q ^{address}/ /run/k3s-address");
+    until("K3s starts at the new address", || host.command(&["sh", "-c", &line]).0 == 0);
+    ready(host, unit);
+    let said = journal(host, unit);
+    assert!(!said.contains("failed to find interface"), "{said}");
+}
+
+#[test]
+fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut() {
+    let Some(mut lab) = cluster(1, 1, "") else { return };
+    let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
+    worker.write(CONFIG, server.run(&["k3s-server", "config", "new-board", "--worker"]));
+    worker.run(&["systemctl", "start", UNIT]);
+    runs_at(worker, "k3s-agent.service", "10.88.0.2");
+    register(server, "10.88.0.1");
+
+    move_to(server, "10.88.0.11");
+    move_to(worker, "10.88.0.12");
+    runs_at(server, K3S, "10.88.0.11");
+    runs_at(worker, "k3s-agent.service", "10.88.0.12");
+    assert!(server.value("/registry/minions/pi-1").contains("control-plane"));
+
+    register(server, "10.88.0.11");
+    server.shell("systemctl stop k3s-server; sync");
+    move_to(server, "10.88.0.21");
+    server.power_cut();
+    server.switch_on();
+    server.booted();
+    runs_at(server, K3S, "10.88.0.21");
+
+    // A Node with the right address is left as it is.
+    register(server, "10.88.0.21");
+    server.run(&["systemctl", "restart", K3S]);
+    handed_over(server);
+    assert!(server.value("/registry/minions/pi-1").contains("10.88.0.21"));
+}
+
+#[test]
+fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_along() {
+    let Some(lab) = cluster(3, 0, "disable: [traefik]\ncluster-domain: k8s.local\n") else {
+        return;
+    };
+    let [first, second, third] = &lab.hosts[..] else { unreachable!("three hosts") };
+    until("all Nodes have their label", || nodes(first) == "pi-1 pi-2 pi-3");
+    let password =
+        |host: &Host| format!("/registry/secrets/kube-system/{}.node-password.k3s", host.name());
+    for host in [second, third] {
+        register(host, &host.parts.address);
+        first.put(&password(host), "of the first card");
+    }
+
+    let label = first.value("/stand-in/nodes/pi-3");
+    third.shell(
+        "systemctl stop k3s-server; rm -r /var/lib/k3s-server/* /var/lib/rancher /etc/rancher /etc/k3s/config.yaml",
+    );
+    third.write(CONFIG, first.run(&["k3s-server", "config", "new-board", "pi-3"]));
+    third.run(&["systemctl", "start", UNIT]);
+    second.run(&["systemctl", "restart", K3S]);
+    until("the Node has the new card's id", || first.value("/stand-in/nodes/pi-3") != label);
+    assert_eq!(first.value(&password(third)), "");
+    assert_eq!(first.value(&password(second)), "of the first card");
+    assert_eq!(nodes(first), "pi-1 pi-2 pi-3");
+
+    let rule = field(1, &[&text(1, "kubernetes.io/hostname"), &text(3, "pi-3")]);
+    let spec = [
+        field(1, &[&text(1, "storage"), &field(2, &[&text(1, "2Gi")])]),
+        field(2, &[&field(20, &[&text(1, "/storage/db")])]),
+        field(4, &[&text(2, "apps"), &text(3, "db")]),
+        field(9, &[&field(1, &[&field(1, &[&rule])])]),
+    ];
+    let volume = [field(1, &[&text(1, "pv-1")]), field(2, &[&spec.concat()])].concat();
+    store(first, "/registry/persistentvolumes/pv-1", &[&volume]);
+    lab.hosts.iter().for_each(|host| drop(host.shell(CONTAINER)));
+    let has_pod =
+        |host: &Host| host.command(&["pgrep", "-f", "^([^ ]*containerd-shim|app )"]).0 == 0;
+
+    // Without a terminal the answer is no.
+    let (status, said) = first.command(&["k3s-server", "member", "remove", "pi-3"]);
+    assert!(status == 1 && said.contains("apps/db (2Gi) in /storage/db"), "{said}");
+    assert_eq!(done(first), [""; 0]);
+
+    // On the very board that leaves, whose K3s cannot delete the Node any more.
+    third.run(&["k3s-server", "member", "remove", "pi-3", "--yes"]);
+    until("its Node is deleted", || nodes(first) == "pi-1 pi-2");
+    assert_eq!(done(first), ["drain pi-3"]);
+    until("its containers end", || !has_pod(third));
+    third.shell("test -e /run/ended-in-order");
+    assert_ne!(property(third, K3S, "ActiveState"), "active");
+
+    // It joins again, and is removed while it hears nothing, by etcd's own client.
+    third.shell("systemctl stop k3s-server; mv /var/lib/k3s-server /var/lib/k3s-server.old");
+    until("the containers' unit ends", || {
+        property(third, "k3s-server-removed.service", "ActiveState") == "inactive"
+    });
+    third.run(&["systemctl", "start", UNIT]);
+    until("its Node is back", || nodes(first) == "pi-1 pi-2 pi-3");
+    third.shell(CONTAINER);
+    third.run(&["systemctl", "stop", UNIT]);
+    let id = first.value("/stand-in/nodes/pi-3");
+    until("it is removed", || {
+        first.etcdctl(&["member", "remove", &id]);
+        nodes(first) == "pi-1 pi-2"
+    });
+    assert!(has_pod(third));
+    third.command(&["systemctl", "start", UNIT]);
+    until("its containers end", || !has_pod(third));
+    assert!(has_pod(first) && has_pod(second));
+}
