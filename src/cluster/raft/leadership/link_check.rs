@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -32,6 +32,9 @@ const PATIENCE_MIN: Duration = Duration::from_secs(4);
 /// A follower whose reads or writes arrive reaches its leader, also if its ping waits behind them.
 const FORWARDED: Duration = Duration::from_secs(2);
 
+/// A leader probes each follower twice within this.
+const PROBED: Duration = Duration::from_secs(2);
+
 /// A server that hears no leader asks the others at least this often (`quorum_loss`).
 const LOOKS_FOR_A_LEADER: Duration = Duration::from_secs(4);
 
@@ -43,16 +46,30 @@ const ELECTION: Duration = Duration::from_secs(2);
 
 /// What a node remembers between two looks.
 #[derive(Debug)]
-pub(in crate::raft) struct LinkCheck(Mutex<(Links, Resignation)>);
+pub(in crate::raft) struct LinkCheck {
+    decisions: Mutex<(Links, Resignation)>,
+    /// When a leader's probe last came in.
+    probed: Mutex<Option<Instant>>,
+}
 
 impl LinkCheck {
     pub(in crate::raft) fn new(leader_silent_max: Duration) -> Self {
         let links = Links::new(PATIENCE_MIN.max(leader_silent_max));
-        Self(Mutex::new((links, Resignation::default())))
+        Self { decisions: Mutex::new((links, Resignation::default())), probed: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, (Links, Resignation)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.decisions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A leader's probe has come in.
+    pub(in crate::raft) fn note_probe(&self, now: Instant) {
+        *self.probed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    }
+
+    fn was_probed_lately(&self, now: Instant) -> bool {
+        let probed = *self.probed.lock().unwrap_or_else(PoisonError::into_inner);
+        probed.is_some_and(|at| now.saturating_duration_since(at) < PROBED)
     }
 }
 
@@ -91,8 +108,11 @@ impl Node {
         // Any other server that is silent may be off.
         let told = answers.into_iter().filter(|(to, answered)| *answered || *to == leader);
         let outgoing = told.map(|(to, answered)| (Link::calls(own, to), observed(!answered)));
-        // The leader gets in, so the port is open.
-        let incoming = others().map(|member| (Link::calls(member.id, own), Observed::Works));
+        // The port is open if the leader gets in. A deposed leader may know of its successor from
+        // an answer only.
+        let is_open = self.link_check().was_probed_lately(self.env().clock.now());
+        let callers = others().filter(|_| is_open);
+        let incoming = callers.map(|member| (Link::calls(member.id, own), Observed::Works));
         self.note_links(&outgoing.chain(incoming).collect());
     }
 

@@ -51,7 +51,10 @@ impl Answer for Node {
                 Method::Vote => node.answer_vote(from, request).await,
                 Method::PreVote => node.answer_pre_vote(from, request).await,
                 Method::TransferLeader => node.answer_transfer(from, request).await,
-                Method::Following => node.answer_following(from, request).await,
+                Method::Following => {
+                    node.link_check().note_probe(node.env().clock.now());
+                    node.answer_following(from, request).await
+                }
                 Method::ReadIndex => {
                     node.askers().note(from);
                     node.answer_read_index().await
