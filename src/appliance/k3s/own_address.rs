@@ -100,10 +100,13 @@ pub async fn follow(clock: &dyn Clock) {
 mod tests {
     use super::*;
 
+    /// The last bytes of the addresses at each look.
+    type Looks = &'static [&'static [u8]];
+
     #[test]
     fn handover_is_called_once_for_each_steady_set_of_addresses_without_that_of_k3s() {
         let ip = |last: &u8| IpAddr::from([10, 0, 0, *last]);
-        let cases: [(&str, &[&[u8]], &[usize]); 5] = [
+        let cases: [(&str, Looks, &[usize]); 5] = [
             ("a second address", &[&[1], &[1, 2], &[1, 2]], &[]),
             ("another one", &[&[1], &[2], &[2], &[2]], &[2]),
             ("gone for a moment", &[&[1], &[], &[1], &[1]], &[]),
