@@ -22,6 +22,7 @@ use k3s_server::k3s::{self, Places, worker};
 use k3s_server::listen::Inherited;
 use k3s_server::pki::Owner;
 use k3s_server::recovery::configured_server::Question;
+use k3s_server::rollout;
 use k3s_server::server;
 use k3s_server::systemd::Notifier;
 
@@ -189,7 +190,7 @@ fn run_worker(config: &Config) -> Result<(), Failure> {
     // The server that it was until now listened for clients; a worker does not.
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
-    worker::run(config, &*env.clock).map_err(failed)
+    worker::run(config, &*env.clock, rollout::worker::run(config, &env)).map_err(failed)
 }
 
 fn failed(error: impl ToString) -> Failure {

@@ -24,7 +24,7 @@ pub mod status;
 
 mod member_node;
 mod rights;
-mod table;
+pub(crate) mod table;
 
 use std::io::{self, Write};
 

@@ -11,7 +11,7 @@ use k3s_server_base::wrap::{COLUMNS, fold};
 const NARROWEST: usize = 4;
 
 /// Draws one: a head and rows of as many cells.
-pub(super) fn draw<const N: usize>(
+pub(crate) fn draw<const N: usize>(
     head: [&str; N],
     rows: &[[String; N]],
     out: &mut dyn Write,

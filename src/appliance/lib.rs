@@ -21,3 +21,4 @@ pub mod doctor;
 pub mod installer;
 
 pub mod restore;
+pub mod rollout;

@@ -14,7 +14,7 @@ use super::options::{
 };
 use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
-    k3s_install, nodes, restore, snapshot,
+    k3s_install, nodes, restore, rollout, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -67,6 +67,9 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         Some(("import", matches)) => Command::Import(given(matches), import_request(matches)),
         Some((TAKE, matches)) => Command::ImportTake(directory(matches)),
         Some(("restore", matches)) => Command::Restore(given(matches), restore::arguments(matches)),
+        Some((name @ ("restart" | "reboot" | "rollout"), matches)) => {
+            rollout_command(name, matches)
+        }
         Some(("first-steps", _)) => Command::FirstSteps,
         Some(("man", matches)) => Command::Man(directory(matches)),
         Some(("etcd-snapshot", matches)) => snapshot_command(matches),
@@ -89,17 +92,18 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
             }
             None => Command::Token(given(matches), matches.get_flag("show")),
         },
-        Some(("completion", matches)) => {
-            let shell = matches.get_one::<String>("shell").map(String::as_str);
-            Command::Completion(match shell {
-                Some("zsh") => Shell::Zsh,
-                Some("fish") => Shell::Fish,
-                _ => Shell::Bash,
-            })
-        }
+        Some(("completion", matches)) => Command::Completion(shell(matches)),
         Some(("version", _)) => Command::Version,
         _ => unreachable!("clap asks for a subcommand"),
     })
+}
+
+fn shell(matches: &ArgMatches) -> Shell {
+    match matches.get_one::<String>("shell").map(String::as_str) {
+        Some("zsh") => Shell::Zsh,
+        Some("fish") => Shell::Fish,
+        _ => Shell::Bash,
+    }
 }
 
 fn k3s_command(matches: &ArgMatches) -> Command {
@@ -108,6 +112,15 @@ fn k3s_command(matches: &ArgMatches) -> Command {
     }
     let (given, action) = k3s::of_group(matches);
     Command::K3s(given, action)
+}
+
+fn rollout_command(name: &str, matches: &ArgMatches) -> Command {
+    match matches.subcommand().unwrap_or((name, matches)) {
+        (rollout::TAKE_TURN, matches) => Command::TakeTurn(given(matches)),
+        (name, matches) => {
+            Command::Rollout(given(matches), target(matches), rollout::request(name, matches))
+        }
+    }
 }
 
 fn snapshot_command(matches: &ArgMatches) -> Command {
@@ -247,6 +260,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
                 Arg::new("shell").required(true).value_name("SHELL").value_parser(["bash", "zsh", "fish"]),
             ),
         ])
+        .subcommands(rollout::parsers())
         .subcommands(k3s::parsers());
     match width {
         Some(width) => parser.term_width(width),

@@ -25,6 +25,8 @@ pub mod nodes;
 mod options;
 mod report;
 pub mod restore;
+pub mod rollout;
+mod rollout_work;
 mod snapshot;
 mod world;
 
@@ -90,6 +92,10 @@ pub enum Command {
     ImportTake(PathBuf),
     /// Take the whole cluster back to a backup.
     Restore(Vec<Given>, restore::Arguments),
+    /// Begin, show or steer a rollout.
+    Rollout(Vec<Given>, Target, rollout::Request),
+    /// Do this board's job in a rollout, as root.
+    TakeTurn(Vec<Given>),
     /// Read all of a backup.
     BackupVerify(Vec<Given>, PathBuf),
     /// Print the version.
@@ -352,6 +358,10 @@ fn carry_out(
         Command::Restore(given, asked) => {
             restore::run(&load(given, world)?.config, &asked, world, out)
         }
+        Command::Rollout(given, target, request) => {
+            rollout::run(&connection(given, target, world)?, request, out)
+        }
+        Command::TakeTurn(given) => rollout::take_turn(&load(given, world)?.config, world),
         Command::ImportTake(directory) => programs.import_take(&directory),
         Command::Version => Ok(writeln!(out, "k3s-server version {}", env!("CARGO_PKG_VERSION"))?),
         Command::Completion(shell) => Ok(out.write_all(&arguments::completion(shell))?),

@@ -9,8 +9,11 @@ use tokio::task::JoinHandle;
 use k3s_server_appliance::boards::{self, Boards, K3sWatch};
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::nodes;
+use k3s_server_appliance::rollout::{self, Local, WorkerDesk};
+use k3s_server_cluster::join::visit::DeskSlot;
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::raft::transport::Transport;
+use k3s_server_cluster::token::rotation::Current;
 use k3s_server_settings::config::Config;
 
 /// What these tasks are made of.
@@ -22,6 +25,10 @@ pub(super) struct Duties<'a> {
     pub(super) transport: Arc<dyn Transport>,
     /// The data directory.
     pub(super) path: PathBuf,
+    /// Of the cluster's token.
+    pub(super) password: Current,
+    /// Takes what answers workers.
+    pub(super) desk: DeskSlot,
     pub(super) stopping: watch::Receiver<bool>,
 }
 
@@ -29,10 +36,19 @@ impl Duties<'_> {
     /// The tasks are aborted when the instance has stopped serving.
     pub(super) fn start(&self) -> Vec<JoinHandle<()>> {
         let Self { config, boards, transport, .. } = self;
+        let rollouts = rollout::Server::new(self.node.clone(), boards.clone());
         vec![
             tokio::spawn(boards::exchange(boards.clone(), Arc::clone(transport))),
             tokio::spawn(K3sWatch::new(config, program::is_installed).run(boards.clone())),
             tokio::spawn(nodes::members::follow(self.node.clone())),
+            self.take_turns(&rollouts),
         ]
+    }
+
+    fn take_turns(&self, server: &rollout::Server) -> JoinHandle<()> {
+        let desk = WorkerDesk { server: server.clone(), password: self.password.clone() };
+        self.desk.get_or_init(|| Box::new(desk));
+        let local = Local::of_host(self.node.env(), self.config);
+        tokio::spawn(server.clone().run(local))
     }
 }

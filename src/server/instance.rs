@@ -333,6 +333,8 @@ impl Live {
             boards: self.boards.clone(),
             transport: Arc::clone(&entered.transport),
             path: entered.dir.path.clone(),
+            password: entered.password.clone(),
+            desk: Arc::clone(&entered.desk),
             stopping: stopping.clone(),
         }
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use k3s_server::apply::Reply;
+use k3s_server::boards::{self, Boards};
 use k3s_server::command::Command;
 use k3s_server::env::{BoxFuture, Env};
 use k3s_server::identity::{Identity, Phase};
@@ -113,7 +114,7 @@ struct State {
 /// One instance of the process.
 struct Life {
     process: AbortHandle,
-    node: Option<Node>,
+    parts: Option<(Node, Boards, Arc<dyn Transport>)>,
     down: watch::Sender<bool>,
 }
 
@@ -121,6 +122,9 @@ struct Life {
 #[derive(Clone)]
 pub(crate) struct Live {
     pub(crate) node: Node,
+    /// It answers the reports of others; a scenario that wants them exchanged starts that.
+    pub(crate) boards: Boards,
+    pub(crate) transport: Arc<dyn Transport>,
     pub(crate) down: watch::Receiver<bool>,
 }
 
@@ -186,7 +190,8 @@ impl Machine {
     pub(crate) fn live(&self) -> Option<Live> {
         let state = lock(&self.state);
         let life = state.life.as_ref()?;
-        Some(Live { node: life.node.clone()?, down: life.down.subscribe() })
+        let (node, boards, transport) = life.parts.clone()?;
+        Some(Live { node, boards, transport, down: life.down.subscribe() })
     }
 
     /// A fault is injected: until [`Machine::trust`] is called as often, instances may end by
@@ -215,7 +220,7 @@ impl Machine {
     /// part.
     pub(crate) fn was_full(&self) {
         let mut state = lock(&self.state);
-        if state.life.as_ref().is_some_and(|life| life.node.is_none()) {
+        if state.life.as_ref().is_some_and(|life| life.parts.is_none()) {
             state.struck = state.incarnation;
         }
     }
@@ -322,7 +327,7 @@ impl Machine {
             machine.ended(who, &ended).await;
         });
         let down = watch::channel(false).0;
-        state.life = Some(Life { process: process.abort_handle(), node: None, down });
+        state.life = Some(Life { process: process.abort_handle(), parts: None, down });
     }
 
     /// The power goes. Unsynced writes are lost, or half there.
@@ -438,17 +443,19 @@ impl Machine {
             wal: log,
             store,
             followers: vec![Arc::new(follower)],
-            transport: ties.transport,
+            transport: Arc::clone(&ties.transport),
             led_to: ties.book.led_to(),
         };
         let node = Node::start(parts, &self.around.raft).await.map_err(text)?;
         // The only node at this desk.
         drop(ties.desk.node.set(node.clone()));
+        let boards = || Boards::new(node.watch_status(), Arc::clone(&env.clock), who.number);
+        let parts = (node.clone(), ties.desk.boards.get_or_init(boards).clone(), ties.transport);
         if founder {
             node.found(&member).await.map_err(text)?;
         }
         node.elect_if_alone().await.map_err(text)?;
-        if !self.started(who, &node) {
+        if !self.started(who, parts) {
             return Ok(());
         }
         let mut failure = node.failure();
@@ -586,11 +593,11 @@ impl Machine {
         lock(&self.state).followed
     }
 
-    fn started(&self, who: Incarnation, node: &Node) -> bool {
+    fn started(&self, who: Incarnation, parts: (Node, Boards, Arc<dyn Transport>)) -> bool {
         let mut state = lock(&self.state);
         let current = state.incarnation == who.number;
         if let Some(life) = state.life.as_mut().filter(|_| current) {
-            life.node = Some(node.clone());
+            life.parts = Some(parts);
             trace!(self.around.world, "started {}", self.id);
         }
         current
@@ -634,7 +641,8 @@ impl Ties {
                 limits::ELECTION_MIN,
             )),
         })?;
-        let desk = Arc::new(Desk { hello: Arc::new(answerer), node: OnceLock::new() });
+        let (node, boards) = (OnceLock::new(), OnceLock::new());
+        let desk = Arc::new(Desk { hello: Arc::new(answerer), node, boards });
         Ok(Self { book, transport, desk, incarnation })
     }
 }
@@ -644,6 +652,7 @@ impl Ties {
 struct Desk {
     hello: Arc<Answerer>,
     node: OnceLock<Node>,
+    boards: OnceLock<Boards>,
 }
 
 impl Answer for Desk {
@@ -658,6 +667,10 @@ impl Answer for Desk {
         }
         if let Err(refused) = self.hello.hears(from, method, &request) {
             return Box::pin(async { Err(refused) });
+        }
+        if let Some(boards) = self.boards.get().filter(|_| method == Method::Report) {
+            let answer = boards::answer(boards, from, &request);
+            return Box::pin(async { Ok(answer) });
         }
         match (method, self.node.get()) {
             (_, Some(node)) => node.answer(from, method, request),

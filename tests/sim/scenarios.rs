@@ -21,6 +21,7 @@ mod leader;
 mod links;
 mod owner;
 mod restore;
+mod rollout;
 
 use std::time::Duration;
 
@@ -87,6 +88,10 @@ pub(crate) const NAMES: &[&str] = &[
     "a_restore_is_final_by_chance_4",
     "a_restore_is_final_by_chance_5",
     "a_restore_is_final_by_chance_6",
+    "a_rollout_takes_no_second_server_down_1_of_1",
+    "a_rollout_takes_no_second_server_down_2_of_3",
+    "a_rollout_takes_no_second_server_down_3_of_3",
+    "a_rollout_takes_no_second_server_down_4_of_3",
     "bridge_of_3",
     "bridge_of_5",
     "bridge_of_7",
@@ -167,6 +172,7 @@ async fn scenario(name: String, world: World) {
         "founding_survives_a_power_cut_at_every_write" => founding(&world).await,
         "joining_survives_a_power_cut_at_every_write" => joining(&world).await,
         "leadership_offered_to_a_dead_node_comes_back" => scene.offer_to_the_dead().await,
+        name if name.starts_with(rollout::PREFIX) => scene.roll_out(name).await,
         name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
         "bridge_of_3" => scene.shape(3, Shape::Bridge, Place::Second, true).await,
         "bridge_of_5" => scene.shape(5, Shape::Bridge, Place::Second, true).await,

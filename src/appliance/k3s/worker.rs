@@ -9,7 +9,7 @@ pub mod mdns;
 use std::io;
 use std::time::Duration;
 
-use futures_util::future::join4;
+use futures_util::future::join5;
 use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phase, Phases, Shutdown};
 
@@ -45,8 +45,8 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     })
 }
 
-/// Waits until it is told to stop.
-pub fn run(config: &Config, clock: &dyn Clock) -> io::Result<()> {
+/// Waits until it is told to stop, and runs `duties` meanwhile.
+pub fn run(config: &Config, clock: &dyn Clock, duties: impl Future<Output = ()>) -> io::Result<()> {
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     let text = format!("worker of {}, no datastore here", config.text("server"));
     let filter = std::env::var("K3S_SERVER_LOG").ok();
@@ -67,7 +67,7 @@ pub fn run(config: &Config, clock: &dyn Clock) -> io::Result<()> {
         };
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join4(alive, mdns::follow(config, clock), own_address::follow(clock), supply::count(clock)) => {}
+            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), supply::count(clock), duties) => {}
         }
         notifier.stopping();
         phases.set(Phase::Stopping, "stopped");

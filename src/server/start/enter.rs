@@ -51,6 +51,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::identity::hardware_id::HardwareId;
 use k3s_server_cluster::join::credentials::OwnCredentials;
 use k3s_server_cluster::join::dial::Network;
+use k3s_server_cluster::join::visit::{DeskSlot, Reception};
 use k3s_server_cluster::join::{
     self, Door, Enrolment, House, JoinError, Plan, enrol, has_others, start_plan,
 };
@@ -90,6 +91,8 @@ pub(crate) struct Entered {
     pub(crate) clients: Listeners,
     /// What lets others in; changes when the cluster gets another token.
     pub(crate) password: Current,
+    /// Takes what answers workers.
+    pub(crate) desk: DeskSlot,
     /// Answers other nodes already.
     pub(crate) serving: JoinSet<Result<Next, RunError>>,
 }
@@ -217,7 +220,7 @@ async fn meet(
             return Ok(ControlFlow::Break(next));
         }
     };
-    let Ties { peers, transport, book, dispatch } = ties;
+    let Ties { peers, transport, book, dispatch, desk } = ties;
     Ok(ControlFlow::Continue(Entered {
         own,
         tuning,
@@ -232,6 +235,7 @@ async fn meet(
         flags,
         clients,
         password,
+        desk,
         serving,
     }))
 }
@@ -450,6 +454,7 @@ struct Ties {
     book: Arc<HelloBook>,
     transport: Arc<dyn Transport>,
     dispatch: Arc<Dispatch>,
+    desk: DeskSlot,
 }
 
 impl Ties {
@@ -490,7 +495,7 @@ impl Ties {
             )),
         });
         let dispatch = Arc::new(Dispatch::new(Arc::new(answerer.map_err(RunError::Hello)?)));
-        Ok(Self { peers, book, transport, dispatch })
+        Ok(Self { peers, book, transport, dispatch, desk: DeskSlot::default() })
     }
 
     /// Answers on port 2380: other nodes, and newcomers that have only the token.
@@ -518,8 +523,9 @@ impl Ties {
         };
         let (store, book) = (dir.store.clone(), Arc::clone(&self.book));
         let grant = OwnCredentials { cluster, pki: pki.clone(), store, book };
-        let door = Door::new(env, house, Arc::new(grant));
-        let routes = Routes::new(Arc::new(door).service());
+        let door = Arc::new(Door::new(env, house, Arc::new(grant)));
+        let routes = Routes::new(door.service());
+        let routes = routes.add_service(Reception::service(door, Arc::clone(&self.desk)));
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
             peers::serve_join(routes, incoming.newcomers, stop).await?;

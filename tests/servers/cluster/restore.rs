@@ -83,6 +83,29 @@ fn backup_takes_the_place_of_newer_data_and_the_others_join_again() {
 }
 
 #[test]
+fn rollout_that_a_backup_brings_back_is_cancelled() {
+    let mut cluster = Cluster::of(1, "");
+    let machine = &mut cluster.machines[0];
+    let shows = |machine: &Machine, text: &str| {
+        until(text, || machine.command(&["rollout", "status"]).1.contains(text));
+    };
+    // Without root's unit it never gets its turn.
+    shows(machine, "has not run");
+    machine.run(&["reboot", "--no-wait"]);
+    let backup = save(machine);
+    machine.stop();
+    machine.up();
+    shows(machine, "reboot: 0 of 1 done\n  waiting, because pi-1 has not run k3s-server-turn");
+
+    machine.stop();
+    let (status, said) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{said}");
+    machine.up();
+
+    shows(machine, "reboot: 0 of 1 done, cancelled by a restore");
+}
+
+#[test]
 fn new_card_goes_on_with_a_backup_and_its_token_only() {
     let mut cluster = Cluster::of(1, "cluster-init: true\ntoken: the-token-of-then\n");
     cluster.machines[0].put("kept", "then");

@@ -36,7 +36,11 @@ const PEERS: u16 = 2380;
 const PATIENCE: Duration = Duration::from_secs(3);
 
 const PEER_SERVICE: &str = "/node.Peers/";
-const JOIN_SERVICE: &str = "/node.Join/";
+
+/// Whether an RPC is for callers without a certificate.
+fn is_for_newcomers(path: &str) -> bool {
+    ["/node.Join/", "/node.Visits/"].iter().any(|service| path.starts_with(service))
+}
 
 /// The path of every RPC there is, those of the helpers of gRPC included.
 pub fn every_rpc() -> Vec<String> {
@@ -229,7 +233,7 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
             config.alpn_protocols =
                 protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
             let found = behind(&server.at(PEERS), &config).await;
-            assert_eq!(found, expected(&|path| path.starts_with(JOIN_SERVICE)), "{protocols:?}");
+            assert_eq!(found, expected(&is_for_newcomers), "{protocols:?}");
         }
     }
     // There is no such door for clients.
@@ -244,7 +248,7 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
 
     let client = client::tls_with(&files, from_files(&tls, "client"));
     let found = behind(&server.at(CLIENTS), &client).await;
-    let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !path.starts_with(JOIN_SERVICE);
+    let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !is_for_newcomers(path);
     assert_eq!(found, expected(&inside));
     servers.stop();
 }

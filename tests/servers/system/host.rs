@@ -96,9 +96,14 @@ impl Host {
     /// `systemctl reboot`, and boots again.
     pub fn reboot(&mut self) {
         self.shell("systemctl --no-block reboot");
-        assert_eq!(self.ended(), REBOOTED, "{} did not reboot", self.name());
+        self.goes_down();
         self.switch_on();
         self.booted();
+    }
+
+    /// Waits until it has shut down for a reboot. It stays off.
+    pub fn goes_down(&mut self) {
+        assert_eq!(self.ended(), REBOOTED, "{} did not reboot", self.name());
     }
 
     /// The plug: everything on it ends at once.

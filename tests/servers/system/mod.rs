@@ -30,5 +30,6 @@ mod package;
 mod real_k3s;
 mod rebooting;
 mod remedies;
+mod rollouts;
 mod upgrading;
 mod watchdog;

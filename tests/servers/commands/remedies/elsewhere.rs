@@ -16,6 +16,16 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "backup_with_other_settings_comes_back_once_its_values_are_written",
     ),
     (
+        "repair that board, where `journalctl -u k3s-server-turn` has",
+        "tests/servers/system/rollouts.rs",
+        "k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops_that",
+    ),
+    (
+        "wait for its end with `k3s-server rollout status",
+        "tests/servers/system/rollouts.rs",
+        "k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops_that",
+    ),
+    (
         "write another text into the file",
         "tests/servers/cluster/restore.rs",
         "new_token_that_is_too_short_is_refused_with_what_to_do",
@@ -363,6 +373,7 @@ const BY_NOBODY: &[(&str, &str)] = &[
         "K3s runs on this datastore and keeps its own token, which",
         "a K3s whose token is too short for the store: `token rotate` is followed elsewhere",
     ),
+    ("install this release on that server by hand", "a server of a release without rollouts"),
     ("name it with --host", "a board without an address"),
     ("check that the card is neither full nor read-only, and", "a card that refuses to read"),
     ("nothing was changed for K3s; check that the card", "a card that refuses to write"),

@@ -1,0 +1,118 @@
+//! Begins, changes and follows a rollout from a command, through any server.
+
+use std::io::Write;
+use std::time::Duration;
+
+use super::error::RolloutError;
+use super::plan::{Plan, Rollout, State, Workers};
+use super::turns::{self, Wish};
+use super::view::View;
+use crate::boards::{self, record};
+use k3s_server_base::env::Env;
+use k3s_server_cluster::client::Connection;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// All boards, as the server knows them.
+pub async fn view(connection: &Connection) -> Result<View, RolloutError> {
+    Ok(View::of(&boards::ask(connection).await?))
+}
+
+/// The last rollout and all boards. Needs no quorum.
+pub async fn look(connection: &Connection) -> Result<(Option<Rollout>, View), RolloutError> {
+    Ok((record::get_local_through(connection).await?.value, view(connection).await?))
+}
+
+/// Whether a rollout could begin now: to be asked before a change that needs one.
+pub async fn admits(connection: &Connection) -> Result<(), RolloutError> {
+    let before = record::get_through::<Rollout>(connection).await?;
+    turns::admits(before.value.as_ref(), &view(connection).await?).map(drop)
+}
+
+/// Begins a rollout. It waits by itself for boards that are not well.
+pub async fn begin(
+    connection: &Connection,
+    env: &Env,
+    plan: Plan,
+) -> Result<Rollout, RolloutError> {
+    let (view, id) = (view(connection).await?, env.entropy.next_u64());
+    change(connection, |before| turns::begin(before, &view, &plan, id)).await
+}
+
+/// Pauses, resumes or cancels.
+pub async fn wish(connection: &Connection, wish: Wish) -> Result<Rollout, RolloutError> {
+    change(connection, |before| turns::grant(before, wish)).await
+}
+
+/// The leader may write the record at the same moment.
+async fn change(
+    connection: &Connection,
+    next: impl Fn(Option<&Rollout>) -> Result<Rollout, RolloutError>,
+) -> Result<Rollout, RolloutError> {
+    loop {
+        let before = record::get_through::<Rollout>(connection).await?;
+        let next = next(before.value.as_ref())?;
+        if record::swap_through(connection, before.revision, Some(&next)).await? {
+            return Ok(next);
+        }
+    }
+}
+
+/// Takes a worker out of all rollouts. One that runs and knows the token comes back by itself.
+pub async fn forget(connection: &Connection, name: &str) -> Result<(), RolloutError> {
+    loop {
+        let before = record::get_through::<Workers>(connection).await?;
+        let mut workers = before.value.unwrap_or_default();
+        if workers.keys.remove(name).is_none() {
+            let known = workers.keys.into_keys().reduce(|all, one| format!("{all}, {one}"));
+            let known = known.unwrap_or_else(|| "(none)".to_owned());
+            return Err(RolloutError::Unknown { kind: "worker", name: name.to_owned(), known });
+        }
+        if record::swap_through(connection, before.revision, Some(&workers)).await? {
+            return Ok(());
+        }
+    }
+}
+
+/// Prints each change until the rollout is over or has stopped. The server may restart meanwhile.
+pub async fn follow(
+    connection: &Connection,
+    env: &Env,
+    id: u64,
+    out: &mut dyn Write,
+) -> Result<(), RolloutError> {
+    let mut shown = [None, None];
+    let mut show = |line: usize, text: Option<String>| {
+        if let Some(text) = text.filter(|text| shown[line].as_ref() != Some(text)) {
+            writeln!(out, "{:indent$}{text}", "", indent = 2 * line)?;
+            shown[line] = Some(text);
+        }
+        out.flush()
+    };
+    loop {
+        match look(connection).await {
+            Ok((Some(rollout), view)) if rollout.id == id => {
+                match &rollout.state {
+                    State::Stopped(why) => return Err(RolloutError::Stopped(why.clone())),
+                    State::Cancelled(why) => return Err(RolloutError::Cancelled(why.clone())),
+                    State::Running | State::Paused | State::Done => {}
+                }
+                show(0, Some(rollout.summary()))?;
+                show(1, turns::doing(&rollout, &view))?;
+                if rollout.has_ended() {
+                    return Ok(());
+                }
+            }
+            // The server may be behind its own write, or behind the cluster after a restart.
+            Ok(_) => {
+                if let Ok(found) = record::get_through::<Rollout>(connection).await
+                    && found.value.is_none_or(|rollout| rollout.id != id)
+                {
+                    return Err(RolloutError::Replaced);
+                }
+            }
+            Err(_) => show(1, Some("waiting, because this server does not answer".to_owned()))?,
+        }
+        env.clock.sleep(INTERVAL).await;
+    }
+}

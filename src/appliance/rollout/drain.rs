@@ -1,0 +1,63 @@
+//! Drains a node before its reboot, and uncordons it afterwards. For root on a server.
+//!
+//! # Invariants
+//!
+//! - A node that its owner has cordoned stays cordoned: only a cordon with our mark is taken back.
+
+use std::io;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::action::NodeName;
+use crate::k3s::kubectl::Kubectl;
+
+/// An annotation that is set and removed in one write with the cordon.
+const MARK: &str = "k3s-server.io/cordoned";
+
+/// A disruption budget may hold a pod for ever.
+const DRAIN_LIMIT: Duration = Duration::from_secs(5 * 60);
+
+const TIMEOUT: &str = "--request-timeout=30s";
+
+/// `None` if Kubernetes has no such node.
+fn look(kubectl: &Kubectl, node: &NodeName) -> io::Result<Option<Value>> {
+    let said =
+        kubectl.run(&["get", "node", node.as_str(), "--ignore-not-found", "-o=json", TIMEOUT])?;
+    Ok(if said.trim().is_empty() { None } else { Some(serde_json::from_str(&said)?) })
+}
+
+fn set_cordon(kubectl: &Kubectl, node: &NodeName, is_set: bool) -> io::Result<()> {
+    let patch = json!({
+        "metadata": { "annotations": { MARK: is_set.then_some("true") } },
+        "spec": { "unschedulable": is_set.then_some(true) },
+    });
+    let patch = format!("--patch={patch}");
+    kubectl.run(&["patch", "node", node.as_str(), "--type=merge", &patch, TIMEOUT]).map(drop)
+}
+
+/// Cordons a node and moves its pods. Pods that do not move in time are no error.
+pub(super) fn drain(kubectl: &Kubectl, node: &NodeName) -> io::Result<()> {
+    let Some(found) = look(kubectl, node)? else { return Ok(()) };
+    if kubectl.run(&["get", "nodes", "-o=name", TIMEOUT])?.lines().count() == 1 {
+        // Its pods have no other place.
+        return Ok(());
+    }
+    if found["spec"]["unschedulable"] != true {
+        set_cordon(kubectl, node, true)?;
+    }
+    if let Err(error) = kubectl.drain(node.as_str(), DRAIN_LIMIT) {
+        tracing::warn!("some pods stay on {node}: {error}");
+    }
+    Ok(())
+}
+
+/// Takes the cordon of [`drain`] back.
+pub(super) fn uncordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<()> {
+    match look(kubectl, node)? {
+        Some(found) if found["metadata"]["annotations"][MARK].is_string() => {
+            set_cordon(kubectl, node, false)
+        }
+        Some(_) | None => Ok(()),
+    }
+}

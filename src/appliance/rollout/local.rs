@@ -1,0 +1,85 @@
+//! The daemon's part on its own board, which servers and workers have in common: it knows the
+//! board's state, and passes jobs to root.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::action::Action;
+use super::certificates;
+use super::job::{BoardState, Order, RootState, Task};
+use super::mailbox::{Files, Mailbox};
+use crate::boards::K3sState;
+use k3s_server_base::announce;
+use k3s_server_base::env::Env;
+use k3s_server_base::events::EventId;
+use k3s_server_cluster::pki::validity::certificate_time;
+use k3s_server_settings::config::Config;
+
+/// Between two looks at the certificates, and between two attempts to renew them.
+pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// See the module documentation.
+pub struct Local {
+    env: Env,
+    mailbox: Arc<dyn Mailbox>,
+    renews: bool,
+    /// When root was last asked for its facts, and whether K3s was ready since.
+    looked: Option<(Instant, bool)>,
+    renewed_alone: Option<Instant>,
+}
+
+impl Local {
+    /// `renews`: whether the owner lets K3s' certificates be renewed.
+    pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
+        Self { env: env.clone(), mailbox, renews, looked: None, renewed_alone: None }
+    }
+
+    /// For the daemon of this host.
+    pub fn of_host(env: &Env, config: &Config) -> Self {
+        Self::new(env, Arc::new(Files::of_daemon()), config.boolean("renew-certificates"))
+    }
+
+    /// The board's state now. Root is asked for new facts when K3s has started.
+    pub(super) fn state(&mut self, k3s: K3sState) -> BoardState {
+        let (now, is_ready) = (self.env.clock.now(), k3s == K3sState::Ready);
+        let known = self.looked.filter(|(at, was_ready)| {
+            now.saturating_duration_since(*at) < DAILY && (*was_ready || !is_ready)
+        });
+        if known.is_none()
+            && let Err(error) = self.mailbox.ask_facts()
+        {
+            tracing::debug!(%error, "root's unit was not asked for its facts");
+        }
+        self.looked = Some((known.map_or(now, |(at, _)| at), is_ready));
+        let root = self.mailbox.state();
+        let lacks_root = root.is_none();
+        let RootState { facts, job } = root.unwrap_or_default();
+        let today = certificate_time(self.env.clock.wall());
+        let is_due = facts.certificates_end.is_some_and(|end| certificates::is_due(end, today));
+        let wants_renewal = self.renews && is_due && is_ready;
+        BoardState { trouble: None, lacks_root, k3s, facts, job, wants_renewal }
+    }
+
+    /// Hands a job to root. One that does not arrive is still due the next time.
+    pub(super) fn order(&self, order: &Order) {
+        match self.mailbox.order(order) {
+            Ok(()) => announce!(EventId::RolloutStep, "this board {}", order.task),
+            Err(error) => tracing::warn!(%error, "a job of a rollout was not passed to root"),
+        }
+    }
+
+    /// Restarts K3s without a turn, in the last days of its certificates. The datastore stays up.
+    pub(super) fn renew_if_urgent(&mut self, name: &str, state: &BoardState) {
+        let (now, today) = (self.env.clock.now(), certificate_time(self.env.clock.wall()));
+        let is_urgent = |end| certificates::is_urgent(end, today, name);
+        if state.wants_renewal
+            && state.working().is_none()
+            && state.facts.certificates_end.is_some_and(is_urgent)
+            && self.renewed_alone.is_none_or(|at| DAILY <= now.saturating_duration_since(at))
+        {
+            self.renewed_alone = Some(now);
+            let task = Task::Act(Action::RenewCertificates);
+            self.order(&Order { id: self.env.entropy.next_u64(), task, token: None });
+        }
+    }
+}

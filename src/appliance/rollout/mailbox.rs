@@ -1,0 +1,119 @@
+//! Carries orders from the daemon to root's unit, and root's state back: small files in `/run`.
+//!
+//! `k3s-server-turn.path` starts root's unit while a file of the daemon is there.
+//!
+//! # Invariants
+//!
+//! - Root shows a job in its state before it removes the order, and the daemon reads the two in the
+//!   opposite sequence. So the daemon never takes a board for idle that has a job.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use super::job::{JobState, Order, RootState};
+use crate::k3s::take::read_below;
+use k3s_server_base::systemd::phase;
+
+/// The daemon's files.
+const ORDER: &str = "order";
+const LOOK: &str = "look";
+
+/// Root's directory, and its file there.
+const ROOT_DIRECTORY: &str = "/run/k3s-server-turn";
+const STATE: &str = "state";
+
+/// The daemon's end.
+pub trait Mailbox: Send + Sync {
+    /// `None` until root has run in this boot.
+    fn state(&self) -> Option<RootState>;
+    /// Hands a job over.
+    fn order(&self, order: &Order) -> io::Result<()>;
+    /// Has root look at K3s' files again.
+    fn ask_facts(&self) -> io::Result<()>;
+}
+
+/// Both ends, on a host.
+#[derive(Clone, Debug)]
+pub(super) struct Files {
+    /// `None` for a daemon that systemd has not started.
+    daemon: Option<PathBuf>,
+    root: PathBuf,
+}
+
+impl Files {
+    /// For the daemon.
+    pub(super) fn of_daemon() -> Self {
+        let daemon = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
+        Self { daemon, root: ROOT_DIRECTORY.into() }
+    }
+
+    /// For root.
+    pub(super) fn of_root() -> Self {
+        Self { daemon: Some(phase::DIRECTORY.into()), root: ROOT_DIRECTORY.into() }
+    }
+
+    fn daemon(&self) -> io::Result<&Path> {
+        self.daemon.as_deref().ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    /// The order that waits. It is the daemon's user's file, so no link is followed.
+    pub(super) fn waiting(&self) -> io::Result<Order> {
+        Ok(serde_json::from_slice(&read_below(self.daemon()?, &[ORDER])?)?)
+    }
+
+    /// Root has taken the order, or refuses it.
+    pub(super) fn remove_order(&self) -> io::Result<()> {
+        remove(&self.daemon()?.join(ORDER))
+    }
+
+    /// Root is about to look.
+    pub(super) fn remove_look(&self) -> io::Result<()> {
+        remove(&self.daemon()?.join(LOOK))
+    }
+
+    /// Shows root's state to the daemon.
+    pub(super) fn show(&self, state: &RootState) -> io::Result<()> {
+        fs::create_dir_all(&self.root)?;
+        fs::set_permissions(&self.root, fs::Permissions::from_mode(0o755))?;
+        replace(&self.root.join(STATE), state, 0o644)
+    }
+}
+
+impl Mailbox for Files {
+    fn state(&self) -> Option<RootState> {
+        self.daemon.as_ref()?;
+        let waiting = self.waiting().ok();
+        let bytes = fs::read(self.root.join(STATE)).ok()?;
+        let mut state: RootState = serde_json::from_slice(&bytes).ok()?;
+        if let Some(Order { id, task, .. }) = waiting {
+            state.job = Some(JobState { id, doing: task.to_string(), outcome: None });
+        }
+        Some(state)
+    }
+
+    fn order(&self, order: &Order) -> io::Result<()> {
+        replace(&self.daemon()?.join(ORDER), order, 0o600)
+    }
+
+    fn ask_facts(&self) -> io::Result<()> {
+        fs::write(self.daemon()?.join(LOOK), "")
+    }
+}
+
+fn replace(path: &Path, value: &impl Serialize, mode: u32) -> io::Result<()> {
+    let new = path.with_extension("new");
+    fs::write(&new, serde_json::to_vec(value)?)?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
+    fs::rename(new, path)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,46 @@
+//! Takes the boards through a restart, a reboot or a change, one at a time.
+//!
+//! # Shape
+//!
+//! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
+//! board that has the turn. The leader moves it on ([`turns`]) by what the boards report
+//! ([`View`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
+//! result: a [`Server`] to the other servers, a [`worker`] to a server's [`WorkerDesk`]. [`root`]
+//! does the job, by the [`Work`] of its [`Action`]. The drain of a node is an *errand*: a job for
+//! any server, because workers may not drain, and a board that is off cannot uncordon itself.
+//!
+//! # Invariants
+//!
+//! - A board begins its job only after every other server has reported that it knows of this job
+//!   and is well. So no report from before the turn counts.
+//! - A turn ends by success, or by an operator's command. Time only stops a rollout.
+//! - The record names a node before it is cordoned and until it is uncordoned, also when the
+//!   rollout has stopped or was cancelled.
+//! - A record that a restore has brought back gives no turn.
+//! - Root takes from the cluster an [`Action`], a [`NodeName`], and on a worker the token.
+
+mod action;
+pub mod certificates;
+pub mod command;
+mod desk;
+mod drain;
+mod error;
+mod job;
+mod local;
+mod mailbox;
+mod plan;
+pub mod root;
+mod server;
+pub mod turns;
+mod view;
+pub mod worker;
+
+pub use action::{Action, Context, EncryptStep, NodeName, Then, Work};
+pub use desk::WorkerDesk;
+pub use error::{RolloutError, STOPPED_REMEDY};
+pub use job::{BoardState, Facts, Job, JobState, Order, Outcome, RootState, Task};
+pub use local::Local;
+pub use mailbox::Mailbox;
+pub use plan::{Pass, Plan, Rollout, Scope, Stage, State, Step, Workers};
+pub use server::Server;
+pub use view::{Report, Seen, View};

@@ -1,0 +1,303 @@
+//! Does the job of this board as root: what `k3s-server-turn.service` runs.
+//!
+//! # Invariants
+//!
+//! - A job is on the card before it begins and until its outcome is. systemd starts the unit while
+//!   that file is there, so the job goes on after a power cut, also if the daemon does not start.
+//! - An errand does not go on after a boot: another server may have taken it over, and a late drain
+//!   would cordon the node for good.
+//! - A job that has ended is not done again.
+
+use std::cell::RefCell;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::action::{Action, Context, NodeName, Then, Work};
+use super::certificates;
+use super::drain::{drain, uncordon};
+use super::job::{Facts, JobState, Order, Outcome, RootState, Task};
+use super::mailbox::Files;
+use crate::k3s::kubectl::Kubectl;
+use crate::k3s::units::{self, property, systemctl};
+use crate::k3s::{Places, effective::Effective, program};
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::token::Token;
+use k3s_server_settings::config::Config;
+
+/// Root's own, with the job that is under way and the state of the last one.
+const DIRECTORY: &str = "/var/lib/k3s-server-turn";
+const UNFINISHED: &str = "unfinished.json";
+const LAST: &str = "last.json";
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+const POLL: Duration = Duration::from_secs(1);
+
+/// So many polls in a row must find the same runs active: a K3s may end right after its start.
+const STEADY_POLLS: usize = 5;
+
+/// Kubernetes may be electing its leaders.
+const ERRAND_TRIES: u32 = 6;
+const ERRAND_PAUSE: Duration = Duration::from_secs(5);
+
+/// Of a reason. It goes into the record and into every report.
+const TEXT_CHARACTERS_MAX: usize = 500;
+
+/// How far a job is.
+#[derive(Serialize, Deserialize)]
+struct Unfinished {
+    order: Order,
+    /// The boot in which it began.
+    boot: String,
+    performed: Option<Then>,
+    /// Why it is being undone.
+    failed: Option<String>,
+}
+
+/// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
+impl Work for Then {
+    fn perform(&self, _context: &Context<'_>) -> Result<Then, String> {
+        Ok(*self)
+    }
+}
+
+/// See the module documentation.
+pub struct Root<'a> {
+    config: &'a Config,
+    env: &'a Env,
+    work_of: &'a dyn Fn(&Action) -> Box<dyn Work>,
+    files: Files,
+    state: RefCell<RootState>,
+}
+
+fn read<T: DeserializeOwned>(name: &str) -> Option<T> {
+    serde_json::from_slice(&fs::read(Path::new(DIRECTORY).join(name)).ok()?).ok()
+}
+
+fn boot() -> String {
+    fs::read_to_string(BOOT_ID).unwrap_or_default()
+}
+
+fn one_line(text: &str) -> String {
+    let plain = |one: char| if one.is_control() { ' ' } else { one };
+    text.trim().chars().map(plain).take(TEXT_CHARACTERS_MAX).collect()
+}
+
+impl<'a> Root<'a> {
+    /// `config` has K3s' data directory as K3s has it.
+    pub fn new(
+        config: &'a Config,
+        env: &'a Env,
+        work_of: &'a dyn Fn(&Action) -> Box<dyn Work>,
+    ) -> Self {
+        Self { config, env, work_of, files: Files::of_root(), state: RefCell::default() }
+    }
+
+    /// Looks at K3s' files, and does the job if there is one. After an error it is to run again.
+    pub fn run(&self) -> io::Result<()> {
+        self.files.remove_look()?;
+        let last: Option<JobState> = read(LAST);
+        let has_ended = |order: &Order| last.as_ref().is_some_and(|last| last.id == order.id);
+        let unfinished = read::<Unfinished>(UNFINISHED)
+            .filter(|job| !has_ended(&job.order))
+            .filter(|job| !job.order.task.is_errand() || job.boot == boot());
+        let order = match self.files.waiting() {
+            Ok(order) => Some(order).filter(|order| !has_ended(order)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.go_on(unfinished),
+            Err(error) => {
+                // The error itself may quote the file, and the file may hold the token.
+                tracing::warn!("the daemon's order is none of this release: {}", error.kind());
+                None
+            }
+        };
+        let new = |order| Unfinished { order, boot: boot(), performed: None, failed: None };
+        let job = unfinished.or(order.map(new));
+        if let Some(job) = &job {
+            self.keep(UNFINISHED, job)?;
+            self.show_begun(job)?;
+        }
+        self.files.remove_order()?;
+        self.go_on(job)
+    }
+
+    fn go_on(&self, job: Option<Unfinished>) -> io::Result<()> {
+        let mut last = read(LAST);
+        if let Some(mut job) = job {
+            self.show_begun(&job)?;
+            let outcome = match self.carry_out(&mut job)? {
+                Ok(outcome) => outcome,
+                Err(why) => Outcome::Failed(one_line(&why)),
+            };
+            match &outcome {
+                Outcome::Failed(why) => tracing::error!("failed: {why}"),
+                Outcome::Done | Outcome::NeedsReboot => tracing::info!("done"),
+            }
+            let ended = JobState { id: job.order.id, doing: String::new(), outcome: Some(outcome) };
+            self.keep(LAST, &ended)?;
+            last = Some(ended);
+        }
+        let path = Path::new(DIRECTORY).join(UNFINISHED);
+        if path.exists() {
+            small_file::remove(&*self.env.disk, &path)?;
+        }
+        self.files.show(&RootState { facts: self.facts(), job: last })
+    }
+
+    fn keep(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let (dir, bytes) = (Path::new(DIRECTORY), serde_json::to_vec(value)?);
+        if !dir.exists() {
+            self.env.disk.create_dir_all(dir)?;
+            self.env.disk.sync_dir(dir.parent().unwrap_or(dir))?;
+        }
+        block_on(small_file::replace(self.env, &dir.join(name), &bytes))?
+    }
+
+    fn show_begun(&self, Unfinished { order, .. }: &Unfinished) -> io::Result<()> {
+        let job = JobState { id: order.id, doing: order.task.to_string(), outcome: None };
+        self.state.replace(RootState { facts: self.facts(), job: Some(job) });
+        self.files.show(&self.state.borrow())
+    }
+
+    fn progress(&self, doing: &str) {
+        tracing::info!("this board {doing}");
+        let mut state = self.state.borrow_mut();
+        state.job.iter_mut().for_each(|job| job.doing = one_line(doing));
+        // The outcome is shown in the same way, and its error counts.
+        drop(self.files.show(&state));
+    }
+
+    fn facts(&self) -> Facts {
+        if self.k3s_unit().is_none() {
+            return Facts::default();
+        }
+        let node =
+            program::own_node(self.config, &Effective::read(&Places::default())).parse().ok();
+        Facts {
+            node: node.filter(|_| !self.config.boolean("disable-agent")),
+            certificates_end: certificates::end(self.config),
+            authority_end: certificates::authority_end(self.config),
+        }
+    }
+
+    /// The outer error is one of root's own files; the inner one ends the job.
+    fn carry_out(&self, job: &mut Unfinished) -> io::Result<Result<Outcome, String>> {
+        self.progress(&job.order.task.to_string());
+        let done = match job.order.task.clone() {
+            Task::Act(action) => return self.act(job, &*(self.work_of)(&action)),
+            Task::Reboot if job.boot == boot() => self.reboot(),
+            Task::Reboot => self.wait_until_ready(),
+            Task::Drain(node) => self.errand(drain, &node),
+            Task::Uncordon(node) => self.errand(uncordon, &node),
+        };
+        Ok(done.map(|()| Outcome::Done))
+    }
+
+    fn act(&self, job: &mut Unfinished, work: &dyn Work) -> io::Result<Result<Outcome, String>> {
+        let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
+        let token = token.map(|token| token.password.text());
+        let context = Context {
+            config: self.config,
+            env: self.env,
+            is_worker: self.config.boolean("agent"),
+            token: token.as_deref(),
+            progress: &|doing| self.progress(doing),
+        };
+        let then = match job.performed.map_or_else(|| work.perform(&context), Ok) {
+            Ok(then) => then,
+            Err(why) => return Ok(Err(why)),
+        };
+        job.performed = Some(then);
+        self.keep(UNFINISHED, job)?;
+        let prove = || self.follow(then).and_then(|()| work.check(&context)).err();
+        let Some(why) = job.failed.take().or_else(prove) else {
+            return Ok(Ok(if then == Then::Reboot { Outcome::NeedsReboot } else { Outcome::Done }));
+        };
+        job.failed = Some(why.clone());
+        self.keep(UNFINISHED, job)?;
+        Ok(Err(match work.undo(&context) {
+            Ok(Then::RestartK3s) => match self.follow(Then::RestartK3s) {
+                Ok(()) => format!("{why}; the change was taken back"),
+                Err(again) => format!("{why}; after taking the change back: {again}"),
+            },
+            Ok(Then::Nothing | Then::Reboot) => why,
+            Err(again) => format!("{why}; {again}"),
+        }))
+    }
+
+    fn follow(&self, then: Then) -> Result<(), String> {
+        if let Some(unit) = self.k3s_unit().filter(|_| then == Then::RestartK3s) {
+            // A K3s that never becomes ready would hold a call that waits.
+            systemctl(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
+        }
+        self.wait_until_ready()
+    }
+
+    /// The shutdown ends this process.
+    fn reboot(&self) -> Result<(), String> {
+        systemctl(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
+        std::thread::sleep(Timings::usual().turn_patience);
+        Err("the board has not rebooted".to_owned())
+    }
+
+    fn errand(
+        &self,
+        errand: fn(&Kubectl, &NodeName) -> io::Result<()>,
+        node: &NodeName,
+    ) -> Result<(), String> {
+        let kubectl = Kubectl::of(self.config);
+        for _ in 1..ERRAND_TRIES {
+            if errand(&kubectl, node).is_ok() {
+                return Ok(());
+            }
+            std::thread::sleep(Timings::of_process().pause(ERRAND_PAUSE));
+        }
+        errand(&kubectl, node).map_err(|error| error.to_string())
+    }
+
+    /// `None` on a board without K3s, or where its owner has masked it.
+    fn k3s_unit(&self) -> Option<&'static str> {
+        let unit = if self.config.boolean("agent") { units::WORKER } else { units::SERVER };
+        let is_loaded = || property("LoadState", unit).is_ok_and(|state| state == "loaded");
+        (program::is_installed() && is_loaded()).then_some(unit)
+    }
+
+    /// Both units tell systemd when they are ready.
+    fn wait_until_ready(&self) -> Result<(), String> {
+        let timings = Timings::of_process();
+        let deadline = self.env.clock.now() + timings.turn_patience;
+        let units: Vec<&str> = [units::STORE].into_iter().chain(self.k3s_unit()).collect();
+        let (mut steady, mut before, mut awaited) = (0, Vec::new(), "");
+        loop {
+            let runs: Vec<_> = units.iter().map(|unit| active_run(unit)).collect();
+            let missing = runs.iter().position(Option::is_none).map(|at| units[at]);
+            steady = if missing.is_none() && runs == before { steady + 1 } else { 0 };
+            if STEADY_POLLS <= steady {
+                return Ok(());
+            }
+            if let Some(unit) = missing.filter(|unit| *unit != awaited) {
+                self.progress(&format!("waits for {unit}"));
+                awaited = unit;
+            }
+            if steady == 0 && deadline <= self.env.clock.now() && !awaited.is_empty() {
+                let seconds = timings.turn_patience.as_secs();
+                return Err(format!("{awaited} has not become ready in {seconds} s"));
+            }
+            before = runs;
+            std::thread::sleep(timings.pause(POLL));
+        }
+    }
+}
+
+/// The id of a unit's run, if it is active and no restart waits.
+fn active_run(unit: &str) -> Option<String> {
+    let is_active =
+        property("Job", unit).ok()?.is_empty() && property("ActiveState", unit).ok()? == "active";
+    property("InvocationID", unit).ok().filter(|_| is_active)
+}

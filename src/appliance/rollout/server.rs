@@ -1,0 +1,266 @@
+//! A server's part in rollouts: it reports, passes its own jobs to root, and as the leader writes
+//! the next record.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use prost::Message as _;
+
+use super::action::Action;
+use super::error::RolloutError;
+use super::job::{BoardState, Job, Order};
+use super::local::{DAILY, Local};
+use super::plan::{Plan, Rollout, Scope, Stage, State, Workers};
+use super::turns::{self, Stopwatch};
+use super::view::{Report, View};
+use crate::boards::record::{self, Found, RecordError};
+use crate::boards::{Boards, K3sHealth};
+use k3s_server_base::announce;
+use k3s_server_base::env::threads;
+use k3s_server_base::events::{EventId, trouble};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::raft::{Node, Role};
+use k3s_server_cluster::status;
+use k3s_server_store::apply;
+
+/// Between two looks at the record. A changed report wakes the server at once.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A worker that has not reported for so long does not answer.
+const VISIT_LIFE: Duration = Duration::from_secs(15);
+
+/// See the module documentation. Clones share everything.
+#[derive(Clone)]
+pub struct Server {
+    pub(super) node: Node,
+    boards: Boards,
+    patience: Duration,
+    visits: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
+}
+
+/// What the loop keeps from one round to the next.
+struct Rounds {
+    local: Local,
+    stopwatch: Stopwatch,
+    is_leaving: bool,
+    renewal_begun: Option<Instant>,
+    /// The summary that the journal has got last.
+    told: Option<String>,
+}
+
+impl Server {
+    /// Publishes a first report: a server without one counts as an older release.
+    pub fn new(node: Node, boards: Boards) -> Self {
+        let board = BoardState { trouble: Some("is starting".to_owned()), ..BoardState::default() };
+        boards.publish(&Report { board, ..Report::default() });
+        let patience = Timings::of_process().turn_patience;
+        Self { node, boards, patience, visits: Arc::default() }
+    }
+
+    /// With another time that a board may be away in its turn.
+    #[must_use]
+    pub fn with_patience(self, patience: Duration) -> Self {
+        Self { patience, ..self }
+    }
+
+    /// All boards, as this server knows them.
+    pub fn view(&self) -> View {
+        View::of(&self.boards.all())
+    }
+
+    /// Begins a rollout.
+    pub async fn begin(&self, plan: Plan) -> Result<Rollout, RolloutError> {
+        let Found { value, revision } = record::get::<Rollout>(&self.node)?;
+        let id = self.node.env().entropy.next_u64();
+        let rollout = turns::begin(value.as_ref(), &self.view(), &plan, id)?;
+        if record::swap(&self.node, revision, Some(&rollout)).await? {
+            return Ok(rollout);
+        }
+        Err(RolloutError::Busy("it has just begun".to_owned()))
+    }
+
+    /// Cancels this rollout if it is running and no board has the turn. Returns whether it did.
+    pub async fn cancel_between_turns(&self, id: u64) -> bool {
+        let Ok(Found { value: Some(mut rollout), revision }) = record::get::<Rollout>(&self.node)
+        else {
+            return false;
+        };
+        if (rollout.id, &rollout.state, rollout.stage) != (id, &State::Running, Stage::Waiting) {
+            return false;
+        }
+        turns::cancel(&mut rollout, "because its time is over");
+        record::swap(&self.node, revision, Some(&rollout)).await.unwrap_or(false)
+    }
+
+    /// Takes part for as long as the node runs.
+    pub async fn run(self, local: Local) {
+        let mut rounds = Rounds {
+            local,
+            stopwatch: Stopwatch::default(),
+            is_leaving: false,
+            renewal_begun: None,
+            told: None,
+        };
+        let mut changes = self.boards.changes();
+        loop {
+            if let Err(error) = self.round(&mut rounds).await {
+                tracing::debug!(%error, "a rollout did not go on");
+            }
+            tokio::select! {
+                biased;
+                () = changes.changed() => {}
+                () = self.node.env().clock.sleep(Timings::of_process().pause(INTERVAL)) => {}
+            }
+        }
+    }
+
+    async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
+        let Found { value, revision } = record::get::<Rollout>(&self.node)?;
+        rounds.tell(value.as_ref());
+        let rollout = value.filter(|rollout| !rollout.is_over());
+        let status = status::status(&self.node);
+        let Some(name) = status.member(status.node).map(|own| own.name.as_str()) else {
+            return Ok(());
+        };
+        let report = self.report(rounds, rollout.clone(), name)?;
+        self.boards.publish(&report);
+        let (view, now) = (self.view(), self.node.env().clock.now());
+        if report.is_leaving != rounds.is_leaving {
+            self.node.will_stop(report.is_leaving);
+            rounds.is_leaving = report.is_leaving;
+        }
+        if let Some(job) = rollout.as_ref().and_then(|rollout| turns::due(rollout, &view, name)) {
+            self.take(rounds, job).await;
+            return Ok(());
+        }
+        if !report.is_leaving {
+            rounds.local.renew_if_urgent(name, &report.board);
+        }
+        match rollout {
+            Some(rollout) if report.leads => {
+                let waited = rounds.stopwatch.read(&rollout, revision, &view, now);
+                if let Some(next) = turns::step(&rollout, &view, waited, self.patience) {
+                    record::swap(&self.node, revision, Some(&next)).await?;
+                }
+            }
+            None if report.leads => self.renew(rounds, &view, now).await?,
+            Some(_) | None => rounds.stopwatch = Stopwatch::default(),
+        }
+        Ok(())
+    }
+
+    fn report(
+        &self,
+        rounds: &mut Rounds,
+        rollout: Option<Rollout>,
+        name: &str,
+    ) -> Result<Report, RecordError> {
+        let status = status::status(&self.node);
+        let k3s = self.boards.own::<K3sHealth>();
+        let mut board = rounds.local.state(k3s.unwrap_or_default().state);
+        let own_trouble = [
+            (k3s.is_none(), "is starting"),
+            (status.leader.is_none(), "has no leader"),
+            (status.member(status.node).is_none_or(|own| own.learner), "has no vote yet"),
+            (!status.settled, "waits for a change of members"),
+        ];
+        let own_trouble = own_trouble.into_iter().find(|(is_so, _)| *is_so);
+        board.trouble = own_trouble.map(|(_, why)| why.to_owned());
+        let job = rollout.as_ref().filter(|one| one.goes_on()).and_then(|one| one.job.as_ref());
+        let resets = threads::blocking(|| apply::resets(&self.node.store().read()?))?;
+        let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
+        let history = [&status.cluster.get().to_le_bytes()[..], &last_reset].concat();
+        let known = record::get::<Workers>(&self.node)?.value.unwrap_or_default();
+        let (now, mut visits) = (self.node.env().clock.now(), self.visits());
+        visits.retain(|_, (at, _)| now.saturating_duration_since(*at) < VISIT_LIFE);
+        let worker = |name: String| {
+            let state = visits.get(&name).map(|(_, state)| state.clone());
+            (name, state)
+        };
+        Ok(Report {
+            board,
+            is_leaving: job.is_some_and(|job| job.board == name),
+            leads: status.role == Role::Leader,
+            misses: self.missed(),
+            history: Some(crc32c::crc32c(&history)),
+            workers: known.keys.into_keys().map(worker).collect(),
+            rollout,
+        })
+    }
+
+    fn missed(&self) -> Option<String> {
+        let silent =
+            self.view().boards.into_iter().find(|one| !one.is_worker && one.state.is_none());
+        let is_broken = !self.node.broken_links().is_empty();
+        silent.map(|board| board.name).or(is_broken.then(|| "another server".to_owned()))
+    }
+
+    /// Hands leadership over, and then the job to root. The cluster's address moves by
+    /// [`Report::is_leaving`], and no unit stops before it has.
+    async fn take(&self, rounds: &Rounds, job: &Job) {
+        if !job.task.is_errand() && self.node.status().role == Role::Leader {
+            self.node.leave_leadership().await;
+        }
+        if let Some(job) = self.due_now(&job.board).await {
+            rounds.local.order(&Order::from(&job));
+        }
+    }
+
+    /// The job that a board may begin, by the record as a quorum has it now.
+    pub(super) async fn due_now(&self, name: &str) -> Option<Job> {
+        let deadline = self.node.env().clock.now() + READ_TIMEOUT;
+        let _barrier = self.node.read_barrier(deadline).await.ok()?;
+        let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
+        turns::due(&rollout, &self.view(), name).cloned()
+    }
+
+    /// Only while all are well: a rollout that waits would be in the operator's way.
+    async fn renew(
+        &self,
+        rounds: &mut Rounds,
+        view: &View,
+        now: Instant,
+    ) -> Result<(), RolloutError> {
+        let wants = |name: &String| view.state(name).is_some_and(|state| state.wants_renewal);
+        let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
+        let is_early = rounds.renewal_begun.is_some_and(|at| now < at + DAILY);
+        if !names.is_empty() && !is_early && view.unwell(None).is_none() {
+            let plan = Plan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
+            self.begin(plan).await?;
+            rounds.renewal_begun = Some(now);
+        }
+        Ok(())
+    }
+
+    /// A worker has reported.
+    pub(super) fn visited(&self, name: &str, state: BoardState) {
+        self.visits().insert(name.to_owned(), (self.node.env().clock.now(), state));
+    }
+
+    fn visits(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, BoardState)>> {
+        self.visits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Rounds {
+    /// Every server's journal follows a rollout, from the first time that it is seen under way.
+    fn tell(&mut self, rollout: Option<&Rollout>) {
+        let Some(rollout) = rollout.filter(|one| !one.is_over() || self.told.is_some()) else {
+            return;
+        };
+        let summary = rollout.summary();
+        if self.told.as_ref() == Some(&summary) {
+            return;
+        }
+        if matches!(rollout.state, State::Stopped(_)) {
+            announce!(EventId::RolloutStopped, "rollout of {summary}");
+        } else {
+            trouble::end(EventId::RolloutStopped);
+            announce!(EventId::RolloutStep, "rollout of {summary}");
+        }
+        self.told = Some(summary);
+    }
+}

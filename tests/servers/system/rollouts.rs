@@ -1,0 +1,209 @@
+//! Rollouts on hosts with the real units: restarts and reboots in turn, a K3s that never becomes
+//! ready, a board that stays off, and certificates that are about to end.
+
+use std::fs;
+use std::time::Duration;
+
+use k3s_server::timings::SMALL;
+use serde_json::Value;
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{self, K3S, TOKEN, journal, property};
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+use crate::system::story::CONFIG;
+
+const AGENT: &str = "k3s-agent.service";
+pub const TURN: &str = "k3s-server-turn.service";
+
+/// Stands before the stand-in. `kubectl` keeps a node's cordon in the datastore; a start renews the
+/// certificate, or hangs, if the test has left a file for that.
+const WRAPPER: &str = r#"#!/bin/sh
+ctl() {
+    tls=/var/lib/k3s-server/tls
+    etcdctl --cacert=$tls/ca.crt --cert=$tls/client.crt --key=$tls/client.key "$@"
+}
+case "$1 $4 $5" in
+"kubectl get nodes") printf 'node/a\nnode/b\n' && exit ;;
+"kubectl get node") ctl get --print-value-only "/node/$6" | grep . || echo '{}'; exit ;;
+"kubectl patch node") ctl put "/node/$6" "${8#--patch=}"; exit ;;
+"kubectl drain "*) for node; do :; done; ctl put "/drained/$node" yes; exit ;;
+server* | agent*)
+    [ ! -e /never-ready ] || exec sleep infinity
+    [ ! -e /renewed.crt ] || cp /renewed.crt /var/lib/rancher/k3s/agent/client-kubelet.crt ;;
+esac
+exec /usr/local/bin/k3s-stand-in "$@"
+"#;
+
+/// Servers, then workers, all of them well.
+pub fn cluster(servers: usize, workers: usize) -> Option<Lab> {
+    let lab = Lab::boot(servers + workers)?;
+    let stand_in = fs::read(root().join("tests/servers/system/k3s-stand-in")).unwrap();
+    let joins = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
+    for (at, host) in lab.hosts.iter().enumerate() {
+        host.write("/usr/local/bin/k3s-stand-in", &stand_in);
+        host.write("/usr/local/bin/k3s", WRAPPER);
+        host.shell("chmod 755 /usr/local/bin/k3s*");
+        let start = match at {
+            0 => "cluster-init: true\n".to_owned(),
+            _ if at < servers => joins.clone(),
+            _ => format!("{joins}agent: true\n"),
+        };
+        host.write(CONFIG, format!("{start}{TOKEN}"));
+        patience(host, TURN, 600);
+        host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
+    }
+    all_well(&lab.hosts[0], lab.hosts.len());
+    Some(lab)
+}
+
+/// From the unit's next start on.
+pub fn patience(host: &Host, unit: &str, seconds: u32) {
+    let text = format!("[Service]\nEnvironment={SMALL}=1 K3S_SERVER_TEST_TURN={seconds}\n");
+    host.write(&format!("/etc/systemd/system/{unit}.d/patience.conf"), text);
+    host.run(&["systemctl", "daemon-reload"]);
+}
+
+pub fn status(host: &Host) -> Value {
+    std::thread::sleep(Duration::from_millis(200));
+    let (_, said) = host.command(&["k3s-server", "rollout", "status", "-o", "json"]);
+    serde_json::from_str(&said).unwrap_or_default()
+}
+
+pub fn all_well(host: &Host, count: usize) {
+    until("all boards are well", || {
+        let boards = status(host)["boards"].as_array().cloned().unwrap_or_default();
+        boards.len() == count && boards.iter().all(|board| board["trouble"].is_null())
+    });
+}
+
+/// A command that follows a rollout to its end.
+pub fn follow(host: &Host, arguments: &[&str]) -> (i32, String) {
+    host.command(&[&["timeout", "240", "k3s-server"], arguments].concat())
+}
+
+pub fn succeeds(host: &Host, arguments: &[&str]) -> String {
+    let (code, said) = follow(host, arguments);
+    assert_eq!(code, 0, "{arguments:?}: {said}\n{}", status(host));
+    said
+}
+
+fn is_cordoned(asked: &Host, node: &str) -> bool {
+    asked.value(&format!("/node/{node}")).contains("\"unschedulable\":true")
+}
+
+/// When a unit has last begun to stop, and become ready. The hosts have one clock.
+fn restart_of(host: &Host, unit: &str) -> [u64; 2] {
+    let time = |name| property(host, unit, name).parse().unwrap();
+    ["ActiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic"].map(time)
+}
+
+#[test]
+fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops_that() {
+    let Some(lab) = cluster(2, 1) else { return };
+    let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
+
+    let said = succeeds(second, &["restart"]);
+
+    assert!(said.contains("restart: 3 of 3 done"), "{said}");
+    let mut servers = [restart_of(first, K3S), restart_of(second, K3S)];
+    servers.sort_unstable();
+    let times = [servers[0], servers[1], restart_of(worker, AGENT)].concat();
+    assert!(0 < times[0] && times.is_sorted(), "{times:?}");
+    assert_eq!(first.ctl(&["get", "--prefix", "/drained/"]), "");
+
+    second.write("/never-ready", "");
+    patience(second, TURN, 3);
+    let (code, said) = follow(first, &["restart", "pi-2", "pi-3"]);
+    assert_eq!(code, 1, "{said}");
+    assert!(said.contains("pi-2: k3s.service has not become ready in 3 s"), "{said}");
+    assert!(
+        said.contains("repair that board, where `journalctl -u k3s-server-turn` has"),
+        "{said}"
+    );
+    assert!(journal(second, TURN).contains("has not become ready"));
+    assert_eq!(restart_of(worker, AGENT), times[4..]);
+    let (code, said) = follow(second, &["reboot"]);
+    assert!(
+        code == 1 && said.contains("wait for its end with `k3s-server rollout status"),
+        "{said}"
+    );
+
+    second.shell("rm /never-ready");
+    patience(second, TURN, 600);
+    succeeds(first, &["rollout", "resume", "--no-wait"]);
+    succeeds(second, &["rollout", "status", "--watch"]);
+    assert!(times[5] < restart_of(worker, AGENT)[0]);
+}
+
+#[test]
+fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
+    let Some(mut lab) = cluster(3, 0) else { return };
+    let mut off = lab.hosts.remove(1);
+    let [asked, other] = &lab.hosts[..] else { unreachable!("two hosts") };
+
+    succeeds(asked, &["reboot", "pi-2", "--no-wait"]);
+    off.goes_down();
+    // The rollout outlives its leader.
+    for host in &lab.hosts {
+        patience(host, UNIT, 5);
+        host.run(&["systemctl", "restart", UNIT]);
+    }
+    until("the rollout stops", || status(other)["rollout"]["state"] == "stopped");
+
+    assert_eq!(asked.value("/drained/pi-2"), "yes");
+    until("the node is uncordoned", || status(asked)["rollout"]["cordoned"].is_null());
+    assert!(asked.value("/node/pi-2").contains("unschedulable") && !is_cordoned(asked, "pi-2"));
+    let said = succeeds(other, &["rollout", "status"]);
+    assert!(said.contains("0 of 1 done, stopped: pi-2 does not answer"), "{said}");
+    until("the journal says so", || other.journal().contains("stopped: pi-2 does not answer"));
+
+    // The next rollout waits for it by itself, and its job is no second reboot.
+    succeeds(asked, &["rollout", "cancel"]);
+    succeeds(asked, &["restart", "pi-3", "--no-wait"]);
+    let before = restart_of(other, K3S);
+    let said = succeeds(asked, &["rollout", "status"]);
+    assert!(said.contains("0 of 1 done") && said.contains("waiting, because"), "{said}");
+    succeeds(asked, &["rollout", "pause"]);
+    off.switch_on();
+    off.booted();
+    all_well(asked, 3);
+    assert_eq!(restart_of(other, K3S), before);
+}
+
+/// A certificate of the kubelet that ends in so many days, and that day.
+fn certificate(host: &Host, path: &str, days: u32) -> String {
+    host.shell(&format!(
+        "mkdir -p \"$(dirname {path})\"; openssl req -x509 -newkey ec -nodes -subj /CN=kubelet \
+         -pkeyopt ec_paramgen_curve:P-256 -keyout /dev/null -out {path} -days {days} 2>/dev/null; \
+         openssl x509 -in {path} -noout -enddate -dateopt iso_8601 | cut -c 10-19"
+    ))
+    .trim()
+    .to_owned()
+}
+
+#[test]
+fn single_server_renews_its_certificates_by_itself_and_finishes_its_own_reboot() {
+    let Some(mut lab) = cluster(1, 0) else { return };
+    let host = &mut lab.hosts[0];
+    certificate(host, "/var/lib/rancher/k3s/agent/client-kubelet.crt", 89);
+    let renewed = certificate(host, "/renewed.crt", 365);
+
+    // The daemon has the dates read when it starts, and then daily.
+    host.run(&["systemctl", "restart", UNIT]);
+
+    until("the renewal has ended", || status(host)["rollout"]["state"] == "done");
+    let after = status(host);
+    assert_eq!(after["rollout"]["name"], "certificates");
+    assert_eq!(after["boards"][0]["certificates_end"], renewed);
+
+    // A cordon of the owner stays.
+    host.put("/node/pi-1", r#"{"spec":{"unschedulable":true}}"#);
+    succeeds(host, &["reboot", "--no-wait"]);
+    host.goes_down();
+    host.switch_on();
+    host.booted();
+    k3s::ready(host, K3S);
+    assert!(succeeds(host, &["rollout", "status", "--watch"]).contains("reboot: 1 of 1 done"));
+    assert!(is_cordoned(host, "pi-1"));
+}

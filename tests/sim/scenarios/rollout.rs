@@ -1,0 +1,364 @@
+//! Rollouts among power cuts, dead boards and partitions. The servers' code is the real one; root's
+//! unit, K3s and the cordons are a model, which judges every order at the moment when it is given.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use k3s_server::boards::{self, K3sHealth, K3sState, record};
+use k3s_server::rollout::turns::{self, Wish};
+use k3s_server::rollout::{
+    Action, Facts, JobState, Local, Mailbox, Order, Outcome, Plan, Rollout, RootState, Scope,
+    Server, State, Task, View,
+};
+use k3s_server::testkit::Random;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::Scene;
+use crate::machine::Machine;
+use crate::partition::Shape;
+use crate::world::{World, trace};
+
+/// Begins the names of these scenarios. The number that follows is their seed.
+pub(super) const PREFIX: &str = "a_rollout_takes_no_second_server_down_";
+
+const TICK: Duration = Duration::from_millis(200);
+const PATIENCE: Duration = Duration::from_secs(30);
+const TROUBLE: Duration = Duration::from_secs(400);
+const OVER_WITHIN: Duration = Duration::from_secs(400);
+
+/// A fault is known after this time: a server is silent for three seconds before it is missed, and
+/// the report that says so may be as old.
+const NOTICED_WITHIN: Duration = Duration::from_secs(8);
+
+struct Board {
+    machine: Machine,
+    name: String,
+    /// When the power comes back.
+    off_until: Option<Instant>,
+    /// Since when it or its K3s is down, and when K3s is ready.
+    down: Option<(Instant, Instant)>,
+    /// What root does, and until when at least.
+    job: Option<(Order, Instant)>,
+    last: Option<JobState>,
+}
+
+struct Model {
+    world: World,
+    random: Random,
+    boards: Vec<Board>,
+    cut_since: Option<Instant>,
+    cordoned: BTreeSet<String>,
+    /// The boards that have done all of their step in this rollout.
+    finished: BTreeSet<String>,
+    jobs_fail: bool,
+}
+
+#[derive(Clone)]
+struct Shared(Arc<Mutex<Model>>);
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Model> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Root's unit on one board.
+struct Root(Shared, usize);
+
+impl Mailbox for Root {
+    fn state(&self) -> Option<RootState> {
+        let Board { name, job, last, .. } = &self.0.lock().boards[self.1];
+        let working = job.as_ref().map(|(order, _)| JobState {
+            id: order.id,
+            doing: order.task.to_string(),
+            outcome: None,
+        });
+        let facts = Facts { node: name.parse().ok(), ..Facts::default() };
+        Some(RootState { facts, job: working.or_else(|| last.clone()) })
+    }
+
+    fn order(&self, order: &Order) -> io::Result<()> {
+        self.0.lock().begin(self.1, order);
+        Ok(())
+    }
+
+    fn ask_facts(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Model {
+    fn in_seconds(&mut self, least: u64, most: u64) -> Instant {
+        Instant::now() + Duration::from_secs(least + self.random.below(most - least))
+    }
+
+    /// Why this board must not go down now.
+    fn objection(&self, at: usize) -> Option<String> {
+        let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
+        let others = self.boards.iter().enumerate().filter(|(other, _)| *other != at);
+        for (_, other) in others {
+            if other.job.as_ref().is_some_and(|(order, _)| !order.task.is_errand()) {
+                return Some(format!("{} has its turn", other.name));
+            }
+            if other.down.is_some_and(|(since, _)| is_known(since)) {
+                return Some(format!("{} is down", other.name));
+            }
+        }
+        self.cut_since.is_some_and(is_known).then(|| "a link is cut".to_owned())
+    }
+
+    fn begin(&mut self, at: usize, order: &Order) {
+        let (name, task) = (self.boards[at].name.clone(), &order.task);
+        trace!(self.world, "{name} {task}");
+        let is_repeated = self.boards[at].last.as_ref().is_some_and(|last| last.id == order.id);
+        let objection = match task {
+            _ if is_repeated || self.boards[at].job.is_some() => Some("it has done so".to_owned()),
+            Task::Act(_) | Task::Reboot => self.objection(at),
+            Task::Drain(_) | Task::Uncordon(_) => None,
+        };
+        if let Some(why) = objection {
+            self.world.violation(|| format!("{name} {task}, although {why}"));
+        }
+        if let Task::Drain(node) = task {
+            self.cordoned.insert(node.to_string());
+        }
+        let ends = self.in_seconds(1, if matches!(task, Task::Drain(_)) { 20 } else { 3 });
+        self.boards[at].job = Some((order.clone(), ends));
+        if !task.is_errand() {
+            // An action may restart the datastore too, as apt does.
+            self.switch_off(at, 1, 8);
+        }
+    }
+
+    fn switch_off(&mut self, at: usize, least: u64, most: u64) {
+        let on = self.in_seconds(least, most);
+        let ready = on + Duration::from_secs(1 + self.random.below(4));
+        let board = &mut self.boards[at];
+        board.machine.power_cut();
+        board.off_until = Some(on);
+        board.down = Some((board.down.map_or_else(Instant::now, |(since, _)| since), ready));
+        board.job.take_if(|(order, _)| order.task.is_errand());
+    }
+
+    fn tick(&mut self, at: usize) {
+        let (now, board) = (Instant::now(), &mut self.boards[at]);
+        if board.off_until.take_if(|on| *on <= now).is_some() {
+            board.machine.start();
+        }
+        board.down.take_if(|(_, ready)| *ready <= now);
+        let is_up = board.down.is_none();
+        let Some((order, _)) = board.job.take_if(|(_, ends)| is_up && *ends <= now) else { return };
+        let outcome = match &order.task {
+            _ if self.jobs_fail && self.random.percent(5) => {
+                Outcome::Failed("by chance".to_owned())
+            }
+            Task::Act(_) if self.random.percent(50) => Outcome::NeedsReboot,
+            Task::Act(_) | Task::Reboot => {
+                self.finished.insert(board.name.clone());
+                Outcome::Done
+            }
+            Task::Drain(_) => Outcome::Done,
+            Task::Uncordon(node) => {
+                self.cordoned.remove(node.as_str());
+                Outcome::Done
+            }
+        };
+        if order.task == Task::Reboot {
+            // Only its K3s was late.
+            self.finished.insert(board.name.clone());
+        }
+        board.last = Some(JobState { id: order.id, doing: String::new(), outcome: Some(outcome) });
+    }
+}
+
+/// What the daemon of a board runs beside the node, in every life of the machine.
+async fn daemon(model: Shared, at: usize) {
+    let machine = model.lock().boards[at].machine.clone();
+    loop {
+        let Some(live) = machine.live() else {
+            sleep(TICK).await;
+            continue;
+        };
+        let local = Local::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
+        let server = Server::new(live.node.clone(), live.boards.clone()).with_patience(PATIENCE);
+        let k3s = async {
+            loop {
+                let is_down = model.lock().boards[at].down.is_some();
+                let state = if is_down { K3sState::Down } else { K3sState::Ready };
+                live.boards.publish(&K3sHealth { state, ..K3sHealth::default() });
+                sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = live.gone() => {}
+            () = k3s => {}
+            () = boards::exchange(live.boards.clone(), Arc::clone(&live.transport)) => {}
+            () = server.run(local) => {}
+        }
+    }
+}
+
+impl Scene {
+    pub(super) async fn roll_out(&mut self, name: &str) -> Result<(), String> {
+        let (seed, servers) = name[PREFIX.len()..].split_once("_of_").ok_or("no such scenario")?;
+        let number = |text: &str| text.parse::<usize>().map_err(|error| error.to_string());
+        self.form(number(servers)?).await?;
+        let board = |machine: Machine| {
+            let name = machine.member().name;
+            Board { machine, name, off_until: None, down: None, job: None, last: None }
+        };
+        let model = Shared(Arc::new(Mutex::new(Model {
+            world: self.world.clone(),
+            random: Random::new(number(seed)? as u64),
+            boards: self.cluster.machines().into_iter().map(board).collect(),
+            cut_since: None,
+            cordoned: BTreeSet::new(),
+            finished: BTreeSet::new(),
+            jobs_fail: true,
+        })));
+        let mut tasks = JoinSet::new();
+        for at in 0..number(servers)? {
+            tasks.spawn(daemon(model.clone(), at));
+        }
+        let roots = model.clone();
+        tasks.spawn(async move {
+            loop {
+                let count = roots.lock().boards.len();
+                (0..count).for_each(|at| roots.lock().tick(at));
+                sleep(TICK).await;
+            }
+        });
+        self.among_trouble(&model).await?;
+        self.in_peace(&model).await?;
+        tasks.abort_all();
+        self.end().await
+    }
+
+    async fn among_trouble(&self, model: &Shared) -> Result<(), String> {
+        let (began, mut next) = (Instant::now(), Instant::now());
+        while began.elapsed() < TROUBLE && !self.world.is_violated() {
+            let wish = match model.lock().random.below(100) {
+                0 => Some(Wish::Cancel),
+                1 => Some(Wish::Pause),
+                2..20 => Some(Wish::Resume),
+                _ => None,
+            };
+            self.steer(model, wish, true).await?;
+            if next <= Instant::now() {
+                next = self.strike(&mut model.lock());
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        Ok(())
+    }
+
+    /// Ends a partition, or begins some trouble. Returns when the next one is due.
+    fn strike(&self, model: &mut Model) -> Instant {
+        let (network, count) = (&self.cluster.around.network, model.boards.len());
+        if model.cut_since.take().is_some() {
+            network.heal();
+            return model.in_seconds(10, 40);
+        }
+        let (any, kind) = (model.random.index(count), model.random.below(6));
+        let has_turn = |board: &Board| board.down.is_some() && board.job.is_some();
+        let in_turn = model.boards.iter().position(has_turn).unwrap_or(any);
+        match kind {
+            0 => (0..count).for_each(|at| model.switch_off(at, 1, 15)),
+            1 => model.switch_off(in_turn, 40, 50),
+            2 | 3 => model.switch_off(any, 1, 40),
+            _ if 1 < count => {
+                let shape = Shape::ALL[model.random.index(Shape::ALL.len())];
+                let cuts = shape.cuts(&self.cluster.ids(), &mut model.random);
+                cuts.iter().for_each(|(from, to)| network.cut(*from, *to));
+                model.cut_since = (!cuts.is_empty()).then(Instant::now);
+                return model.in_seconds(2, 40);
+            }
+            _ => {}
+        }
+        model.in_seconds(20, 70)
+    }
+
+    /// The rollout that is left and a whole new one come to their ends.
+    async fn in_peace(&self, model: &Shared) -> Result<(), String> {
+        self.cluster.around.network.heal();
+        (model.lock().cut_since, model.lock().jobs_fail) = (None, false);
+        let (began, mut first_over) = (Instant::now(), None);
+        while began.elapsed() < OVER_WITHIN && !self.world.is_violated() {
+            let found = self.steer(model, Some(Wish::Resume), first_over.is_none()).await?;
+            match found.filter(Rollout::is_over) {
+                Some(over) if first_over.is_none_or(|id| id == over.id) => {
+                    first_over = Some(over.id);
+                    self.steer(model, None, true).await?;
+                }
+                Some(over) if over.state == State::Done => return Ok(()),
+                Some(_) | None => {}
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        Err(format!("not over: {:?}", self.steer(model, None, false).await?))
+    }
+
+    /// An operator at the leader: holds the record against the model, and then begins the next
+    /// rollout or steers this one. Returns the record as it was.
+    async fn steer(
+        &self,
+        model: &Shared,
+        wish: Option<Wish>,
+        begins: bool,
+    ) -> Result<Option<Rollout>, String> {
+        let Some(live) = self.cluster.leader() else { return Ok(None) };
+        let by = (Instant::now() + Duration::from_secs(1)).into_std();
+        let is_current = tokio::select! {
+            biased;
+            () = live.gone() => false,
+            barrier = live.node.read_barrier(by) => barrier.is_ok(),
+        };
+        let Some(found) = record::get::<Rollout>(&live.node).ok().filter(|_| is_current) else {
+            return Ok(None);
+        };
+        let before = found.value.as_ref();
+        before.map_or(Ok(()), |rollout| model.lock().check(rollout))?;
+        let next = match wish {
+            _ if begins && before.is_none_or(Rollout::is_over) => {
+                let id = model.lock().random.next_u64();
+                let action = if id.is_multiple_of(2) { Action::Reboot } else { Action::RestartK3s };
+                let (view, plan) =
+                    (View::of(&live.boards.all()), Plan::one("sim", action, Scope::All));
+                turns::begin(before, &view, &plan, id).ok()
+            }
+            Some(wish) => turns::grant(before, wish).ok().filter(|next| Some(next) != before),
+            None => None,
+        };
+        if let Some(next) = next {
+            trace!(self.world, "operator: {}", next.summary());
+            tokio::select! {
+                biased;
+                () = live.gone() => {}
+                _ = record::swap(&live.node, found.revision, Some(&next)) => {}
+            }
+        }
+        Ok(found.value)
+    }
+}
+
+impl Model {
+    fn check(&mut self, rollout: &Rollout) -> Result<(), String> {
+        let named = rollout.cordoned.as_ref().map(ToString::to_string);
+        if let Some(node) = self.cordoned.iter().find(|node| named.as_ref() != Some(node)) {
+            return Err(format!("{node} is cordoned, and forgotten by {rollout:?}"));
+        }
+        if rollout.is_over() {
+            self.finished.clear();
+            return Ok(());
+        }
+        match rollout.steps[..rollout.done].iter().find(|step| !self.finished.contains(&step.board))
+        {
+            Some(step) => Err(format!("the turn has passed over {}: {rollout:?}", step.board)),
+            None => Ok(()),
+        }
+    }
+}
