@@ -8,7 +8,7 @@
 .POSIX:
 PROFILE = dist
 ARCH =
-.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-sd build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -81,6 +81,16 @@ bench-sd: setup
 	cargo build --profile $(PROFILE)
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
+		ours=target/$(PROFILE)/k3s-server
+
+# A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
+#   make bench-k3s K3S=/path/to/k3s    everything: about half an hour; a second run adds what is missing
+#   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
+bench-k3s: setup
+	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
+	cargo build --profile $(PROFILE)
+	cargo build --release --package bench-sd --example bench-sd
+	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
 		ours=target/$(PROFILE)/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.

@@ -44,6 +44,27 @@ pub struct Process {
     pub rss_mib: f64,
 }
 
+impl Process {
+    /// Of one that runs, since its start.
+    pub fn of(pid: u32) -> Result<Self, Box<dyn Error>> {
+        let dir = Path::new("/proc").join(pid.to_string());
+        let stat = fs::read_to_string(dir.join("stat"))?;
+        let fields: Vec<&str> =
+            stat.rsplit_once(')').ok_or("no name in stat")?.1.split_whitespace().collect();
+        let ticks = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
+        let status = fs::read_to_string(dir.join("status"))?;
+        let rss = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .and_then(|rest| rest.split_whitespace().next())
+            .ok_or("the server ended")?;
+        Ok(Self {
+            cpu_s: ticks as f64 / sys::ticks_per_second(),
+            rss_mib: rss.parse::<f64>()? / 1024.0,
+        })
+    }
+}
+
 /// One look at everything that is counted.
 #[derive(Clone, Debug)]
 pub struct Look {
@@ -342,21 +363,8 @@ impl Cluster {
         let Some(process) = &self.processes[index] else {
             return Ok(Process { cpu_s: spent, rss_mib: 0.0 });
         };
-        let dir = Path::new("/proc").join(process.id().to_string());
-        let stat = fs::read_to_string(dir.join("stat"))?;
-        let fields: Vec<&str> =
-            stat.rsplit_once(')').ok_or("no name in stat")?.1.split_whitespace().collect();
-        let ticks = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
-        let status = fs::read_to_string(dir.join("status"))?;
-        let rss = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .and_then(|rest| rest.split_whitespace().next())
-            .ok_or("the server ended")?;
-        Ok(Process {
-            cpu_s: spent + ticks as f64 / sys::ticks_per_second(),
-            rss_mib: rss.parse::<f64>()? / 1024.0,
-        })
+        let now = Process::of(process.id())?;
+        Ok(Process { cpu_s: spent + now.cpu_s, ..now })
     }
 }
 

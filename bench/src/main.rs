@@ -5,8 +5,10 @@ mod bench;
 mod card;
 mod cluster;
 mod cold_stall;
+mod k3s;
 mod limit;
 mod load;
+mod machine;
 mod measures;
 mod plan;
 mod plot;
@@ -26,12 +28,18 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bench::{Case, Settings};
+use machine::now;
 use subject::Subject;
 
 const USAGE: &str = "\
 bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [ours=PROGRAM] [other=PROGRAM,PROGRAM]
+bench-sd k3s k3s=PROGRAM [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N] [idle=SECONDS] [results=DIRECTORY]
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
+
+const OPTIONS: &[&str] = &[
+    "only", "quick", "rounds", "seconds", "idle", "dir", "results", "etcd", "kine", "ours", "other",
+];
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -42,6 +50,7 @@ fn main() -> ExitCode {
             Ok(())
         }
         Some((first, rest)) if first == "table" => table_again(rest),
+        Some((first, rest)) if first == "k3s" => with_k3s(rest),
         _ => measure(&arguments),
     };
     match ended {
@@ -62,14 +71,10 @@ fn list() {
 }
 
 /// `key=value` words; those without a value are as if not there.
-fn options(arguments: &[String]) -> Result<BTreeMap<String, String>, String> {
+fn options(arguments: &[String], known: &[&str]) -> Result<BTreeMap<String, String>, String> {
     let mut options = BTreeMap::new();
     for argument in arguments {
         let (key, value) = argument.split_once('=').ok_or(USAGE)?;
-        let known = [
-            "only", "quick", "rounds", "seconds", "idle", "dir", "results", "etcd", "kine", "ours",
-            "other",
-        ];
         if !known.contains(&key) {
             return Err(format!("{key}: no such option\n{USAGE}"));
         }
@@ -81,7 +86,7 @@ fn options(arguments: &[String]) -> Result<BTreeMap<String, String>, String> {
 }
 
 fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
-    let options = options(arguments)?;
+    let options = options(arguments, OPTIONS)?;
     let number = |key: &str, quick: f64, thorough: f64| match options.get(key) {
         Some(text) => text.parse().map_err(|_| format!("{key}={text}: expected a number")),
         None => Ok(if options.contains_key("quick") { quick } else { thorough }),
@@ -148,6 +153,11 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+fn with_k3s(arguments: &[String]) -> Result<(), Box<dyn Error>> {
+    let options = options(arguments, k3s::OPTIONS)?;
+    k3s::run(&options, &results_directory(&options))
+}
+
 fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
     let usual = || Path::new(env!("CARGO_MANIFEST_DIR")).join("results");
     options.get("results").map_or_else(usual, PathBuf::from)
@@ -155,16 +165,10 @@ fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
 
 /// Writes what is made from the results again, under the heading that is there.
 fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
-    let results = results_directory(&options(arguments)?);
+    let results = results_directory(&options(arguments, OPTIONS)?);
     let text = fs::read_to_string(results.join("table.md"))?;
     let (heading, _) = text.split_once("\n## ").ok_or("table.md has no heading to keep")?;
     report::present(&results, heading, &earlier(&results))
-}
-
-/// The time in UTC, as `date` formats it; empty where it is not known.
-fn now(format: &str) -> String {
-    let said = rig::run("date", &["-u", &format!("+{format}")]).unwrap_or_default();
-    said.trim().to_owned()
 }
 
 /// Cases that earlier runs left in the same directory, so that a few can be measured again.
@@ -175,16 +179,6 @@ fn earlier(results: &Path) -> BTreeMap<String, Case> {
 
 /// Machine and versions.
 fn heading(subjects: &[&Subject], settings: &Settings, arguments: &[String]) -> String {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let cpu = read("/proc/cpuinfo");
-    let field = |name: &str| {
-        let line = cpu.lines().find(|line| line.starts_with(name));
-        line.and_then(|line| line.split_once(':')).map_or("", |(_, value)| value.trim()).to_owned()
-    };
-    let model = if field("Model").is_empty() { field("model name") } else { field("Model") };
-    let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let kernel = read("/proc/sys/kernel/osrelease");
-    let load = read("/proc/loadavg");
     let card = settings.directory.as_ref().map_or_else(
         || "emulated cards, each server on its own".to_owned(),
         |directory| format!("a real card: {}", directory.display()),
@@ -196,11 +190,10 @@ fn heading(subjects: &[&Subject], settings: &Settings, arguments: &[String]) -> 
          Last run {} with `bench-sd {}`; {card}.\n\
          Cases that this run did not repeat keep the figures of earlier runs. Each row has its own date, number of rounds, and \
          length of a round; with several rounds a figure is their median.\n\
-         Machine of the last run: {model}, {cores} cores, Linux {}; load at the start {}. {}.\n",
+         Machine of the last run: {}. {}.\n",
         now("%Y-%m-%d %H:%M UTC"),
         arguments.join(" "),
-        kernel.trim(),
-        load.split_whitespace().next().unwrap_or_default(),
+        machine::description(),
         versions.join("; "),
     )
 }

@@ -49,7 +49,8 @@ pub fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn profile_named(name: &str) -> Result<Profile, Box<dyn Error>> {
+/// One that is built in, or a file.
+pub fn profile_named(name: &str) -> Result<Profile, Box<dyn Error>> {
     let built_in = PROFILES.iter().find(|(known, _)| *known == name);
     let text = match built_in {
         Some((_, text)) => (*text).to_owned(),

@@ -1,0 +1,176 @@
+//! `bench-sd k3s`: what a user of Kubernetes feels, with K3s on its embedded etcd and on k3s-server.
+//!
+//! One cluster runs at a time, in a network namespace without a way out. Every round is written
+//! down at once, and a later run with the same programs measures only what is missing.
+
+mod api;
+mod results;
+mod scenario;
+mod servers;
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::machine;
+use crate::subject::Subject;
+use results::{Results, SUBJECTS};
+use scenario::{Cards, Lengths, Scenario};
+use servers::{INTERRUPTED, Programs, Servers};
+
+/// The options.
+pub const OPTIONS: &[&str] =
+    &["k3s", "ours", "cards", "only", "rounds", "seconds", "idle", "results"];
+
+/// Set once this process has a network of its own.
+const INSIDE: &str = "BENCH_K3S_INSIDE";
+
+/// In the order in which they run on one cluster.
+const SCENARIOS: [Scenario; 7] = [
+    Scenario::Idle,
+    Scenario::Series,
+    Scenario::Steady,
+    Scenario::Pause(Cards::Leader, 12),
+    Scenario::Pause(Cards::Two, 12),
+    Scenario::Pause(Cards::Two, 25),
+    Scenario::Pause(Cards::Single, 25),
+];
+
+/// The cases of one card, with their names. Unless they are asked for, pauses are made on the first
+/// card only: they hide its own speed.
+fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
+    let is_wanted = |(name, scenario): &(String, Scenario)| match only {
+        [] => is_first || !matches!(scenario, Scenario::Pause(..)),
+        words => words.iter().any(|word| name.contains(word)),
+    };
+    let named = SCENARIOS.map(|scenario| (format!("{card}/{}", scenario.name()), scenario));
+    named.into_iter().filter(is_wanted).collect()
+}
+
+/// Measures what is missing in `directory`.
+pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), Box<dyn Error>> {
+    let program =
+        |path: &String| fs::canonicalize(path).map_err(|error| format!("{path}: {error}"));
+    let k3s = options.get("k3s").ok_or("which K3s? make bench-k3s K3S=/path/to/k3s")?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let ours = Subject::ours(&root, options.get("ours").map(program).transpose()?)?;
+    let programs = Programs { k3s: program(k3s)?, ours };
+    let number = |key: &str, usual: u64| match options.get(key).map(|text| (text, text.parse())) {
+        None => Ok(usual),
+        Some((_, Ok(number @ 1..))) => Ok(number),
+        Some((text, _)) => Err(format!("{key}={text}: expected a whole number above 0")),
+    };
+    let rounds = number("rounds", 3)? as usize;
+    let [idle, steady] = [number("idle", 20)?, number("seconds", 10)?].map(Duration::from_secs);
+    let words = |key: &str| options.get(key).map(|text| text.split(',').collect::<Vec<_>>());
+    let only = words("only").unwrap_or_default();
+    let cards = words("cards").unwrap_or(vec!["typical-a1", "worn"]);
+    let plan: Vec<_> =
+        cards.iter().map(|card| (*card, cases(card, *card == cards[0], &only))).collect();
+    if plan.iter().all(|(_, cases)| cases.is_empty()) {
+        let names = SCENARIOS.map(Scenario::name).join(", ");
+        return Err(format!("no case has such a name; there are CARD/ and {names}").into());
+    }
+    cards.iter().try_for_each(|card| crate::card::profile_named(card).map(drop))?;
+    enter_own_network()?;
+
+    let lengths = Lengths { idle, steady };
+    let stamps = [stamp(&programs.k3s)?, stamp(&programs.ours.program)?];
+    let mut results = Results::resume(directory, format!("{stamps:?} {lengths:?}"));
+    let heading = heading(&programs, lengths);
+    for (card, cases) in &plan {
+        for (count, subject) in
+            [3, 1].into_iter().flat_map(|count| SUBJECTS.map(|one| (count, one)))
+        {
+            let mut running = None;
+            for (case, scenario) in cases.iter().filter(|case| case.1.servers() == count) {
+                while results.rounds(case, subject).len() < rounds {
+                    let servers = match &mut running {
+                        Some(servers) => servers,
+                        None => running.insert(Servers::start(
+                            &programs,
+                            subject == SUBJECTS[1],
+                            card,
+                            count,
+                        )?),
+                    };
+                    let round = scenario.run(servers, lengths)?;
+                    println!("{case}, {subject}: {:.1?}", round.measures);
+                    results.add(case, subject, round);
+                    results.write(directory, &heading)?;
+                }
+            }
+        }
+    }
+    println!("{heading}\n{}\nwritten to {}", results.table(), directory.display());
+    Ok(())
+}
+
+/// Starts this program again with a network and mounts of its own: a container that starts meanwhile
+/// would keep a card mounted. There it makes the switch, and lets Ctrl-C end what runs in good order.
+fn enter_own_network() -> Result<(), Box<dyn Error>> {
+    if std::env::var_os(INSIDE).is_none() {
+        let mut again = Command::new("unshare");
+        again
+            .args(["--net", "--mount"])
+            .arg(std::env::current_exe()?)
+            .args(std::env::args_os().skip(1));
+        return Err(format!("unshare: {}", again.env(INSIDE, "1").exec()).into());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut ended = runtime.block_on(async { signal(SignalKind::terminate()) })?;
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = ended.recv() => {}
+                _ = tokio::signal::ctrl_c() => {}
+            }
+        });
+        INTERRUPTED.store(true, Ordering::Relaxed);
+    });
+    servers::make_switch()
+}
+
+/// Tells one build from another: size and time of its file.
+fn stamp(program: &Path) -> Result<(u64, u64), Box<dyn Error>> {
+    let found = fs::metadata(program)?;
+    Ok((found.len(), found.modified()?.duration_since(UNIX_EPOCH)?.as_secs()))
+}
+
+fn heading(programs: &Programs, lengths: Lengths) -> String {
+    let k3s = programs.ours.another(programs.k3s.clone()).version();
+    let build = programs.ours.program.parent().and_then(Path::file_name).unwrap_or_default();
+    format!(
+        "# Measured by `make bench-k3s`\n\n\
+         Last run {}; {}. {k3s}; {}, build `{}`.\n\
+         A round of `idle` lasts {:?}, one of `steady` {:?}. A figure is the median of its rounds, with their range.\n",
+        machine::now("%Y-%m-%d %H:%M UTC"),
+        machine::description(),
+        programs.ours.version(),
+        build.display(),
+        lengths.idle,
+        lengths.steady,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_cards_get_pauses_only_when_they_are_asked_for() {
+        let names = |is_first, only: &[&str]| -> Vec<String> {
+            cases("worn", is_first, only).into_iter().map(|case| case.0).collect()
+        };
+        assert_eq!(names(true, &[]).len(), SCENARIOS.len());
+        assert_eq!(names(false, &[]), ["worn/idle", "worn/series", "worn/steady"]);
+        assert_eq!(names(false, &["25s"]), ["worn/pause-two-25s", "worn/pause-single-25s"]);
+    }
+}

@@ -1,0 +1,152 @@
+//! The rounds that were measured so far, and the table and the plot that are made of them.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::scenario::Round;
+use crate::measures::median;
+use crate::plot::{Plot, Scale};
+
+/// The two columns.
+pub const SUBJECTS: [&str; 2] = ["etcd", "k3s-server"];
+
+/// The case whose first round is plotted.
+const PLOTTED: &str = "typical-a1/pause-leader-12s";
+
+/// The rows of a scenario, by the beginning of its name: heading, measure, digits after the point.
+const ROWS: &[(&str, &str, &str, usize)] = &[
+    ("idle", "KB a second to a card", "card_kb_s", 1),
+    ("idle", "memory of a server, MiB", "rss_mib", 0),
+    ("idle", "processor time of a server, % of a core", "cpu_percent", 1),
+    ("series", "seconds for 200 objects", "seconds", 1),
+    ("steady", "p50, ms", "p50_ms", 0),
+    ("steady", "p99, ms", "p99_ms", 0),
+    ("steady", "KB a second to a card", "card_kb_s", 0),
+    ("steady", "memory of a server, MiB", "rss_mib", 0),
+    ("steady", "processor time of a server, % of a core", "cpu_percent", 1),
+    ("pause", "writes", "writes", 0),
+    ("pause", "slowest write that succeeded, ms", "max_ms", 0),
+    ("", "failed writes", "failed", 0),
+    ("", "exits of K3s", "exits", 0),
+];
+
+/// See the module documentation.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Results {
+    /// Names the programs and the lengths: rounds of others are not mixed with these.
+    set_up: String,
+    /// By case, then by subject.
+    cases: BTreeMap<String, BTreeMap<String, Vec<Round>>>,
+}
+
+impl Results {
+    /// What earlier runs with the same set-up have left in this directory.
+    pub fn resume(directory: &Path, set_up: String) -> Self {
+        let text = fs::read_to_string(directory.join("k3s.json")).unwrap_or_default();
+        let earlier =
+            serde_json::from_str(&text).ok().filter(|found: &Self| found.set_up == set_up);
+        earlier.unwrap_or(Self { set_up, cases: BTreeMap::new() })
+    }
+
+    pub fn rounds(&self, case: &str, subject: &str) -> &[Round] {
+        self.cases.get(case).and_then(|case| case.get(subject)).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn add(&mut self, case: &str, subject: &str, mut round: Round) {
+        let rounds = self.cases.entry(case.into()).or_default().entry(subject.into()).or_default();
+        if case != PLOTTED || !rounds.is_empty() {
+            round.writes.clear();
+        }
+        rounds.push(round);
+    }
+
+    /// The median of the rounds, with their range.
+    fn cell(&self, case: &str, subject: &str, measure: &str, digits: usize) -> String {
+        let rounds = self.rounds(case, subject).iter();
+        let values: Vec<f64> =
+            rounds.filter_map(|one| one.measures.get(measure)).copied().collect();
+        let ends = [f64::min, f64::max].map(|pick| values.iter().copied().reduce(pick));
+        let [Some(low), Some(high)] = ends.map(|end| end.map(|end| format!("{end:.digits$}")))
+        else {
+            return String::new();
+        };
+        if low == high { low } else { format!("{:.digits$} ({low} to {high})", median(values)) }
+    }
+
+    pub fn table(&self) -> String {
+        let mut table = "| case | | rounds | embedded etcd | k3s-server |\n".to_owned();
+        table.push_str("|---|---|---|---:|---:|\n");
+        for case in self.cases.keys() {
+            let (_, scenario) = case.rsplit_once('/').unwrap_or_default();
+            let [theirs, ours] = SUBJECTS.map(|subject| self.rounds(case, subject).len());
+            for (of, heading, measure, digits) in ROWS {
+                let cells = SUBJECTS.map(|subject| self.cell(case, subject, measure, *digits));
+                let is_news =
+                    !of.is_empty() || scenario.starts_with("pause") || cells != ["0", "0"];
+                if scenario.starts_with(of) && is_news {
+                    let cells = cells.join(" | ");
+                    let _ = writeln!(table, "| {case} | {heading} | {theirs}, {ours} | {cells} |");
+                }
+            }
+        }
+        table
+    }
+
+    fn plot(&self) -> Option<String> {
+        let title = "30 writes a second through Kubernetes; the card of the datastore's leader pauses from 2 to 14 s";
+        let mut plot = Plot::new(title, "when the write began, s", "ms", Scale::Logarithmic);
+        let mut failed = Vec::new();
+        for subject in SUBJECTS {
+            let mut good = Vec::new();
+            for (began, took, succeeded) in &self.rounds(PLOTTED, subject).first()?.writes {
+                let points = if *succeeded { &mut good } else { &mut failed };
+                points.push((f64::from(*began) / 1e3, f64::from(*took).max(1.0)));
+            }
+            plot.dots(subject, &good);
+        }
+        let is_theirs = self.rounds(PLOTTED, SUBJECTS[1])[0].writes.iter().all(|write| write.2);
+        plot.dots(if is_theirs { "failed on etcd" } else { "failed" }, &failed);
+        Some(plot.svg())
+    }
+
+    pub fn write(&self, directory: &Path, heading: &str) -> Result<(), Box<dyn Error>> {
+        fs::create_dir_all(directory)?;
+        fs::write(directory.join("k3s.json"), serde_json::to_string(self)? + "\n")?;
+        fs::write(directory.join("k3s.md"), format!("{heading}\n{}", self.table()))?;
+        self.plot().map_or(Ok(()), |plot| fs::write(directory.join("k3s.svg"), plot))?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_are_kept_for_the_same_set_up_only_and_shown_with_their_range() {
+        let directory = std::env::temp_dir().join(format!("bench-k3s-{}", std::process::id()));
+        let mut results = Results::resume(&directory, "one".to_owned());
+        for (subject, seconds) in [("etcd", 9.0), ("etcd", 3.0), ("etcd", 4.0), ("k3s-server", 2.0)]
+        {
+            let measures = [("seconds", seconds), ("failed", 0.0), ("exits", 0.0)];
+            let measures = measures.map(|(name, value)| (name.to_owned(), value)).into();
+            results.add("worn/series", subject, Round { measures, writes: Vec::new() });
+        }
+        results.write(&directory, "").unwrap();
+
+        let [same, other] = ["one", "two"].map(|set_up| Results::resume(&directory, set_up.into()));
+        fs::remove_dir_all(directory).unwrap();
+
+        let rows: Vec<_> = same.table().lines().skip(2).map(str::to_owned).collect();
+        assert_eq!(
+            rows,
+            ["| worn/series | seconds for 200 objects | 3, 1 | 4.0 (3.0 to 9.0) | 2.0 |"]
+        );
+        assert!(other.rounds("worn/series", "etcd").is_empty());
+    }
+}

@@ -1,0 +1,172 @@
+//! What is done to a cluster, and what is measured meanwhile.
+
+use std::error::Error;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::api::Write;
+use super::servers::{Servers, address, sleep_until};
+use crate::measures::Measures;
+
+/// Writes a second, through all servers in turn.
+const RATE: u32 = 30;
+
+/// Objects of a series.
+const OBJECTS: usize = 200;
+
+/// For how long writes go on before a pause, and after it.
+const BEFORE: Duration = Duration::from_secs(2);
+const AFTER: Duration = Duration::from_secs(6);
+
+/// Whose cards pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cards {
+    /// That of the datastore's leader.
+    Leader,
+    /// Those of both followers.
+    Two,
+    /// That of the only server.
+    Single,
+}
+
+/// One row, or a few.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    Idle,
+    Series,
+    Steady,
+    /// For so many seconds.
+    Pause(Cards, u64),
+}
+
+/// For how long the scenarios without an end of their own last.
+#[derive(Clone, Copy, Debug)]
+pub struct Lengths {
+    pub idle: Duration,
+    pub steady: Duration,
+}
+
+/// What one round has found.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Round {
+    pub measures: Measures,
+    /// Of each write: when it began and how long it took, in milliseconds, and whether it succeeded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writes: Vec<(u32, u32, bool)>,
+}
+
+impl Scenario {
+    pub fn name(self) -> String {
+        match self {
+            Self::Idle => "idle".to_owned(),
+            Self::Series => "series".to_owned(),
+            Self::Steady => "steady".to_owned(),
+            Self::Pause(cards, seconds) => format!("pause-{cards:?}-{seconds}s").to_lowercase(),
+        }
+    }
+
+    pub const fn servers(self) -> usize {
+        if matches!(self, Self::Pause(Cards::Single, _)) { 1 } else { 3 }
+    }
+
+    /// Leaves the servers ready for the next one.
+    pub fn run(self, servers: &mut Servers, lengths: Lengths) -> Result<Round, Box<dyn Error>> {
+        let (before, exits, began) = (servers.usage()?, servers.exits, Instant::now());
+        let writes = match self {
+            Self::Idle => sleep_until(began + lengths.idle).map(|()| Vec::new())?,
+            Self::Series => series(servers)?,
+            Self::Steady => steady(servers, lengths.steady, &[], Duration::ZERO)?,
+            Self::Pause(cards, seconds) => {
+                let (leader, pause) = (servers.leader()?, Duration::from_secs(seconds));
+                let all = 0..servers.cards.len();
+                let paused: Vec<_> =
+                    all.filter(|at| (*at == leader) != (cards == Cards::Two)).collect();
+                steady(servers, BEFORE + pause + AFTER, &paused, pause)?
+            }
+        };
+        let (seconds, after) = (began.elapsed().as_secs_f64(), servers.usage()?);
+        servers.until_ready()?;
+        let mut measures = of_writes(&writes);
+        let others = [
+            ("seconds", seconds),
+            ("exits", f64::from(servers.exits - exits)),
+            ("card_kb_s", (after.card_bytes - before.card_bytes) / 1e3 / seconds),
+            ("cpu_percent", (after.cpu_s - before.cpu_s) * 100.0 / seconds),
+            ("rss_mib", after.rss_mib),
+        ];
+        measures.extend(others.map(|(name, value)| (name.to_owned(), value)));
+        if exits < servers.exits {
+            // The counters of a K3s have ended with it.
+            measures.retain(|name, _| name != "cpu_percent" && name != "rss_mib");
+        }
+        let point = |(number, write): (u32, &Write)| {
+            (number * 1000 / RATE, write.took.as_millis() as u32, write.succeeded)
+        };
+        Ok(Round { measures, writes: (0..).zip(&writes).map(point).collect() })
+    }
+}
+
+fn series(servers: &Servers) -> Result<Vec<Write>, Box<dyn Error>> {
+    let api = servers.api()?;
+    let one = |_| sleep_until(Instant::now()).map(|()| api.create(&address(2)));
+    (0..OBJECTS).map(one).collect()
+}
+
+/// Each write begins at its time, however long those before it take.
+fn steady(
+    servers: &mut Servers,
+    length: Duration,
+    paused: &[usize],
+    pause: Duration,
+) -> Result<Vec<Write>, Box<dyn Error>> {
+    let (api, began) = (&servers.api()?, Instant::now());
+    thread::scope(|scope| {
+        let mut writes = Vec::new();
+        for number in 0..length.as_secs() as u32 * RATE {
+            sleep_until(began + Duration::from_secs(1) * number / RATE)?;
+            if number == BEFORE.as_secs() as u32 * RATE {
+                paused.iter().try_for_each(|at| servers.cards[*at].stall(pause))?;
+            }
+            servers.supervise()?;
+            let address = address(number as usize % servers.cards.len() + 1);
+            writes.push(scope.spawn(move || api.create(&address)));
+        }
+        writes.into_iter().map(|write| write.join().map_err(|_| "a client failed".into())).collect()
+    })
+}
+
+/// Times are of the writes that succeeded.
+fn of_writes(writes: &[Write]) -> Measures {
+    let good = writes.iter().filter(|write| write.succeeded);
+    let mut times: Vec<f64> = good.map(|write| write.took.as_secs_f64() * 1e3).collect();
+    times.sort_by(f64::total_cmp);
+    let mut measures = Measures::from([
+        ("writes".to_owned(), writes.len() as f64),
+        ("failed".to_owned(), (writes.len() - times.len()) as f64),
+    ]);
+    for (name, percent) in [("p50_ms", 50), ("p99_ms", 99), ("max_ms", 100)] {
+        let rank = (times.len() * percent).div_ceil(100);
+        measures.extend(times.get(rank.saturating_sub(1)).map(|time| (name.to_owned(), *time)));
+    }
+    measures
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_that_fails_at_once_makes_no_time_look_better() {
+        let write = |ms, succeeded| Write { took: Duration::from_secs(ms) / 1000, succeeded };
+        let mut writes: Vec<_> = (1..=200).map(|ms| write(ms * 1000, true)).collect();
+        writes.extend([write(0, false); 50]);
+
+        let found = of_writes(&writes);
+
+        let figures = ["writes", "failed", "p50_ms", "p99_ms", "max_ms"].map(|name| found[name]);
+        assert_eq!(figures, [250.0, 50.0, 100e3, 198e3, 200e3]);
+        assert!(!of_writes(&[write(0, false)]).contains_key("p50_ms"));
+    }
+}
