@@ -13,6 +13,7 @@ pub mod boards;
 pub mod healing;
 pub mod k3s;
 
+pub mod failover;
 pub mod import;
 pub mod nodes;
 

@@ -15,7 +15,9 @@ use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::k3s::handover::{Handover, Outcome};
 use k3s_server_appliance::k3s::rotate::{self, RotateError};
 use k3s_server_appliance::k3s::store::Tokens as _;
-use k3s_server_appliance::k3s::{Places, adopt, carry, differences, finalizers, kubeconfig, units};
+use k3s_server_appliance::k3s::{
+    Places, adopt, carry, differences, finalizers, kubeconfig, settings, terms, units,
+};
 use k3s_server_appliance::nodes::password;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
@@ -248,6 +250,9 @@ fn prepare(
             writeln!(out, "{}", differences::overruled(difference))?;
         }
     }
+    if directory.is_dir() {
+        leave_terms(config, places, &outcome, &directory).map_err(failed)?;
+    }
     if outcome != Outcome::Worker {
         remove_finalizers(&connection, out)?;
     }
@@ -267,6 +272,20 @@ fn prepare(
     }
     // K3s starts all the same, and the unit tries again.
     units::start(unit, &directory).and(fitted).map_err(|error| Failure::failed(error.to_string()))
+}
+
+/// Tells the daemon what it may do when a board is lost.
+fn leave_terms(
+    config: &Config,
+    places: &Places,
+    outcome: &Outcome,
+    directory: &Path,
+) -> io::Result<()> {
+    let (effective, host) = (Effective::read(places), nix::unistd::gethostname()?);
+    let terms = matches!(outcome, Outcome::Server | Outcome::OwnToken(_)).then(|| {
+        settings::owners(config, &settings::elsewhere(&effective)).terms(&host.to_string_lossy())
+    });
+    terms::leave(directory, terms.as_ref(), effective.times_own_lease())
 }
 
 /// A failure does not keep K3s from starting: the next hand-over tries again.

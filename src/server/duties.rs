@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use k3s_server_appliance::boards::{self, Boards, K3sWatch};
+use k3s_server_appliance::failover::Failover;
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::nodes;
 use k3s_server_appliance::rollout::{self, Local, WorkerDesk};
@@ -42,6 +43,7 @@ impl Duties<'_> {
             tokio::spawn(K3sWatch::new(config, program::is_installed).run(boards.clone())),
             tokio::spawn(nodes::members::follow(self.node.clone())),
             self.take_turns(&rollouts),
+            tokio::spawn(Failover::new(self.node.clone(), boards.clone()).run()),
         ]
     }
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 pub use super::service::Unread;
 use super::service::{self, Service};
-use super::{FILE, Places};
+use super::{FILE, Places, terms};
 use k3s_server_settings::config::{
     self, Config, Given, Item, Kind, Layer, Origin, Settings, Severity, Variables, keys,
 };
@@ -97,6 +97,11 @@ impl Effective {
             }
             Origin::CommandLine | Origin::Default => self.unit.clone(),
         }
+    }
+
+    /// Whether the owner has set a variable for the lease of K3s' own controllers.
+    pub fn times_own_lease(&self) -> bool {
+        self.variables.iter().any(|(name, _)| terms::is_variable(name))
     }
 
     /// K3s' data directory, if it is told one. systemd starts it in `/`, as root.

@@ -21,7 +21,7 @@ use super::config_owner::{self, ConfigOwner};
 use super::differences;
 use super::effective::{Effective, is_written_here};
 use super::rotate;
-use super::settings::{self, Datastore, Elsewhere, Setting};
+use super::settings::{self, Datastore, Setting};
 use super::store::{StoreError, Tokens};
 use super::take::{self, TakeError, Taken};
 use super::{FILE, LAST_FILE_END, Places, server_file};
@@ -344,9 +344,7 @@ impl Handover<'_> {
             token_file,
         };
         let effective = Effective::read(self.places);
-        let theirs =
-            effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name)));
-        let elsewhere: Elsewhere = theirs.collect();
+        let elsewhere = settings::elsewhere(&effective);
         let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
         settings::beside_arguments(&mut settings, &effective);
         settings

@@ -45,6 +45,7 @@ pub mod settings;
 pub mod store;
 mod supervisor;
 pub mod take;
+pub mod terms;
 mod unit_syntax;
 pub mod units;
 pub mod worker;

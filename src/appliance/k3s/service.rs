@@ -6,8 +6,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::Places;
 use super::unit_syntax as syntax;
+use super::{Places, terms};
 use k3s_server_settings::config::Variables;
 
 const UNIT: &str = "k3s.service";
@@ -82,7 +82,8 @@ impl Service {
                 }
             }
         }
-        // They win over `Environment=`, wherever that stands.
+        // They win over `Environment=`, wherever that stands. One is the hand-over's own.
+        environment_files.retain(|path| !path.ends_with(terms::VARIABLES_FILE));
         for path in environment_files {
             for (name, value) in syntax::environment_file(&service.text(&path)) {
                 service.variables.insert(name, (value, path.clone()));

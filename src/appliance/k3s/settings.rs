@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::effective::{Effective, texts};
+use super::terms::Owners;
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{Config, Key, Kind, PEER_PORT, Repeat, Role, default_dns};
@@ -24,20 +25,6 @@ use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, Val
 
 /// Port of K3s' API server and supervisor.
 const K3S_PORT: u16 = 6443;
-
-/// How many seconds a pod stays bound to a node that does not answer. Kubernetes' default is 300.
-const TOLERATION: &str = "12";
-
-/// After how long a silent node counts as lost. A kubelet reports every 10 s, and two reports may
-/// get lost; Kubernetes' default is 50s.
-const GRACE: &str = "25s";
-
-/// Arguments of components that make pods leave a dead board within a minute.
-const MOVING: [(&str, &str, &str); 3] = [
-    ("kube-apiserver-arg", "default-not-ready-toleration-seconds", TOLERATION),
-    ("kube-apiserver-arg", "default-unreachable-toleration-seconds", TOLERATION),
-    ("kube-controller-manager-arg", "node-monitor-grace-period", GRACE),
-];
 
 /// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here
 /// replaces theirs.
@@ -91,14 +78,15 @@ pub fn server(
         settings.push(Setting::new(key.name, values.to_vec()));
     }
     settings.extend(flags(config, cluster, elsewhere));
-    for key in ["kube-apiserver-arg", "kube-controller-manager-arg", "tls-san"] {
+    let added = owners(config, elsewhere).added();
+    for key in added.iter().map(|(key, _)| *key).chain(["tls-san"]) {
         let is_set = settings.iter().any(|setting| setting.key == key);
         if let Some(theirs) = elsewhere.get(key).filter(|_| !is_set) {
             settings.push(Setting::new(key, theirs.clone()));
         }
     }
-    for (key, name, value) in MOVING {
-        add_argument(&mut settings, key, name, value);
+    for (key, argument) in added {
+        add_value(&mut settings, key, argument);
     }
     // The name by which the board is found where no DNS server knows it.
     if !config.node_name.contains('.') {
@@ -116,6 +104,17 @@ pub fn server(
         }
     }
     settings
+}
+
+/// What K3s' own unit and files tell it.
+pub fn elsewhere(effective: &Effective) -> Elsewhere {
+    effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name))).collect()
+}
+
+/// The arguments that the owner gives to Kubernetes' components, wherever they are written.
+pub fn owners(config: &Config, elsewhere: &Elsewhere) -> Owners {
+    let here = config.passthrough.iter().map(|(key, values)| (key.name, values));
+    Owners::of(here.chain(elsewhere.iter().map(|(key, values)| (key.as_str(), &values[..]))))
 }
 
 /// Whether K3s can use the values of its files and of its command line together. It adds up every
@@ -196,17 +195,6 @@ fn setting_of(flag: Flag, value: &Value) -> Setting {
         Value::Switch(_) | Value::Text(_) => vec![text],
     };
     Setting::new(flag.name(), values)
-}
-
-/// Adds an argument of a component, unless the owner has given it.
-fn add_argument(settings: &mut Vec<Setting>, key: &str, name: &str, value: &str) {
-    let is_given = |argument: &String| {
-        argument.trim_start_matches('-').split('=').next().is_some_and(|given| given == name)
-    };
-    let given = settings.iter().filter(|setting| setting.key == key);
-    if !given.flat_map(|setting| &setting.values).any(is_given) {
-        add_value(settings, key, format!("{name}={value}"));
-    }
 }
 
 fn add_value(settings: &mut Vec<Setting>, key: &str, value: String) {

@@ -67,7 +67,7 @@ fn lists_in_k3s_own_files_are_not_lost() {
 
     assert!(written.contains("tls-san: [\"k3s.home\", \"pi-1.local\"]\n"), "{written}");
     let arguments = "kube-apiserver-arg: [\"default-not-ready-toleration-seconds=300\", \
-                     \"default-unreachable-toleration-seconds=12\"]\n";
+                     \"default-unreachable-toleration-seconds=10\"]\n";
     assert!(written.contains(arguments), "{written}");
     assert!(!written.contains("kubelet-arg"), "nothing is added to it: {written}");
 }
@@ -80,8 +80,10 @@ fn two_lines_of_the_owner_make_a_server_on_this_datastore() {
         &expect![[r#"
             cluster-cidr: ["10.42.0.0/16"]
             service-cidr: ["10.43.0.0/16"]
-            kube-apiserver-arg: ["default-not-ready-toleration-seconds=12", "default-unreachable-toleration-seconds=12"]
-            kube-controller-manager-arg: ["node-monitor-grace-period=25s"]
+            kube-apiserver-arg: ["default-not-ready-toleration-seconds=10", "default-unreachable-toleration-seconds=10"]
+            kube-controller-manager-arg: ["node-monitor-grace-period=50s", "node-monitor-period=2s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
+            kube-scheduler-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
+            kube-cloud-controller-manager-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             tls-san: ["pi-1.local"]
             token-file: "/k/server/token"
             datastore-endpoint: "https://127.0.0.1:2379"
@@ -147,14 +149,14 @@ fn a_flag_at_its_default_is_written_where_a_file_of_k3s_says_otherwise() {
 }
 
 #[test]
-fn pods_move_within_a_minute_unless_the_owner_says_otherwise() {
+fn pods_move_soon_unless_the_owner_says_otherwise() {
     let text = "kube-apiserver-arg: [default-unreachable-toleration-seconds=300, audit-log-maxage=1]\n\
                 kube-controller-manager-arg: --node-monitor-grace-period=50s\n";
     check(
         &beyond_the_least(text, "", &[]),
         &expect![[r#"
-            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1", "default-not-ready-toleration-seconds=12"]
-            kube-controller-manager-arg: ["--node-monitor-grace-period=50s"]
+            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1", "default-not-ready-toleration-seconds=10"]
+            kube-controller-manager-arg: ["--node-monitor-grace-period=50s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
         "#]],
     );
 }

@@ -445,6 +445,66 @@ async fn a_followers_state_waits_for_the_card_and_its_clients_do_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_patient_write_outlasts_a_pause_of_any_majority_but_not_a_lost_quorum() {
+    for (voters, paused, through) in [(1, &[1][..], 1), (3, &[2, 3], 1), (3, &[1, 2], 3)] {
+        let cluster = Cluster::of(voters, 4).await;
+        let write = |latest| {
+            let (first, latest) = (deadline(secs(15)), deadline(latest));
+            cluster.node(through).propose_until(put("a", "1"), Class::Urgent, first, latest)
+        };
+        let hang = |hangs| paused.iter().for_each(|number| cluster.hang(id(*number), hangs));
+        hang(true);
+        let pause = async {
+            tokio::time::sleep(limits::CARD_PAUSE_MAX).await;
+            hang(false);
+        };
+        let (patient, usual, ()) =
+            tokio::join!(write(limits::WRITE_WAIT_MAX), write(secs(15)), pause);
+        assert_eq!(
+            (patient.err(), usual.err()),
+            (None, Some(ProposeError::TimedOut)),
+            "{paused:?}"
+        );
+
+        if voters == 3 {
+            cluster.isolate(id(through));
+            cluster.node(through).silence().wait_for(Option::is_some).await.unwrap();
+            let began = now();
+            assert!(write(limits::WRITE_WAIT_MAX).await.is_err());
+            assert!(now() - began < secs(16));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fence_holds_back_kubernetes_alone_also_on_a_member_that_does_not_know_of_it() {
+    let cluster = Cluster::of(3, 6).await;
+    let (leader, fenced) = (cluster.node(1), cluster.node(2));
+    let create = |node: &Node| {
+        let compare = vec![pb::Compare { key: "/registry/a".into(), ..Default::default() }];
+        let (node, txn) = (node.clone(), pb::TxnRequest { compare, ..Default::default() });
+        async move { node.propose(Command::Txn(txn), deadline(secs(1))).await.map(drop) }
+    };
+    let key = |number| String::from_utf8(super::fence::key(id(number)).into()).unwrap();
+    // A member whose card takes nothing is soon sent nothing more.
+    cluster.hang(id(2), true);
+    longest_gap(&cluster, id(1), secs(7)).await;
+
+    write(leader, &key(2), "").await;
+    assert!(create(fenced).await.is_err());
+    assert!(!fenced.is_fenced(id(2)), "it was the leader that refused");
+    write(fenced, "a", "1").await;
+    assert_eq!(create(cluster.node(3)).await, Ok(()));
+
+    cluster.hang(id(2), false);
+    write(leader, &key(1), "").await;
+    assert_eq!(create(leader).await, Err(ProposeError::NoLeader));
+    let delete = pb::DeleteRangeRequest { key: key(2).into(), ..Default::default() };
+    fenced.propose(Command::DeleteRange(delete), deadline(secs(5))).await.unwrap();
+    assert_eq!(create(fenced).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_card_hangs_hands_over() {
     let cluster = Cluster::of(3, 8).await;
     let leader = cluster.until_leader(|_| true).await;

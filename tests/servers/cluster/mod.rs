@@ -22,6 +22,7 @@ mod healing;
 mod identity;
 mod joining;
 mod links;
+mod lost_board;
 mod membership;
 mod outages;
 mod outside;

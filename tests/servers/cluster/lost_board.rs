@@ -1,0 +1,146 @@
+//! A board that is cut off loses its leases behind a fence, and Kubernetes hears of it. The test
+//! plays K3s: it stores objects as an API server does, and leaves the files of the hand-over.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use k3s_server::k3s::terms::{self, Owners};
+
+use crate::support::cluster::Cluster;
+use crate::support::lan::{Lan, inside};
+use crate::support::machine::{Machine, until};
+use crate::support::process::Ran;
+
+const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
+
+/// Longer than a board may be off before it counts as lost.
+const STORE_AWAY: Duration = Duration::from_secs(10);
+
+fn field(number: u8, content: &[u8]) -> Vec<u8> {
+    [&[number << 3 | 2, content.len().try_into().unwrap()], content].concat()
+}
+
+fn object(spec: &[u8], status: &[u8]) -> Vec<u8> {
+    [&b"k8s\0"[..], &field(2, &[field(2, spec), field(3, status)].concat())].concat()
+}
+
+fn ready(conditions: u8) -> Vec<u8> {
+    field(conditions, &[field(1, b"Ready"), field(2, b"True")].concat())
+}
+
+/// Of 45 s.
+fn lease(holder: &str) -> Vec<u8> {
+    object(&[field(1, holder.as_bytes()), vec![2 << 3, 45]].concat(), b"")
+}
+
+/// `etcdctl` with this input. Says whether it has succeeded.
+fn feed(machine: &Machine, arguments: &[&str], input: &[u8]) -> bool {
+    let file = machine.dir.join("input");
+    fs::write(&file, input).unwrap();
+    let mut command = Command::new("etcdctl");
+    command.env_clear().env("ETCDCTL_API", "3");
+    command.args(machine.endpoint().etcdctl_flags()).args(arguments);
+    let mut command = inside(machine.place.unwrap().router, &command);
+    Ran::of(command.stdin(fs::File::open(file).unwrap())).status == 0
+}
+
+fn store(machine: &Machine, key: &str, value: &[u8]) {
+    until(key, || feed(machine, &["put", key], value));
+}
+
+fn has(machine: &Machine, key: &str, text: &str) -> bool {
+    let mut found = false;
+    until(key, || {
+        let (status, said) = machine.etcdctl(&["get", key, "--print-value-only"]);
+        found = said.contains(text);
+        status == 0
+    });
+    found
+}
+
+/// As an API server makes an object.
+fn creates(machine: &Machine, name: &str) -> bool {
+    let key = format!("/registry/configmaps/default/{name}");
+    let txn = format!("mod(\"{key}\") = \"0\"\n\nput {key} made\n\n\n");
+    feed(machine, &["txn", "--command-timeout=3s"], txn.as_bytes())
+}
+
+fn handover_directory(machine: &Machine) -> PathBuf {
+    machine.dir.join("k3s-server-handover")
+}
+
+/// As K3s' unit does before a start.
+fn k3s_starts(machine: &Machine, run: u32) {
+    let path = handover_directory(machine).join("k3s.run");
+    drop(fs::remove_file(&path));
+    symlink(run.to_string(), path).unwrap();
+}
+
+fn cluster(lan: &Lan) -> Cluster {
+    Cluster::with(3, "", |machine| {
+        let at = machine.name["pi-".len()..].parse::<usize>().unwrap() - 1;
+        (machine.address, machine.place) = (lan.address(at), Some(lan.place(at)));
+        let (own, handover) = (machine.dir.join("k3s-server"), handover_directory(machine));
+        [&own, &handover].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        terms::leave(&handover, Some(&Owners::default().terms(&machine.name)), false).unwrap();
+        machine.environment.push(("RUNTIME_DIRECTORY", own.display().to_string().leak()));
+    })
+}
+
+#[test]
+fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_ended() {
+    let mut lan = match Lan::new(3) {
+        Ok(lan) => lan,
+        Err(why) => {
+            println!("skipped: links cannot be cut here: {why}");
+            return;
+        }
+    };
+    let mut cluster = cluster(&lan);
+    let first = &cluster.machines[0];
+    store(first, LEASE, &lease("pi-2_a"));
+    store(first, "/registry/leases/kube-node-lease/pi-2", &lease("pi-2"));
+    store(first, "/registry/minions/pi-2", &object(b"", &ready(4)));
+    for node in ["pi-2", "pi-3"] {
+        let pod = object(&field(10, node.as_bytes()), &ready(2));
+        store(first, &format!("/registry/pods/default/on-{node}"), &pod);
+    }
+
+    cluster.machines[1].kill();
+    std::thread::sleep(STORE_AWAY);
+    cluster.machines[1].up();
+    let [first, lost, _] = &cluster.machines[..] else { unreachable!() };
+    assert!(has(first, LEASE, "pi-2_a"), "only its datastore was away");
+    assert!(has(first, "/registry/minions/pi-2", "True"));
+    until("a write of its K3s", || creates(lost, "before"));
+
+    lan.isolate(1);
+    until("the lease is released", || !has(first, LEASE, "pi-2_a"));
+    until("the Node is marked", || has(first, "/registry/minions/pi-2", "Unknown"));
+    assert!(has(first, "/registry/pods/default/on-pi-2", "False"));
+    assert!(has(first, "/registry/pods/default/on-pi-3", "True"));
+
+    lan.heal();
+    store(lost, "of-its-datastore", b"1");
+    until("a write of another K3s", || creates(first, "other"));
+    assert!(!creates(lost, "fenced"));
+    assert!(!has(first, "/registry/configmaps/default/fenced", "made"));
+
+    let fence = format!("/k3s-server/fence/{:x}", lost.id());
+    let mut runs = 0..;
+    until("the fence goes with its K3s", || {
+        k3s_starts(lost, runs.next().unwrap());
+        lost.log().contains("the K3s that was fenced has ended")
+    });
+    assert_eq!(first.ctl(&["get", &fence]), "");
+    until("a write of its next K3s", || creates(lost, "after"));
+
+    store(lost, LEASE, &lease("pi-2_b"));
+    until("a K3s that has ended loses its lease", || {
+        k3s_starts(lost, runs.next().unwrap());
+        !has(first, LEASE, "pi-2_b")
+    });
+}
