@@ -16,7 +16,7 @@ use k3s_server_appliance::k3s::handover::{Handover, Outcome};
 use k3s_server_appliance::k3s::rotate::{self, RotateError};
 use k3s_server_appliance::k3s::store::Tokens as _;
 use k3s_server_appliance::k3s::{
-    Places, adopt, carry, differences, finalizers, kubeconfig, settings, terms, units,
+    Places, adopt, carry, differences, finalizers, kubeconfig, program, settings, terms, units,
 };
 use k3s_server_appliance::nodes::password;
 use k3s_server_base::env::host;
@@ -283,7 +283,8 @@ fn leave_terms(
 ) -> io::Result<()> {
     let (effective, host) = (Effective::read(places), nix::unistd::gethostname()?);
     let terms = matches!(outcome, Outcome::Server | Outcome::OwnToken(_)).then(|| {
-        settings::owners(config, &settings::elsewhere(&effective)).terms(&host.to_string_lossy())
+        let owners = settings::owners(config, &settings::elsewhere(&effective));
+        owners.terms(&host.to_string_lossy(), &program::own_node(config, &effective))
     });
     terms::leave(directory, terms.as_ref(), effective.times_own_lease())
 }

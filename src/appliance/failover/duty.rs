@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::edits;
 use super::verdict::{Action, HEARD, Lease, Look, Report, Server, Stored, Verdict};
-use crate::boards::{Board, Boards, Section};
+use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
 use crate::k3s::terms::{self, ELECTED, LEASE_SECONDS};
 use crate::k3s::units::HANDOVER_DIRECTORY;
 use k3s_server_base::announce;
@@ -117,12 +117,15 @@ impl Failover {
 
     async fn server(&self, board: Board) -> Server {
         let (id, silent_for) = (board.member.id, board.silent_for);
+        let k3s = board.section::<K3sHealth>().unwrap_or_default().state;
         Server {
             id,
             is_own: board.is_own,
             is_voter: !board.member.learner,
             silent_for,
             is_off: HEARD <= silent_for && self.node.is_off(id).await,
+            is_k3s_away: matches!(k3s, K3sState::Down | K3sState::Starting)
+                || self.node.is_fenced(id),
             report: board.section(),
             name: board.member.name,
         }

@@ -26,6 +26,9 @@ const UNRENEWED: Duration = Duration::from_secs(5);
 /// A kubelet reports every 10 s, and two reports may get lost.
 const KUBELET_SILENT: Duration = Duration::from_secs(25);
 
+/// For so long after a server has stopped serving, kubelets may be looking for another one.
+const DISTURBANCE: Duration = Duration::from_secs(60);
+
 /// What a server tells the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -40,13 +43,14 @@ pub(super) struct Report {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) id: NodeId,
-    /// Also that of its Node.
     pub(super) name: String,
     pub(super) is_own: bool,
     pub(super) is_voter: bool,
     pub(super) silent_for: Duration,
     /// Its host has just answered nothing.
     pub(super) is_off: bool,
+    /// Its K3s is down or starting, or is fenced.
+    pub(super) is_k3s_away: bool,
     /// `None`: it was never heard, or its release knows no fences.
     pub(super) report: Option<Report>,
 }
@@ -58,6 +62,16 @@ impl Server {
 
     fn is_heard(&self) -> bool {
         self.silent_for < HEARD
+    }
+
+    fn node(&self) -> &str {
+        self.terms().map_or(&self.name, |terms| &terms.node)
+    }
+
+    /// Whether a kubelet's report may get stuck in its API server.
+    fn is_in_the_way(&self) -> bool {
+        let pauses = self.report.as_ref().is_some_and(|report| report.card_pauses);
+        !self.is_heard() || self.is_k3s_away || pauses
     }
 }
 
@@ -141,6 +155,7 @@ pub(super) struct Verdict {
     /// As `reported`, but only since kubelets can be expected to get through.
     expected: Since<i64, Instant>,
     off: Since<NodeId, Instant>,
+    in_the_way: Since<NodeId, Instant>,
     /// The run of K3s in which each holder was first seen.
     holders: Since<String, String>,
     /// The own fence, and the run of K3s in which it was first seen.
@@ -189,10 +204,12 @@ impl Verdict {
         // The controller manager's renewals show that an API server writes.
         let writes = stored.leases.contains_key(CONTROLLER_MANAGER_LEASE)
             && !self.renewed.has_lasted(CONTROLLER_MANAGER_LEASE, UNRENEWED, now);
-        let pauses = |one: &Server| one.report.as_ref().is_some_and(|report| report.card_pauses);
-        let is_calm = writes && !servers.iter().any(|one| one.is_heard() && pauses(one));
-        // The pods of a server go on while its datastore alone is away.
-        let is_excused = |node: &str| servers.iter().any(|one| one.name == node && !one.is_heard());
+        let in_the_way = || servers.iter().filter(|server| server.is_in_the_way());
+        self.in_the_way.note(in_the_way().map(|server| (server.name.clone(), server.id)), &now);
+        let is_past = |server: &Server| self.in_the_way.has_lasted(&server.name, DISTURBANCE, now);
+        let is_calm = writes && in_the_way().all(is_past);
+        // The pods of a server go on while its datastore or its K3s is away.
+        let is_excused = |node: &str| in_the_way().any(|server| server.node() == node);
         let kubelets = stored.kubelets.clone().into_iter();
         self.expected.note(kubelets.filter(|(node, _)| is_calm && !is_excused(node)), &now);
     }
@@ -227,7 +244,7 @@ impl Verdict {
     }
 
     fn mark(&self, now: Instant, look: &Look, node: &str, kubelet: i64) -> Option<Action> {
-        let is_off = look.servers.iter().any(|one| one.name == node && self.is_lost(now, one))
+        let is_off = look.servers.iter().any(|one| one.node() == node && self.is_lost(now, one))
             && self.reported.has_lasted(node, UNRENEWED, now);
         let is_due = is_off || self.expected.has_lasted(node, KUBELET_SILENT, now);
         let action = || Action::Mark { node: node.to_owned(), kubelet, is_off };

@@ -18,7 +18,7 @@ struct World {
 fn world(holder: &str) -> World {
     let server = |number: u64| {
         let name = format!("pi-{number}");
-        let terms = Some(Owners::default().terms(&name));
+        let terms = Some(Owners::default().terms(&name, &name));
         let report = Some(Report { terms, card_pauses: false });
         let (id, is_own) = (NodeId::new(number), number == 1);
         Server { id, name, is_own, is_voter: true, report, ..Server::default() }
@@ -188,6 +188,24 @@ fn silent_kubelet_is_marked_after_25_s_in_which_it_could_have_written() {
     let mut no_api_server = world("pi-2");
     no_api_server.writers.clear();
     assert!(no_api_server.pass(120, &[], false).is_empty());
+}
+
+#[test]
+fn kubelet_gets_a_minute_more_when_its_server_may_be_the_one_that_has_gone() {
+    let mut world = world("pi-3");
+    world.stop(&["pi-2", "worker"]);
+    assert_eq!(world.pass(120, &["pi-2"], true), ["8: mark pi-2", "87: mark worker"]);
+}
+
+#[test]
+fn server_has_25_s_for_its_kubelet_after_its_k3s_is_back_whatever_its_node_is_called() {
+    let mut world = world("pi-3");
+    world.look.servers[1].name = "other".into();
+    world.stop(&["pi-2"]);
+    world.look.servers[1].is_k3s_away = true;
+    assert!(world.pass(120, &[], false).is_empty());
+    world.look.servers[1].is_k3s_away = false;
+    assert_eq!(world.pass(60, &[], false), ["26: mark pi-2"]);
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn lists_in_k3s_own_files_are_not_lost() {
 
     assert!(written.contains("tls-san: [\"k3s.home\", \"pi-1.local\"]\n"), "{written}");
     let arguments = "kube-apiserver-arg: [\"default-not-ready-toleration-seconds=300\", \
-                     \"default-unreachable-toleration-seconds=10\"]\n";
+                     \"default-unreachable-toleration-seconds=12\"]\n";
     assert!(written.contains(arguments), "{written}");
     assert!(!written.contains("kubelet-arg"), "nothing is added to it: {written}");
 }
@@ -80,7 +80,7 @@ fn two_lines_of_the_owner_make_a_server_on_this_datastore() {
         &expect![[r#"
             cluster-cidr: ["10.42.0.0/16"]
             service-cidr: ["10.43.0.0/16"]
-            kube-apiserver-arg: ["default-not-ready-toleration-seconds=10", "default-unreachable-toleration-seconds=10"]
+            kube-apiserver-arg: ["default-not-ready-toleration-seconds=12", "default-unreachable-toleration-seconds=12"]
             kube-controller-manager-arg: ["node-monitor-grace-period=50s", "node-monitor-period=2s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             kube-scheduler-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             kube-cloud-controller-manager-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
@@ -155,7 +155,7 @@ fn pods_move_soon_unless_the_owner_says_otherwise() {
     check(
         &beyond_the_least(text, "", &[]),
         &expect![[r#"
-            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1", "default-not-ready-toleration-seconds=10"]
+            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1", "default-not-ready-toleration-seconds=12"]
             kube-controller-manager-arg: ["--node-monitor-grace-period=50s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
         "#]],
     );

@@ -34,8 +34,8 @@ const GRACE: &str = "50s";
 const MONITOR_PERIOD: &str = "2s";
 
 /// How many seconds a pod stays bound to a lost node: the time in which a kubelet that is there
-/// corrects its Node. Kubernetes' default is 300.
-const TOLERATION: &str = "10";
+/// corrects its Node, and the controller manager sees that. Kubernetes' default is 300.
+const TOLERATION: &str = "12";
 
 const API_SERVER: &str = "kube-apiserver-arg";
 const CONTROLLER_MANAGER: &str = "kube-controller-manager-arg";
@@ -69,6 +69,8 @@ const RUN_FILE: &str = "k3s.run";
 pub struct Terms {
     /// The name under which its controllers hold their leases.
     pub host: String,
+    /// The name of its Node.
+    pub node: String,
     /// The leases that may be released for it.
     pub leases: BTreeSet<String>,
     /// Whether nodes may be marked as lost.
@@ -132,11 +134,12 @@ impl Owners {
         added
     }
 
-    /// What they leave to the datastore, on the board with this host name.
-    pub fn terms(&self, host: &str) -> Terms {
+    /// What they leave to the datastore, on the board with this host name and this Node.
+    pub fn terms(&self, host: &str, node: &str) -> Terms {
         let ours = ELECTED.iter().filter(|(key, _)| !self.times_lease(key) && !self.reroutes(key));
         Terms {
             host: host.to_owned(),
+            node: node.to_owned(),
             leases: ours.map(|(_, lease)| (*lease).to_owned()).collect(),
             marks_nodes: !self.times_nodes(),
         }
@@ -206,7 +209,7 @@ mod tests {
             (API_SERVER, "etcd-servers=https://pi-2:2379", 0, 0, true),
         ] {
             let owners = owners(key, argument);
-            let (added, terms) = (owners.added(), owners.terms("pi-1"));
+            let (added, terms) = (owners.added(), owners.terms("pi-1", "pi-1"));
             let missing: Vec<_> = all.iter().filter(|one| !added.contains(one)).collect();
             assert_eq!(missing.len(), left_out, "{argument}: {missing:?}");
             assert!(missing.iter().all(|one| one.0 == key), "{argument}: {missing:?}");
@@ -221,7 +224,7 @@ mod tests {
     #[test]
     fn terms_and_the_variable_are_there_only_while_they_hold() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, terms) = (dir.path(), Owners::default().terms("pi-1"));
+        let (dir, terms) = (dir.path(), Owners::default().terms("pi-1", "pi-1"));
         let found = || (read(dir), fs::read_to_string(dir.join(VARIABLES_FILE)).ok());
         let variable = "CATTLE_ELECTION_RENEW_DEADLINE=35s\n".to_owned();
 

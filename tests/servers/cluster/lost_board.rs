@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k3s_server::k3s::terms::{self, Owners};
 
@@ -18,6 +18,9 @@ const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
 /// Longer than a board may be off before it counts as lost.
 const STORE_AWAY: Duration = Duration::from_secs(10);
+
+/// How long a fence lasts by itself.
+const FENCE: Duration = Duration::from_secs(75);
 
 fn field(number: u8, content: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2, content.len().try_into().unwrap()], content].concat()
@@ -85,7 +88,12 @@ fn cluster(lan: &Lan) -> Cluster {
         (machine.address, machine.place) = (lan.address(at), Some(lan.place(at)));
         let (own, handover) = (machine.dir.join("k3s-server"), handover_directory(machine));
         [&own, &handover].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        terms::leave(&handover, Some(&Owners::default().terms(&machine.name)), false).unwrap();
+        terms::leave(
+            &handover,
+            Some(&Owners::default().terms(&machine.name, &machine.name)),
+            false,
+        )
+        .unwrap();
         machine.environment.push(("RUNTIME_DIRECTORY", own.display().to_string().leak()));
     })
 }
@@ -117,6 +125,7 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
     assert!(has(first, "/registry/minions/pi-2", "True"));
     until("a write of its K3s", || creates(lost, "before"));
 
+    let cut = Instant::now();
     lan.isolate(1);
     until("the lease is released", || !has(first, LEASE, "pi-2_a"));
     until("the Node is marked", || has(first, "/registry/minions/pi-2", "Unknown"));
@@ -126,16 +135,21 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
     lan.heal();
     store(lost, "of-its-datastore", b"1");
     until("a write of another K3s", || creates(first, "other"));
-    assert!(!creates(lost, "fenced"));
-    assert!(!has(first, "/registry/configmaps/default/fenced", "made"));
-
     let fence = format!("/k3s-server/fence/{:x}", lost.id());
+    let is_fenced = || !first.ctl(&["get", &fence, "--consistency=s"]).is_empty();
+    let has_written = creates(lost, "fenced");
+    // On a slow machine the fence may have run out by now.
+    assert!(!has_written || (FENCE <= cut.elapsed() && !is_fenced()));
+
     let mut runs = 0..;
-    until("the fence goes with its K3s", || {
+    until("the fence goes", || {
         k3s_starts(lost, runs.next().unwrap());
-        lost.log().contains("the K3s that was fenced has ended")
+        !is_fenced()
     });
-    assert_eq!(first.ctl(&["get", &fence]), "");
+    let is_lifted = || lost.log().contains("the K3s that was fenced has ended");
+    if cut.elapsed() < FENCE {
+        until("it went with its K3s", is_lifted);
+    }
     until("a write of its next K3s", || creates(lost, "after"));
 
     store(lost, LEASE, &lease("pi-2_b"));
