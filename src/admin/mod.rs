@@ -23,6 +23,7 @@ pub mod members;
 pub mod status;
 
 mod member_node;
+mod overview;
 mod rights;
 pub(crate) mod table;
 

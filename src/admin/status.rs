@@ -1,8 +1,8 @@
 //! `status`: everything about this host's server on one page, whether it runs or not.
 //!
-//! The server is asked for its own state on port 2379, and every member for the membership. The
-//! state of the board is read here. For a server that does not answer, its last phase, systemd's
-//! view of its unit and its identity on disk are shown.
+//! The server is asked on port 2379 for its own state and for the reports of all boards, and every
+//! member for the membership. The state of this board is read here. For a server that does not
+//! answer, its last phase, systemd's view of its unit and its identity on disk are shown.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -10,11 +10,13 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use serde_json::{Value as Json, json};
 
 use super::members::{self, Roll};
-use super::{AdminError, Format};
+use super::{AdminError, Format, overview};
+use k3s_server_appliance::boards;
+use k3s_server_appliance::conditions::Overview;
+use k3s_server_appliance::conditions::words::{micros, size, to_the_minute};
 use k3s_server_appliance::dbus;
 use k3s_server_appliance::dbus::units::{self, UnitState};
 use k3s_server_appliance::k3s::program;
@@ -39,6 +41,8 @@ struct Page {
     /// The server that this board is a worker of; it then has no datastore.
     worker_of: Option<String>,
     server: Result<(ServerStatus, Option<Roll>), String>,
+    /// All boards; `None` if the server does not answer, or is of an older release.
+    overview: Option<Overview>,
     /// Whether there is a configuration file.
     configured: bool,
     /// What it said last of its start.
@@ -143,9 +147,11 @@ impl Page {
                 error.to_string()
             }),
         };
+        let reports = if server.is_ok() { boards::ask(connection).await.ok() } else { None };
         Self {
             worker_of,
             server,
+            overview: reports.filter(|all| !all.is_empty()).map(|all| Overview::of(&all)),
             configured: !config.files().is_empty(),
             report: Report::read(Path::new(DIRECTORY)),
             unit: unit.filter(|unit| unit.load == "loaded"),
@@ -189,6 +195,9 @@ impl Page {
                 write!(out, "{}", self.stopped(why))?;
                 write!(out, "{}", self.surroundings())?;
             }
+        }
+        if let Some(cluster) = &self.overview {
+            overview::print(cluster, out)?;
         }
         write!(out, "{}", advice(&self.board))
     }
@@ -307,6 +316,7 @@ impl Page {
             "serves": self.serves(),
             "worker_of": self.worker_of,
             "server": server,
+            "cluster": self.overview.as_ref().map(overview::as_json),
             "phase": self.report,
             "unit": self.unit.as_ref().map(|unit| json!({
                 "active": unit.active, "sub": unit.sub, "result": unit.result,
@@ -453,12 +463,6 @@ fn backup(seen: &BackupStatus) -> String {
     text
 }
 
-/// A time in seconds since 1970.
-fn to_the_minute(seconds: i64) -> String {
-    let time = Timestamp::from_second(seconds).unwrap_or_default();
-    time.strftime("%Y-%m-%d %H:%M UTC").to_string()
-}
-
 fn barriers(status: &ServerStatus) -> String {
     if status.barriers == 0 {
         return "none yet".to_owned();
@@ -466,10 +470,10 @@ fn barriers(status: &ServerStatus) -> String {
     format!(
         "{}; half took up to {}, 90 % up to {}, 99 % up to {}, the slowest up to {}",
         status.barriers,
-        time(status.barrier_p50),
-        time(status.barrier_p90),
-        time(status.barrier_p99),
-        time(status.barrier_slowest)
+        micros(status.barrier_p50),
+        micros(status.barrier_p90),
+        micros(status.barrier_p99),
+        micros(status.barrier_slowest)
     )
 }
 
@@ -574,28 +578,6 @@ fn advice(board: &Board) -> String {
     text
 }
 
-/// Bytes for people.
-fn size(bytes: u64) -> String {
-    #[allow(clippy::cast_precision_loss, reason = "shown with one digit after the point")]
-    let of = |unit: u64| bytes as f64 / unit as f64;
-    match bytes {
-        0..1_024 => format!("{bytes} B"),
-        1_024..1_048_576 => format!("{:.1} KiB", of(1 << 10)),
-        1_048_576..1_073_741_824 => format!("{:.1} MiB", of(1 << 20)),
-        _ => format!("{:.1} GiB", of(1 << 30)),
-    }
-}
-
-/// Microseconds for people.
-fn time(micros: u64) -> String {
-    match micros {
-        u64::MAX => "more than 30 s".to_owned(),
-        0..1_000 => format!("{micros} µs"),
-        1_000..1_000_000 => format!("{} ms", micros.div_ceil(1_000)),
-        _ => format!("{:.1} s", std::time::Duration::from_micros(micros).as_secs_f64()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
@@ -674,6 +656,7 @@ mod tests {
         Page {
             worker_of: None,
             server,
+            overview: None,
             configured: true,
             report: Some(Report {
                 phase: k3s_server_base::systemd::Phase::Failed,

@@ -23,3 +23,7 @@ pub mod installer;
 
 pub mod restore;
 pub mod rollout;
+
+pub mod conditions;
+
+pub mod status_page;

@@ -336,7 +336,8 @@ fn status_parser() -> clap::Command {
         .about("Show the status of this server: cluster, log, card, what the board lacks; also when it does not run")
         .long_about(
             "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
-             the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. When \
+             the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. Then \
+             all boards, and every condition of the cluster with what helps. When \
              the server does not answer, what it said last and what its disk says.",
         )
         .arg(formats(&["table", "json"]))

@@ -419,6 +419,15 @@ pub const PROPERTIES: &[(&str, &str)] = &[
     ("LastError", "The last error in this process' journal; empty: none."),
     ("LastBackup", "The cluster's newest backup; empty: none is known."),
     ("BackupTrouble", "Why the last attempt to make a backup failed; empty: it did not."),
+    (
+        "Headline",
+        "Whether the cluster is well, and how many boards may fail; empty: not known yet.",
+    ),
+    ("BoardsMayFail", "Servers that may fail before writes wait."),
+    (
+        "Conditions",
+        "What is wrong, the most urgent first: id, board (empty: the cluster), severity (notice, warning, critical), start in seconds since 1970, sentence, remedy.",
+    ),
     ("Version", "The release."),
     ("CommittedIndex", "The last log entry that is known to be on a majority."),
     ("AppliedIndex", "The last log entry that is in the store."),

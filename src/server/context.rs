@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::error::RunError;
 use super::host::dbus::DbusState;
 use super::metrics_server::MetricsServer;
+use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
@@ -20,6 +21,7 @@ pub(super) struct ProcessContext {
     pub(super) phases: Phases,
     pub(super) dbus_state: Arc<DbusState>,
     pub(super) metrics_server: MetricsServer,
+    pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
     /// Of the process before this one; for the first instance.
     pub(super) inherited: Inherited,
@@ -53,8 +55,10 @@ impl ProcessContext {
         phases: Phases,
         repeats: Repeats,
     ) -> Result<Self, RunError> {
-        let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases)?);
-        let (shutdown, metrics_server) = (Shutdown::new(), MetricsServer::new(&env, &phases));
+        let monitor = Monitor::new(&loaded.config.node_name, Arc::clone(&env.clock));
+        let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases, &monitor)?);
+        let metrics_server = MetricsServer::new(&env, &phases, &monitor);
+        let shutdown = Shutdown::new();
         let (inherited, sockets) = (Inherited::default(), Sockets::default());
         Ok(Self {
             env,
@@ -63,6 +67,7 @@ impl ProcessContext {
             phases,
             dbus_state,
             metrics_server,
+            monitor,
             repeats,
             inherited,
             sockets,

@@ -28,6 +28,7 @@ use k3s_server_api::etcd::{self, Api, Leases, Retention, Settings};
 use k3s_server_appliance::backup::source;
 use k3s_server_appliance::backup::{self, BackupService};
 use k3s_server_appliance::boards::{self, Boards};
+use k3s_server_appliance::conditions::{self, Watched};
 use k3s_server_appliance::data_dir::scrub::{self, ScrubMetrics, Scrubber};
 use k3s_server_appliance::data_dir::{DataDir, Lock};
 use k3s_server_appliance::healing::ending::{Next, stopped};
@@ -117,6 +118,7 @@ pub(super) async fn begin(
     watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
     let mut background = keep_in_touch(config, &live.node, &entered);
     background.extend(live.duties(config, &entered, &stopping).start());
+    background.push(live.list_conditions(config, context, &entered, &scrubbing));
     let addresses = entered.member.client_urls.join(", ");
     let Entered { dir, clients, peers, mut serving, .. } = entered;
     background
@@ -337,6 +339,24 @@ impl Live {
             desk: Arc::clone(&entered.desk),
             stopping: stopping.clone(),
         }
+    }
+
+    /// Keeps the list of what is wrong.
+    fn list_conditions(
+        &self,
+        config: &Config,
+        context: &ProcessContext,
+        entered: &Entered,
+        scrub: &Arc<scrub::Progress>,
+    ) -> JoinHandle<()> {
+        let watched = Watched {
+            node: self.node.clone(),
+            boards: self.boards.clone(),
+            config: config.clone(),
+            path: entered.dir.path.clone(),
+            scrub: Arc::clone(scrub),
+        };
+        tokio::spawn(conditions::run(watched, context.monitor.clone()))
     }
 
     /// What the metrics page shows of it.

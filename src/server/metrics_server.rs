@@ -1,4 +1,5 @@
-//! The port for metrics and health, from the first second of the process to its last.
+//! The port for the status page, metrics and health, from the first second of the process to its
+//! last.
 //!
 //! A server may wait for others for hours, or start over. A probe then gets an answer: it is alive,
 //! and not ready, for this reason.
@@ -10,22 +11,25 @@
 //! the phase of the start.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::wiring::health::Health;
 use super::wiring::metrics::{NodeMetrics, nobody_leads};
 use k3s_server_api::etcd;
+use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::data_dir::scrub::ScrubMetrics;
+use k3s_server_appliance::status_page;
 use k3s_server_appliance::telemetry::http::{self, Version};
 use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
+use k3s_server_base::systemd::phase::Report;
 use k3s_server_cluster::listen::{Caps, ListenError, Listeners, Security};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_settings::config::Config;
@@ -85,6 +89,22 @@ impl Collector for OfNode {
     }
 }
 
+/// Whether one of these sockets accepts at `ip`. One at `[::]` takes IPv4 too.
+fn covers(sockets: &[SocketAddr], ip: IpAddr) -> bool {
+    let mut own = sockets.iter().map(SocketAddr::ip);
+    own.any(|own| own == ip || (own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4())))
+}
+
+/// These sockets, and one with the first one's port on each of `ips` that they leave out.
+fn also_on(mut sockets: Vec<SocketAddr>, ips: &[IpAddr]) -> Vec<SocketAddr> {
+    for ip in ips {
+        if let Some(first) = sockets.first().filter(|_| !covers(&sockets, *ip)) {
+            sockets.push(SocketAddr::new(*ip, first.port()));
+        }
+    }
+    sockets
+}
+
 /// A port that is served.
 struct Open {
     addresses: Vec<SocketAddr>,
@@ -99,11 +119,13 @@ pub(super) struct MetricsServer {
     peers: Slot<Peers>,
     scrub: Slot<ScrubMetrics>,
     health: Arc<Health>,
+    monitor: Monitor,
+    phase: watch::Receiver<Report>,
     open: tokio::sync::Mutex<Option<Open>>,
 }
 
 impl MetricsServer {
-    pub(super) fn new(env: &Env, phases: &Phases) -> Self {
+    pub(super) fn new(env: &Env, phases: &Phases, monitor: &Monitor) -> Self {
         let versions =
             Versions { server: etcd::VERSION, cluster: "3.6", daemon: env!("CARGO_PKG_VERSION") };
         let mut metrics = Metrics::new(versions, env.clock.wall());
@@ -111,14 +133,21 @@ impl MetricsServer {
         metrics.collect(OfNode(node.clone()));
         metrics.collect(peers.clone());
         metrics.collect(scrub.clone());
+        metrics.collect(monitor.clone());
+        let (monitor, phase) = (monitor.clone(), phases.watch());
         let health = Arc::new(Health::new(phases.watch()));
         let (metrics, open) = (Arc::new(metrics), tokio::sync::Mutex::default());
-        Self { metrics, node, peers, scrub, health, open }
+        Self { metrics, node, peers, scrub, health, monitor, phase, open }
     }
 
     /// Takes the port that the configuration names, unless this process has it already.
     pub(super) async fn open(&self, config: &Config) -> Result<(), ListenError> {
-        let addresses = config.metrics_listen.addresses(&config.node_ips);
+        // What the start before this one waited for is past.
+        self.monitor.clear();
+        let mut addresses = config.metrics_listen.addresses(&config.node_ips);
+        if config.boolean("status-page") {
+            addresses = also_on(addresses, &config.node_ips);
+        }
         let mut open = self.open.lock().await;
         if open.as_ref().is_some_and(|open| open.addresses == addresses) {
             return Ok(());
@@ -130,15 +159,16 @@ impl MetricsServer {
         }
         let listeners = Listeners::bind(&addresses, Security::PlainReadOnly, "metrics and health")?;
         let incoming = listeners.accept(Caps::OBSERVERS, self.metrics.connections.clone());
+        let (name, phase) = (config.node_name.clone(), self.phase.clone());
+        let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));
         let (stop, stopped) = oneshot::channel();
         // Also when the sender is dropped, with this.
-        let serving =
-            tokio::spawn(http::serve(incoming, self.pages(), async { drop(stopped.await) }));
+        let serving = tokio::spawn(http::serve(incoming, pages, async { drop(stopped.await) }));
         *open = Some(Open { addresses, _stop: stop, serving });
         Ok(())
     }
 
-    /// What the port shows. The client port has the same pages.
+    /// What the port shows beside the status page. The client port has these too.
     pub(super) fn pages(&self) -> axum::Router {
         let version = Version {
             server: etcd::VERSION,
@@ -174,6 +204,24 @@ impl Drop for MetricsServer {
     fn drop(&mut self) {
         if let Some(open) = self.open.get_mut().take() {
             open.serving.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_opened_on_each_address_of_the_node_once() {
+        let ips = ["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()];
+        for (given, expected) in [
+            ("127.0.0.1:2381", "[127.0.0.1:2381, 10.0.0.5:2381, [fd00::5]:2381]"),
+            ("10.0.0.5:9000", "[10.0.0.5:9000, [fd00::5]:9000]"),
+            ("0.0.0.0:2381", "[0.0.0.0:2381, [fd00::5]:2381]"),
+            ("[::]:2381", "[[::]:2381]"),
+        ] {
+            assert_eq!(format!("{:?}", also_on(vec![given.parse().unwrap()], &ips)), expected);
         }
     }
 }

@@ -217,8 +217,8 @@ impl Page {
 
 /// What stays at zero while nothing goes wrong, or for the first ten minutes. Everything else must have moved in this
 /// file. That a scrub counts is tested where it is made, that a full card shows in `mvcc::full_tests`,
-/// that backups count in `tests/commands`.
-const QUIET: [&str; 17] = [
+/// that backups count in `tests/commands`, conditions and boards in `tests/servers/cluster/conditions.rs`.
+const QUIET: &[&str] = &[
     "etcd_server_is_learner",
     "etcd_server_proposals_failed",
     "etcd_server_read_indexes_failed",
@@ -228,7 +228,12 @@ const QUIET: [&str; 17] = [
     "k3s_server_backup_overdue_seconds",
     "k3s_server_backups",
     "k3s_server_backups_failed",
+    "k3s_server_board_k3s_ready",
+    "k3s_server_board_temperature_celsius",
+    "k3s_server_boards_may_fail",
     "k3s_server_checkpoints_failed",
+    "k3s_server_condition",
+    "k3s_server_conditions",
     "k3s_server_scrub_completed",
     "k3s_server_scrub_damaged",
     "k3s_server_scrub_last_timestamp_seconds",

@@ -99,6 +99,13 @@ pub struct Progress {
     last: AtomicU64,
 }
 
+impl Progress {
+    /// Damaged places that the last check has found.
+    pub fn damaged(&self) -> u64 {
+        self.damaged.load(Ordering::Relaxed)
+    }
+}
+
 /// For the metrics page.
 #[derive(Clone, Debug)]
 pub struct ScrubMetrics(pub Arc<Progress>);

@@ -26,7 +26,7 @@ mod authority;
 
 use std::time::Duration;
 
-pub use server1::{MemberRow, Reading, Server};
+pub use server1::{ConditionRow, MemberRow, Reading, Server};
 pub use zbus::Connection;
 
 /// A bus that is there answers much sooner.

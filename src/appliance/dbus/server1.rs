@@ -33,6 +33,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Id, name, role, addresses for peers, addresses for clients.
 pub type MemberRow = (String, String, String, Vec<String>, Vec<String>);
 
+/// Id, board, severity, start in seconds since 1970, sentence, remedy.
+pub type ConditionRow = (String, String, String, i64, String, String);
+
 /// All properties at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reading {
@@ -76,6 +79,12 @@ pub struct Reading {
     pub last_backup: String,
     /// Why the last attempt to make one failed; empty: it did not.
     pub backup_trouble: String,
+    /// Whether the cluster is well, in words; empty while this server does not know.
+    pub headline: String,
+    /// Servers that may fail before writes wait.
+    pub boards_may_fail: u32,
+    /// What is wrong, the most urgent first.
+    pub conditions: Vec<ConditionRow>,
 }
 
 /// The server behind the object.
@@ -214,6 +223,21 @@ impl Server1 {
         self.0.reading().backup_trouble
     }
 
+    #[zbus(property)]
+    fn headline(&self) -> String {
+        self.0.reading().headline
+    }
+
+    #[zbus(property)]
+    fn boards_may_fail(&self) -> u32 {
+        self.0.reading().boards_may_fail
+    }
+
+    #[zbus(property)]
+    fn conditions(&self) -> Vec<ConditionRow> {
+        self.0.reading().conditions
+    }
+
     #[zbus(property(emits_changed_signal = "const"))]
     fn version(&self) -> String {
         env!("CARGO_PKG_VERSION").to_owned()
@@ -302,6 +326,9 @@ async fn say_changes(
         last_error => last_error_changed,
         last_backup => last_backup_changed,
         backup_trouble => backup_trouble_changed,
+        headline => headline_changed,
+        boards_may_fail => boards_may_fail_changed,
+        conditions => conditions_changed,
     }
     Ok(())
 }

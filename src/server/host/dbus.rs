@@ -14,7 +14,8 @@ use super::reload::{self, Reload};
 use crate::server::error::RunError;
 use crate::server::names::names;
 use k3s_server_appliance::backup::BackupService;
-use k3s_server_appliance::dbus::{MemberRow, Reading, Server};
+use k3s_server_appliance::conditions::{Condition, Monitor};
+use k3s_server_appliance::dbus::{ConditionRow, MemberRow, Reading, Server};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, trouble};
@@ -32,6 +33,7 @@ const TRANSFER: Duration = Duration::from_secs(10);
 pub(crate) struct DbusState {
     env: Env,
     phases: Phases,
+    monitor: Monitor,
     /// The clock, as far as it can be believed.
     pub(crate) clock: watch::Sender<ClockState>,
     /// Names for this server's certificates. Told again when certificates should be looked at.
@@ -44,11 +46,17 @@ pub(crate) struct DbusState {
 }
 
 impl DbusState {
-    pub(crate) fn new(loaded: &Loaded, env: &Env, phases: &Phases) -> Result<Self, RunError> {
+    pub(crate) fn new(
+        loaded: &Loaded,
+        env: &Env,
+        phases: &Phases,
+        monitor: &Monitor,
+    ) -> Result<Self, RunError> {
         let config = loaded.config.clone();
         Ok(Self {
             env: env.clone(),
             phases: phases.clone(),
+            monitor: monitor.clone(),
             clock: watch::Sender::new(ClockState::of(env.clock.wall())),
             names: watch::Sender::new(names(&config)?),
             db_dir: config.db_dir.clone(),
@@ -148,6 +156,11 @@ fn row(member: &Member, leader: Option<NodeId>) -> MemberRow {
     )
 }
 
+fn condition_row(condition: &Condition) -> ConditionRow {
+    let Condition { id, board, severity, since, sentence, remedy } = condition.clone();
+    (id, board.unwrap_or_default(), severity.word().to_owned(), since, sentence, remedy)
+}
+
 /// A member by name or id.
 fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
     let named = status.members.iter().find(|member| member.name == wanted);
@@ -166,6 +179,11 @@ impl Server for DbusState {
             written_today: written_today(self.env.clock.wall()).bytes,
             ..Reading::default()
         };
+        if let Some(overview) = self.monitor.overview() {
+            reading.headline = overview.headline();
+            reading.boards_may_fail = overview.may_fail.try_into().unwrap_or(u32::MAX);
+            reading.conditions = overview.conditions.iter().map(condition_row).collect();
+        }
         let Some(node) = self.node() else { return reading };
         let (node_status, stored) = NodeStatus::with_store(&node);
         if report.phase == Phase::Ready && node_status.writes() == Writes::Wait {

@@ -58,6 +58,7 @@ impl Missed {
             let silent = others.filter(|one| !self.peers.is_connected(one.id)).map(|one| one.id);
             let silent: BTreeSet<NodeId> = silent.collect();
             let outage = Outage::among(&self.voters, since, &silent);
+            context.monitor.waits(&self.voters, self.own, &outage);
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
             if said != sentence {
                 context.notifier.status(&sentence);

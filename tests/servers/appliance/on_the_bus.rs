@@ -13,11 +13,12 @@ use nix::sys::signal::Signal;
 use zbus::object_server::SignalEmitter;
 use zbus::{OwnedFd, OwnedObjectPath, fdo, interface};
 
-use k3s_server::dbus::MemberRow;
+use k3s_server::dbus::{ConditionRow, MemberRow};
 
 use crate::appliance::bus::Bus;
 use crate::support::HANGS;
 use crate::support::init::Init;
+use crate::support::k3s_port::K3sPort;
 use crate::support::machine::Machine;
 
 const NAME: &str = "io.k3s.Server1";
@@ -52,6 +53,25 @@ async fn until(object: &zbus::Proxy<'_>, property: &str, wanted: &str) {
     }
 }
 
+async fn a_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'_>) {
+    let k3s = K3sPort::open(server.address);
+    let is_ready = || server.get("/metrics").contains("k3s_ready{board=\"pi-1\"} 1");
+    crate::support::machine::until("K3s is ready", is_ready);
+    drop(k3s);
+    let deadline = std::time::Instant::now() + HANGS;
+    loop {
+        let rows: Vec<ConditionRow> = object.get_property("Conditions").await.unwrap();
+        if rows.iter().any(|(id, board, ..)| id == "k3s-not-ready" && board == "pi-1") {
+            break;
+        }
+        assert!(std::time::Instant::now() < deadline, "{rows:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let headline: String = object.get_property("Headline").await.unwrap();
+    assert!(headline.ends_with("No board may fail."), "{headline}");
+    assert_eq!(object.get_property::<u32>("BoardsMayFail").await.unwrap(), 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
     let Some(bus) = Bus::start() else { return };
@@ -70,6 +90,8 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
         (members.len(), members[0].1.as_str(), members[0].2.as_str()),
         (1, "pi-1", "leader")
     );
+
+    a_lost_k3s_is_a_condition(&server, &object).await;
 
     if !nix::unistd::getuid().is_root() {
         eprintln!("skipped: methods are for root, and this is another user");

@@ -15,6 +15,7 @@ mod storage;
 
 mod backups;
 mod broken_links;
+mod conditions;
 mod failures;
 mod flags;
 mod full_cards;

@@ -300,8 +300,8 @@ fn everywhere(hunt: &mut Hunt, server: &Machine) {
         let path = format!("/proc/{}/{file}", server.pid());
         hunt.search(&path, &fs::read(&path).unwrap());
     }
-    for page in ["/metrics", "/version", "/health", "/livez?verbose", "/readyz?verbose", "/nothing"]
-    {
+    let pages = ["/metrics", "/version", "/health", "/livez?verbose", "/readyz?verbose"];
+    for page in pages.into_iter().chain(["/", "/nothing"]) {
         hunt.search(page, http_get(&server.at(2381), page).unwrap().as_bytes());
     }
 }

@@ -11,6 +11,16 @@ type Followed = (&'static str, &'static str, &'static str);
 
 const BY_OTHER_TESTS: &[Followed] = &[
     (
+        "check the power and the cable of",
+        "tests/servers/cluster/conditions.rs",
+        "every_server_shows_a_lost_board_and_a_lost_quorum_everywhere",
+    ),
+    (
+        "remove the cause that is named",
+        "tests/servers/cluster/conditions.rs",
+        "hostile_error_text_stays_text_and_the_page_writes_nothing",
+    ),
+    (
         "write the backup's values, then run the restore again",
         "tests/servers/cluster/restore.rs",
         "backup_with_other_settings_comes_back_once_its_values_are_written",
@@ -294,6 +304,15 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("install k3s-server-board, which keeps", "a board with pods, and a reboot"),
     ("use the board's official power supply", "a weak supply"),
     ("add a heat sink or a fan", "a hot board"),
+    ("give that board a heat sink", "a hot board"),
+    ("look for a pod that writes much", "a slow card"),
+    ("free space on that card: `k3s crictl", "a K3s with images"),
+    ("free space on the full cards; for a quota", "nothing: the journal's remedy says the same"),
+    ("make a backup with `k3s-server etcd-snapshot save`, then", "a worn card"),
+    ("`journalctl -u k3s -e` on that board", "a K3s that fails"),
+    ("let that board reach a time server", "a time server"),
+    ("give the other servers room for it", "an hour without a copy"),
+    ("set `etcd-s3`, or `etcd-snapshot-dir` to", "an hour without a copy"),
     ("repeat the test while the board is idle", "a slow card"),
     ("read them with `journalctl -k", "a kernel that logs disk errors"),
     ("run `timedatectl set-ntp true`", "a time server"),

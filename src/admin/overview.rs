@@ -1,0 +1,115 @@
+//! The part of `status` that is the same on every server: all boards, and what is wrong.
+
+use std::io::{self, Write};
+
+use serde_json::{Value as Json, json};
+
+use super::table;
+use k3s_server_appliance::conditions::words::{size, span, to_the_minute};
+use k3s_server_appliance::conditions::{BoardState, Condition, Overview};
+use k3s_server_base::wrap::hanging;
+
+/// The answer comes last: that is what a terminal shows of a long output.
+pub(super) fn print(overview: &Overview, out: &mut dyn Write) -> io::Result<()> {
+    let rows: Vec<_> = overview.boards.iter().map(row).collect();
+    writeln!(out)?;
+    table::draw(["BOARD", "ANSWERS", "K3S", "TEMPERATURE", "FREE"], &rows, out)?;
+    writeln!(out, "{}", overview.headline())?;
+    overview.conditions.iter().try_for_each(|one| condition(one, out))
+}
+
+fn row(board: &BoardState) -> [String; 5] {
+    let vitals = board.vitals.as_ref();
+    let away = board.away_for.map(|silent| format!("not for {}", span(silent.as_secs())));
+    [
+        Some(board.name.clone()),
+        away.or_else(|| Some("yes".to_owned())),
+        board.k3s_word().map(str::to_owned),
+        vitals.and_then(|vitals| vitals.celsius).map(|celsius| format!("{celsius} °C")),
+        vitals.and_then(|vitals| vitals.free_bytes).map(size),
+    ]
+    .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+}
+
+fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
+    let Condition { id, severity, since, sentence, remedy, .. } = condition;
+    let lead = format!("{}: ", severity.word().to_uppercase());
+    let what = format!("{sentence} ({id}, since {})", to_the_minute(*since));
+    writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
+}
+
+pub(super) fn as_json(overview: &Overview) -> Json {
+    let board = |board: &BoardState| {
+        let vitals = board.vitals.as_ref();
+        json!({
+            "name": board.name,
+            "node": board.id.to_string(),
+            "host": board.host,
+            "role": board.role(),
+            "away_seconds": board.away_for.map(|silent| silent.as_secs()),
+            "k3s": board.k3s_word(),
+            "k3s_restarts": board.k3s.map(|k3s| k3s.restarts),
+            "release": vitals.map(|vitals| &vitals.release),
+            "temperature_celsius": vitals.and_then(|vitals| vitals.celsius),
+            "free_bytes": vitals.and_then(|vitals| vitals.free_bytes),
+        })
+    };
+    json!({
+        "well": overview.is_well(),
+        "headline": overview.headline(),
+        "boards_may_fail": overview.may_fail,
+        "conditions": overview.conditions,
+        "boards": overview.boards.iter().map(board).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use expect_test::expect;
+
+    use super::*;
+    use k3s_server_appliance::boards::{K3sHealth, K3sState};
+    use k3s_server_appliance::conditions::{Severity, Vitals};
+
+    #[test]
+    fn all_boards_are_one_table_and_each_condition_has_its_remedy() {
+        let named = |name: &str| BoardState { name: name.to_owned(), ..BoardState::default() };
+        let vitals = Vitals { celsius: Some(52), free_bytes: Some(20 << 30), ..Vitals::default() };
+        let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
+        let overview = Overview {
+            boards: vec![
+                BoardState { vitals: Some(vitals), k3s, ..named("pi-1") },
+                BoardState { away_for: Some(Duration::from_secs(600)), ..named("pi-2") },
+                named("pi-3"),
+            ],
+            conditions: vec![Condition {
+                id: "server-away".to_owned(),
+                board: Some("pi-2".to_owned()),
+                severity: Severity::Warning,
+                since: 1_800_000_000,
+                sentence: "pi-2 (10.0.0.2) does not answer".to_owned(),
+                remedy: "check its cable".to_owned(),
+            }],
+            ..Overview::default()
+        };
+        let mut out = Vec::new();
+        print(&overview, &mut out).unwrap();
+        expect![[r#"
+
+            +-------+--------------------+-------+-------------+----------+
+            | BOARD | ANSWERS            | K3S   | TEMPERATURE | FREE     |
+            +-------+--------------------+-------+-------------+----------+
+            | pi-1  | yes                | ready | 52 °C       | 20.0 GiB |
+            | pi-2  | not for 10 minutes | -     | -           | -        |
+            | pi-3  | yes                | -     | -           | -        |
+            +-------+--------------------+-------+-------------+----------+
+            The cluster works, and needs attention. No board may fail.
+            WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00
+                     UTC)
+              fix: check its cable
+        "#]]
+        .assert_eq(&String::from_utf8(out).unwrap());
+    }
+}

@@ -1,0 +1,173 @@
+//! Decides what is wrong with the cluster as a whole, and with the servers that cannot say it.
+
+use std::time::{Duration, Instant};
+
+use k3s_server_base::events::EventId;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_cluster::status::Outage;
+
+use super::condition::{Kind, Severity};
+use super::overview::{BoardState, Overview};
+use super::tracker::Finding;
+use super::words::span;
+
+/// The schedule has waited for so long when a backup is old.
+const BACKUP_LATE: Duration = Duration::from_hours(2);
+
+/// What the owner has chosen for copies of backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Copies {
+    /// The servers copy each other's.
+    pub(super) are_taken: bool,
+    /// Backups go to a directory that the owner has named, which may be on another device.
+    pub(super) go_elsewhere: bool,
+    /// By then a copy has been made, if one can be.
+    pub(super) patience: Duration,
+}
+
+/// What this server knows beside the reports.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Facts {
+    pub(super) outage: Option<Outage>,
+    pub(super) alarms: Vec<AlarmType>,
+    pub(super) backup_overdue: Duration,
+    pub(super) copies: Copies,
+}
+
+/// What is wrong. The overview's own conditions play no part.
+pub(super) fn judge(facts: &Facts, overview: &Overview, now: Instant) -> Vec<Finding> {
+    let whole =
+        [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
+    whole.into_iter().flatten().chain(overview.boards.iter().filter_map(away)).collect()
+}
+
+fn away(board: &BoardState) -> Option<Finding> {
+    let BoardState { name, host, .. } = board;
+    let remedy = format!(
+        "check the power and the cable of {name}, then `k3s-server status` there; if it is gone \
+         for good, run `k3s-server member remove {name}`"
+    );
+    let finding =
+        Finding::new(Kind::ServerAway, format!("{name} ({host}) does not answer"), &remedy);
+    let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
+    Some(Finding { board: Some(name.clone()), lasted: board.away_for?, ..finding.with(severity) })
+}
+
+/// A server without a vote is told of no outage, so the reports count too.
+fn quorum(facts: &Facts, overview: &Overview, now: Instant) -> Option<Finding> {
+    let outage = facts.outage.clone().or_else(|| {
+        let voters = || overview.boards.iter().filter(|board| board.is_voter);
+        let silent = voters().filter(|board| !board.answers());
+        let silent: Vec<_> = silent.map(|board| (board.name.clone(), board.host.clone())).collect();
+        let voters = voters().count();
+        (!silent.is_empty() && voters <= 2 * silent.len()).then_some(Outage {
+            since: now,
+            voters,
+            silent,
+        })
+    })?;
+    let sentence = format!("There is no quorum: writes wait for {}", outage.awaited());
+    let finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
+    let lasted = now.saturating_duration_since(outage.since);
+    Some(Finding { lasted, ..finding.with(Severity::Critical) })
+}
+
+fn alarm(Facts { alarms, .. }: &Facts) -> Option<Finding> {
+    let (why, remedy) = if alarms.contains(&AlarmType::Corrupt) {
+        ("the servers' data differs (CORRUPT)", EventId::AlarmRaised.remedy())
+    } else if alarms.contains(&AlarmType::Nospace) {
+        ("its cards or its quota are full (NOSPACE)", None)
+    } else {
+        return None;
+    };
+    let remedy = remedy.unwrap_or(
+        "free space on the full cards; for a quota, raise `quota-backend-bytes`, then run \
+         `etcdctl alarm disarm`",
+    );
+    let sentence = format!("The datastore refuses writes: {why}");
+    Some(Finding::new(Kind::DatastoreAlarm, sentence, remedy).with(Severity::Critical))
+}
+
+fn backup_age(Facts { backup_overdue, .. }: &Facts) -> Option<Finding> {
+    (BACKUP_LATE <= *backup_overdue).then(|| {
+        let sentence = format!("The scheduled backup is {} late", span(backup_overdue.as_secs()));
+        let remedy = EventId::BackupMissing.remedy().unwrap_or_default();
+        Finding::new(Kind::BackupOld, sentence, remedy)
+    })
+}
+
+/// A warning only where a copy was to be expected.
+fn copy(Facts { copies, .. }: &Facts, overview: &Overview) -> Option<Finding> {
+    let backup = overview.backup.as_ref().filter(|_| !overview.is_backup_in_s3)?;
+    let [server] = backup.servers.as_slice() else { return None };
+    let (severity, remedy) = if copies.are_taken && 1 < overview.boards.len() {
+        let remedy = "give the other servers room for it, on their cards and in `backup-copies`";
+        (Severity::Warning, remedy)
+    } else if copies.go_elsewhere {
+        return None;
+    } else {
+        (Severity::Notice, "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device")
+    };
+    let sentence = format!("The newest backup has no copy: only {server} has it");
+    let finding = Finding::new(Kind::BackupWithoutCopy, sentence, remedy);
+    Some(Finding { patience: copies.patience, ..finding.with(severity) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conditions::examples::board;
+    use crate::conditions::overview::AWAY_AFTER;
+    use crate::conditions::sections::Backup;
+
+    fn found(servers: u64, change: impl Fn(&mut Facts, &mut Overview)) -> Vec<String> {
+        let copies = Copies { are_taken: true, ..Copies::default() };
+        let mut facts = Facts { copies, ..Facts::default() };
+        let mut overview = Overview::of(&(1..=servers).map(board).collect::<Vec<_>>());
+        change(&mut facts, &mut overview);
+        let found = judge(&facts, &overview, Instant::now());
+        found.iter().map(|one| format!("{} {}", one.severity.word(), one.kind.id())).collect()
+    }
+
+    #[test]
+    fn half_of_the_voters_away_is_no_quorum_and_a_learner_is_no_loss() {
+        let away = |count: usize| {
+            move |_: &mut Facts, overview: &mut Overview| {
+                let last = overview.boards.iter_mut().rev().take(count);
+                last.for_each(|board| board.away_for = Some(AWAY_AFTER));
+            }
+        };
+        let (gone, lost) = ("warning server-away", "critical no-quorum");
+        assert!(found(3, away(0)).is_empty());
+        assert_eq!(found(3, away(1)), [gone]);
+        assert_eq!(found(3, away(2)), [lost, gone, gone]);
+        assert_eq!(found(2, away(1)), [lost, gone]);
+        let learner = found(2, |facts, overview| {
+            away(1)(facts, overview);
+            overview.boards[1].is_voter = false;
+        });
+        assert_eq!(learner, ["notice server-away"]);
+    }
+
+    #[test]
+    fn a_backup_is_late_after_hours_and_lacks_a_copy_unless_one_is_anywhere() {
+        let late = |by| found(3, move |facts, _| facts.backup_overdue = by);
+        assert!(late(BACKUP_LATE / 2).is_empty());
+        assert_eq!(late(BACKUP_LATE), ["warning backup-old"]);
+
+        for (servers, holders, in_s3, elsewhere, expected) in [
+            (3, 1, false, false, Some("warning backup-without-copy")),
+            (3, 2, false, false, None),
+            (3, 1, true, false, None),
+            (1, 1, false, false, Some("notice backup-without-copy")),
+            (1, 1, false, true, None),
+        ] {
+            let said = found(servers, |facts, overview| {
+                let servers = vec!["pi-1".to_owned(); holders];
+                overview.backup = Some(Backup { servers, ..Backup::default() });
+                (overview.is_backup_in_s3, facts.copies.go_elsewhere) = (in_s3, elsewhere);
+            });
+            assert_eq!(said, Vec::from_iter(expected), "{servers} {holders} {in_s3} {elsewhere}");
+        }
+    }
+}

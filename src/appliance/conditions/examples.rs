@@ -1,0 +1,61 @@
+//! Boards, counters and conditions for the tests.
+
+use k3s_server_base::metrics::{Histogram, MICROS};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::Member;
+
+use super::condition::{Condition, Kind, Severity};
+use super::history::{History, Usage};
+use super::sections::{Counters, Vitals};
+use crate::boards::Board;
+
+/// The time in the tests.
+pub(crate) const WALL: i64 = 1_800_000_000;
+
+/// A voter that is well. The first one is the own.
+pub(crate) fn board(number: u64) -> Board {
+    let member = Member {
+        id: NodeId::new(number),
+        name: format!("pi-{number}"),
+        peer_urls: vec![format!("https://10.0.0.{number}:2380")],
+        ..Member::default()
+    };
+    Board::new(member, number == 1).with(&Vitals { clock: WALL, ..Vitals::default() })
+}
+
+/// Its sentence is its id.
+pub(crate) fn condition(
+    kind: Kind,
+    board: Option<&str>,
+    severity: Severity,
+    since: i64,
+) -> Condition {
+    let (id, board) = (kind.id().to_owned(), board.map(str::to_owned));
+    Condition { sentence: id.clone(), id, board, severity, since, remedy: String::new() }
+}
+
+/// Of a card that takes one block from the datastore each second, in 3 ms, and 1,000 other bytes.
+pub(crate) fn counters(run: u64, seconds: u64) -> Counters {
+    let mut fsyncs = vec![0; MICROS.len() + 1];
+    fsyncs[MICROS.partition_point(|bound| *bound < 3_000)] = seconds;
+    Counters {
+        run,
+        millis: seconds * 1_000,
+        fsyncs,
+        fsync_micros: seconds * 3_000,
+        datastore_bytes: seconds * 4_096,
+        card_bytes: Some(seconds * 5_096),
+    }
+}
+
+/// A minute with so many fsyncs of 3 ms, and one that took so long.
+pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
+    let histogram = Histogram::new(&MICROS);
+    (0..fast).for_each(|_| histogram.observe(3_000));
+    histogram.observe(micros);
+    let (seen, mut history) = (histogram.snapshot(), History::default());
+    history.record(0, &counters(1, 0));
+    history
+        .record(0, &Counters { fsyncs: seen.buckets, fsync_micros: seen.sum, ..counters(1, 60) });
+    Usage::sum(&history.graph(0).bars)
+}

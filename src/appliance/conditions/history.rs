@@ -1,0 +1,182 @@
+//! The last 24 hours of one card, minute by minute, in memory.
+//!
+//! Every server keeps the history of every card, so a board that restarts loses none of its own on
+//! the others. Minutes are counted on the monotonic clock: setting the time moves nothing.
+
+use std::collections::VecDeque;
+
+use k3s_server_base::metrics::MICROS;
+
+use super::sections::Counters;
+
+const DAY_MINUTES: u64 = 24 * 60;
+
+/// Minutes that a graph spans, and minutes in each of its bars. A young history gets a short one.
+const SCALES: [(u64, u64); 3] = [(60, 1), (6 * 60, 5), (DAY_MINUTES, 15)];
+
+/// What a card did in some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The time that was measured; 0 where the board was not heard.
+    pub millis: u64,
+    /// Fsyncs of the log.
+    pub fsyncs: u64,
+    /// The bucket of the slowest one, in microseconds.
+    pub slowest_micros: u64,
+    fsync_micros: u64,
+    datastore_bytes: u64,
+    card_bytes: u64,
+}
+
+impl Usage {
+    /// `None` if the node has started again in between.
+    fn between(before: &Counters, now: &Counters) -> Option<Self> {
+        if before.run != now.run {
+            return None;
+        }
+        let mut usage = Self {
+            millis: now.millis.checked_sub(before.millis)?,
+            fsync_micros: now.fsync_micros.checked_sub(before.fsync_micros)?,
+            datastore_bytes: now.datastore_bytes.checked_sub(before.datastore_bytes)?,
+            card_bytes: (now.card_bytes.zip(before.card_bytes))
+                .map_or(0, |(now, before)| now.saturating_sub(before)),
+            ..Self::default()
+        };
+        for (bucket, (before, now)) in before.fsyncs.iter().zip(&now.fsyncs).enumerate() {
+            if before < now {
+                usage.fsyncs = usage.fsyncs.saturating_add(now - before);
+                usage.slowest_micros = MICROS.get(bucket).copied().unwrap_or(u64::MAX);
+            }
+        }
+        Some(usage)
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.millis = self.millis.saturating_add(other.millis);
+        self.fsyncs = self.fsyncs.saturating_add(other.fsyncs);
+        self.slowest_micros = self.slowest_micros.max(other.slowest_micros);
+        self.fsync_micros = self.fsync_micros.saturating_add(other.fsync_micros);
+        self.datastore_bytes = self.datastore_bytes.saturating_add(other.datastore_bytes);
+        self.card_bytes = self.card_bytes.saturating_add(other.card_bytes);
+    }
+
+    /// The sum of these.
+    pub fn sum<'u>(parts: impl IntoIterator<Item = &'u Self>) -> Self {
+        let mut sum = Self::default();
+        parts.into_iter().for_each(|part| sum.add(part));
+        sum
+    }
+
+    /// The average time of an fsync; 0 without one.
+    pub fn average_micros(&self) -> u64 {
+        self.fsync_micros.checked_div(self.fsyncs).unwrap_or(0)
+    }
+
+    /// Bytes that the datastore writes in a day at this pace.
+    pub fn datastore_a_day(&self) -> u64 {
+        self.a_day(self.datastore_bytes)
+    }
+
+    /// The same for everything else on the card: K3s, pods, the journal, the file system itself.
+    pub fn rest_a_day(&self) -> u64 {
+        self.a_day(self.card_bytes.saturating_sub(self.datastore_bytes))
+    }
+
+    fn a_day(&self, bytes: u64) -> u64 {
+        let a_day = (u128::from(bytes) * 86_400_000).checked_div(self.millis.into()).unwrap_or(0);
+        a_day.try_into().unwrap_or(u64::MAX)
+    }
+}
+
+/// A history in bars of equal length, the oldest first; the last one ends now.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Graph {
+    /// The time that all bars span.
+    pub hours: u64,
+    /// The bars.
+    pub bars: Vec<Usage>,
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    last: Option<Counters>,
+    minutes: VecDeque<(u64, Usage)>,
+}
+
+impl History {
+    /// The board's counters are these in this minute. The same ones again add nothing.
+    pub(super) fn record(&mut self, minute: u64, counters: &Counters) {
+        if self.last.as_ref() == Some(counters) {
+            return;
+        }
+        let before = self.last.replace(counters.clone());
+        let Some(usage) = before.and_then(|before| Usage::between(&before, counters)) else {
+            return;
+        };
+        while self.minutes.front().is_some_and(|(old, _)| old + DAY_MINUTES <= minute) {
+            self.minutes.pop_front();
+        }
+        match self.minutes.back_mut() {
+            Some((last, sum)) if *last == minute => sum.add(&usage),
+            Some(_) | None => self.minutes.push_back((minute, usage)),
+        }
+    }
+
+    /// The last `count` minutes up to `minute`, the newest first, each with its age.
+    pub(super) fn last(&self, minute: u64, count: u64) -> impl Iterator<Item = (u64, &Usage)> {
+        let aged = self.minutes.iter().rev();
+        aged.map(move |(at, usage)| (minute.saturating_sub(*at), usage))
+            .take_while(move |(age, _)| *age < count)
+    }
+
+    /// All boards have the same scale in the same `minute`.
+    pub(super) fn graph(&self, minute: u64) -> Graph {
+        let fitting = SCALES.into_iter().find(|(span, _)| minute < *span);
+        let (span, width) = fitting.unwrap_or(SCALES[SCALES.len() - 1]);
+        let mut bars: Vec<Usage> = (0..span / width).map(|_| Usage::default()).collect();
+        for (age, usage) in self.last(minute, span) {
+            if let Some(bar) = usize::try_from(age / width).ok().and_then(|at| bars.get_mut(at)) {
+                bar.add(usage);
+            }
+        }
+        bars.reverse();
+        Graph { hours: span / 60, bars }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conditions::examples::counters;
+
+    #[test]
+    fn three_days_leave_one_day_with_the_pace_of_the_card() {
+        let mut history = History::default();
+        for third in 0..3 * 3 * DAY_MINUTES {
+            history.record(third / 3, &counters(1, third * 20));
+            history.record(third / 3, &counters(1, third * 20));
+        }
+        assert_eq!(history.minutes.len(), 1_440);
+        assert!(history.minutes.capacity() * size_of::<(u64, Usage)>() < 128 << 10);
+
+        let graph = history.graph(3 * DAY_MINUTES - 1);
+        assert_eq!((graph.hours, graph.bars.len()), (24, 96));
+        assert!(graph.bars.iter().all(|bar| bar.millis == 900_000));
+        let day = Usage::sum(&graph.bars);
+        assert_eq!((day.fsyncs, day.average_micros(), day.slowest_micros), (86_400, 3_000, 4_000));
+        assert_eq!((day.datastore_a_day(), day.rest_a_day()), (86_400 * 4_096, 86_400 * 1_000));
+    }
+
+    #[test]
+    fn a_restart_and_an_absence_are_gaps_and_no_peaks() {
+        let mut history = History::default();
+        for (minute, run, seconds) in [(0, 1, 0), (1, 1, 60), (5, 2, 900), (6, 2, 960)] {
+            history.record(minute, &counters(run, seconds));
+        }
+        let graph = history.graph(7);
+        let fsyncs: Vec<u64> = graph.bars[52..].iter().map(|bar| bar.fsyncs).collect();
+        assert_eq!((graph.hours, fsyncs), (1, vec![0, 60, 0, 0, 0, 0, 60, 0]));
+        assert_eq!(Usage::sum(&history.graph(2 * DAY_MINUTES).bars), Usage::default());
+    }
+}

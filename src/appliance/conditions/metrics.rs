@@ -1,0 +1,85 @@
+//! Puts the overview on the metrics page. Every server shows all boards, so that one target is
+//! enough. A name is there also without a value.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+
+use k3s_server_base::metrics::{Labelled, Page};
+
+use super::condition::Severity;
+use super::monitor::Monitor;
+use super::overview::{BoardState, Overview};
+use crate::boards::K3sState;
+
+impl Collector for Monitor {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let Some(overview) = self.overview() else { return Ok(()) };
+        let mut page = Page::new(encoder);
+        conditions(&mut page, &overview)?;
+        boards(&mut page, &overview)
+    }
+}
+
+fn conditions(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
+    let holding = overview.conditions.iter().map(|condition| {
+        let labels = vec![
+            ("id", condition.id.clone()),
+            ("board", condition.board.clone().unwrap_or_default()),
+            ("severity", condition.severity.word().to_owned()),
+        ];
+        (labels, 1_u64)
+    });
+    page.gauges_by(
+        "k3s_server_condition",
+        "1 for each condition that holds; the board is empty for the whole cluster",
+        &holding.collect::<Vec<_>>(),
+    )?;
+    let count = |severity: Severity| {
+        let holding = overview.conditions.iter().filter(|one| one.severity == severity);
+        (severity.word(), holding.count() as u64)
+    };
+    page.labelled(
+        ("k3s_server_conditions", "Conditions that hold", "severity"),
+        &Severity::ALL.map(count),
+    )?;
+    page.gauges(&[(
+        "k3s_server_boards_may_fail",
+        "Servers that may fail before writes wait",
+        overview.may_fail as u64,
+    )])
+}
+
+/// One row for each name. Two members share one while a server replaces its former self.
+fn rows<V: Ord>(values: impl Iterator<Item = (String, V)>) -> Vec<Labelled<V>> {
+    let mut sorted: Vec<_> = values.collect();
+    sorted.sort();
+    let greatest: BTreeMap<String, V> = sorted.into_iter().collect();
+    greatest.into_iter().map(|(name, value)| (vec![("board", name)], value)).collect()
+}
+
+fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
+    type Value = fn(&BoardState) -> Option<i64>;
+    let gauges: [(&str, &str, Value); 4] = [
+        ("k3s_server_board_up", "Whether the server answers. 1 is yes, 0 is no", |board| {
+            Some(board.answers().into())
+        }),
+        ("k3s_server_board_temperature_celsius", "Temperature of the processor", |board| {
+            board.vitals.as_ref()?.celsius.map(i64::from)
+        }),
+        ("k3s_server_board_free_bytes", "Free room of the datastore's file system", |board| {
+            board.vitals.as_ref()?.free_bytes?.try_into().ok()
+        }),
+        ("k3s_server_board_k3s_ready", "Whether K3s is ready, on boards that have it", |board| {
+            let state = board.k3s?.state;
+            (state != K3sState::Absent).then_some((state == K3sState::Ready).into())
+        }),
+    ];
+    for (name, help, value) in gauges {
+        let known = overview.boards.iter().filter_map(|one| Some((one.name.clone(), value(one)?)));
+        page.gauges_by(name, help, &rows(known))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Measures this board: only what the kernel has in memory, so a card that hangs holds nothing up.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use k3s_server_base::env::host;
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::hardware::{self, Card};
+use k3s_server_base::metrics::backups;
+use k3s_server_cluster::raft::Node;
+use nix::sys::statvfs::statvfs;
+
+use super::sections::{Backup, Counters, Vitals};
+use super::words::{one_line, unix};
+use crate::supply::Supply;
+
+/// The kernel counts in sectors of this size, whatever the device has.
+const SECTOR_BYTES: u64 = 512;
+
+/// See the module documentation.
+pub(super) struct Sensors {
+    directory: PathBuf,
+    runtime_dir: PathBuf,
+    model: Option<String>,
+    card: Option<Card>,
+    run: u64,
+    started: Instant,
+}
+
+impl Sensors {
+    /// For a node with its data in `directory`.
+    pub(super) fn find(node: &Node, directory: PathBuf) -> Self {
+        let hardware::Board { model, card, .. } =
+            blocking(|| hardware::look(Path::new("/"), &directory));
+        let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").unwrap_or_default().into();
+        let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
+        Self { directory, runtime_dir, model, card, run, started }
+    }
+
+    /// What the card says of the end of its life.
+    pub(super) fn worn(&self) -> Option<String> {
+        self.card.as_ref()?.warning().as_deref().map(one_line)
+    }
+
+    pub(super) fn supply(&self) -> Option<Supply> {
+        Supply::read(Path::new("/"), &self.runtime_dir)
+    }
+
+    pub(super) fn vitals(&self, node: &Node) -> Vitals {
+        let clock = &node.env().clock;
+        let room = statvfs(&self.directory).ok();
+        let (fsyncs, seen) = (node.wal().stats().barrier_micros, backups::seen());
+        let running = clock.now().saturating_duration_since(self.started);
+        #[allow(clippy::cast_possible_truncation, reason = "made of an i32 of thousandths")]
+        let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);
+        Vitals {
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            model: self.model.as_deref().map(one_line),
+            clock: unix(clock.wall()),
+            is_synchronized: clock.is_synchronized() == Some(true),
+            celsius,
+            card: self.card.as_ref().map(|card| {
+                one_line(&format!("{} {}", card.medium.words(), card.name.as_deref().unwrap_or("")))
+            }),
+            free_bytes: room.map(|room| room.blocks_available() * room.fragment_size()),
+            total_bytes: room.map(|room| room.blocks() * room.fragment_size()),
+            counters: Counters {
+                run: self.run,
+                millis: running.as_millis().try_into().unwrap_or(u64::MAX),
+                fsyncs: fsyncs.buckets,
+                fsync_micros: fsyncs.sum,
+                datastore_bytes: host::written_bytes(),
+                card_bytes: self.card_bytes(),
+            },
+            backup: seen.newest.map(|newest| Backup {
+                name: one_line(&newest.name),
+                made: unix(newest.made),
+                bytes: newest.bytes,
+                servers: newest.servers.iter().map(|server| one_line(server)).collect(),
+            }),
+            in_s3: seen.in_s3,
+        }
+    }
+
+    fn card_bytes(&self) -> Option<u64> {
+        let path = format!("/sys/class/block/{}/stat", self.card.as_ref()?.device);
+        written_bytes(&std::fs::read_to_string(path).ok()?)
+    }
+}
+
+/// Of a block device's `stat`, whose seventh number is the sectors written.
+fn written_bytes(stat: &str) -> Option<u64> {
+    stat.split_whitespace().nth(6)?.parse::<u64>().ok()?.checked_mul(SECTOR_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_written_are_the_seventh_number_in_sectors() {
+        let stat = "   21554     7045  1650346    66113    90817    61218  2394880  1180344   0\n";
+        assert_eq!(written_bytes(stat), Some(2_394_880 * 512));
+        assert_eq!(written_bytes("1 2 3"), None);
+    }
+}

@@ -1,0 +1,231 @@
+//! The loop that looks at this board and the cluster once a second, and publishes what it finds.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use k3s_server_base::metrics::backups;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::pki::clock_is_unset;
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::status::{self, Outage};
+use k3s_server_settings::config::Config;
+use k3s_server_settings::config::keys::KEYS;
+
+use super::cluster::{self, Copies};
+use super::monitor::Monitor;
+use super::overview::{AWAY_AFTER, Overview};
+use super::own;
+use super::sections::Verdict;
+use super::sensors::Sensors;
+use super::tracker::Tracker;
+use super::words::{one_line, unix};
+use crate::boards::{Board, Boards, K3sHealth};
+use crate::data_dir::scrub::Progress;
+
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Between two measurements of the board, and two looks at the store's alarms.
+const MEASURE: Duration = Duration::from_secs(10);
+
+/// A backup is copied within so many of the schedule's pauses.
+const COPY_PAUSES: u32 = 6;
+
+/// What is looked at.
+pub struct Watched {
+    /// The node.
+    pub node: Node,
+    /// The reports.
+    pub boards: Boards,
+    /// Its configuration.
+    pub config: Config,
+    /// Its data directory.
+    pub path: PathBuf,
+    /// The check of its card.
+    pub scrub: Arc<Progress>,
+}
+
+/// Keeps `monitor` and this server's report up to date, for as long as the node runs.
+pub async fn run(watched: Watched, monitor: Monitor) {
+    let node = watched.node.clone();
+    // Reading the store may wait for the card, so it has a task of its own, which ends with this.
+    let (alarms, mut reader) = (watch::Sender::default(), JoinSet::new());
+    reader.spawn(follow_alarms(node.clone(), alarms.clone()));
+    let sensors = Sensors::find(&node, watched.path.clone());
+    watched.boards.publish(&sensors.vitals(&node));
+    hear_all(&watched).await;
+    let name = watched.config.node_name.clone();
+    let mut looker = Looker {
+        facts: own::Facts { name, worn: sensors.worn(), ..own::Facts::default() },
+        watched,
+        monitor,
+        sensors,
+        measured: None,
+        restarts: Restarts::default(),
+        own: Tracker::default(),
+        cluster: Tracker::default(),
+    };
+    loop {
+        let raised = alarms.borrow().clone();
+        looker.look(raised);
+        node.env().clock.sleep(LOOK).await;
+    }
+}
+
+/// Waits until each server has answered or counts as away: before that, all would look well.
+async fn hear_all(Watched { node, boards, .. }: &Watched) {
+    let is_known = |board: &Board| board.was_heard || AWAY_AFTER <= board.silent_for;
+    let mut changes = boards.changes();
+    while !boards.all().iter().all(is_known) {
+        tokio::select! {
+            () = changes.changed() => {}
+            () = node.env().clock.sleep(LOOK) => {}
+        }
+    }
+}
+
+async fn follow_alarms(node: Node, alarms: watch::Sender<Vec<AlarmType>>) {
+    loop {
+        // A store that cannot be read tells it elsewhere.
+        if let Ok(raised) = node.store().read().and_then(|view| view.alarms()) {
+            let known = raised.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
+            alarms.send_replace(known.collect());
+        }
+        node.env().clock.sleep(Timings::of_process().pause(MEASURE)).await;
+    }
+}
+
+/// When systemd has restarted K3s lately.
+#[derive(Debug, Default)]
+struct Restarts {
+    counted: Option<u32>,
+    times: VecDeque<Instant>,
+}
+
+impl Restarts {
+    /// How many, given systemd's count now. What it had counted before the first look has no time.
+    fn lately(&mut self, count: Option<u32>, now: Instant) -> usize {
+        if let (Some(before), Some(count)) = (self.counted, count) {
+            self.times.extend((before..count).map(|_| now));
+        }
+        self.counted = count.or(self.counted);
+        self.times.retain(|at| now.saturating_duration_since(*at) < own::RESTARTS_WITHIN);
+        self.times.len()
+    }
+}
+
+/// An error's text without the secrets of this configuration: a storage may repeat a key.
+fn without_secrets(text: &str, config: &Config) -> String {
+    let secrets = KEYS.iter().filter(|key| key.is_secret()).flat_map(|key| config.texts(key.name));
+    let secrets = secrets.filter(|secret| !secret.is_empty());
+    one_line(&secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)")))
+}
+
+struct Looker {
+    watched: Watched,
+    monitor: Monitor,
+    sensors: Sensors,
+    measured: Option<Instant>,
+    facts: own::Facts,
+    restarts: Restarts,
+    own: Tracker,
+    cluster: Tracker,
+}
+
+impl Drop for Looker {
+    fn drop(&mut self) {
+        self.monitor.clear();
+    }
+}
+
+impl Looker {
+    fn look(&mut self, alarms: Vec<AlarmType>) {
+        let now = self.watched.node.env().clock.now();
+        let pause = Timings::of_process().pause(MEASURE);
+        if self.measured.is_none_or(|at| pause <= now.saturating_duration_since(at)) {
+            self.measured = Some(now);
+            self.measure();
+        }
+        let overview = Overview::of(&self.watched.boards.all());
+        self.gather(&overview, now);
+
+        let Watched { node, boards, config, .. } = &self.watched;
+        let facts = cluster::Facts {
+            outage: Outage::of(node),
+            alarms,
+            backup_overdue: backups::seen().overdue,
+            copies: Copies {
+                are_taken: config.backups.schedule.is_some() && 0 < config.backups.copies_room,
+                go_elsewhere: config.backups.dir.is_some(),
+                patience: Timings::of_process().backup_settle * COPY_PAUSES,
+            },
+        };
+        let (found, wall) = (own::judge(&self.facts, &self.own, now), self.facts.wall);
+        let verdict = Verdict {
+            leader: status::status(node).leader.map(|leader| leader.get()),
+            own: self.own.update(found, now, wall),
+            cluster: self.cluster.update(cluster::judge(&facts, &overview, now), now, wall),
+        };
+        if boards.own::<Verdict>().as_ref() == Some(&verdict) {
+            self.monitor.show(overview);
+        } else {
+            boards.publish(&verdict);
+            self.monitor.show(Overview::of(&boards.all()));
+        }
+    }
+
+    fn measure(&mut self) {
+        let (Watched { node, boards, config, .. }, facts) = (&self.watched, &mut self.facts);
+        facts.vitals = self.sensors.vitals(node);
+        boards.publish(&facts.vitals);
+        let supply = self.sensors.supply();
+        facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
+        facts.last_dip = supply.and_then(|supply| supply.dips?.last);
+        facts.backup_trouble = backups::seen().trouble.map(|text| without_secrets(&text, config));
+    }
+
+    /// What costs nothing to look at.
+    fn gather(&mut self, overview: &Overview, now: Instant) {
+        let (Watched { node, boards, scrub, .. }, facts) = (&self.watched, &mut self.facts);
+        let (wall, status) = (node.env().clock.wall(), node.status());
+        (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
+        let others = overview.boards.iter().filter(|board| !board.is_own);
+        let others = others.filter_map(|board| board.vitals.as_ref());
+        facts.clocks = others.map(|vitals| (vitals.clock, vitals.is_synchronized)).collect();
+        (facts.is_full, facts.damaged) = (node.is_full(), scrub.damaged());
+        facts.stalled = node.wal().stalled_for().unwrap_or_default();
+        facts.minutes = self.monitor.minutes(status.node, own::PACE_MINUTES);
+        let k3s = boards.own::<K3sHealth>();
+        facts.k3s = k3s.map(|k3s| k3s.state);
+        facts.k3s_restarts = self.restarts.lately(k3s.map(|k3s| k3s.restarts), now);
+        let broken = node.broken_links().into_iter().find(|broken| broken.last_seen.is_none());
+        facts.link = broken.map(|broken| (broken.link.sentence(&status), broken.link.remedy()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restarts_count_from_the_first_look_and_for_a_while() {
+        let (mut restarts, start) = (Restarts::default(), Instant::now());
+        for (minute, count, expected) in [
+            (0, None, 0),
+            (1, Some(40), 0),
+            (2, Some(42), 2),
+            (3, Some(0), 2),
+            (4, Some(1), 3),
+            (17, Some(1), 1),
+            (19, Some(1), 0),
+        ] {
+            let now = start + Duration::from_mins(minute);
+            assert_eq!(restarts.lately(count, now), expected, "minute {minute}");
+        }
+    }
+}

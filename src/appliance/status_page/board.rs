@@ -1,0 +1,75 @@
+//! One board's part of the page.
+
+use maud::{Markup, html};
+
+use super::graph;
+use crate::conditions::words::{size, span};
+use crate::conditions::{BoardState, Graph, Overview, Usage, Vitals};
+
+/// Stands for a value that the board does not tell.
+const UNKNOWN: &str = "–";
+
+pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Graph>) -> Markup {
+    let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
+    let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
+    let vitals = board.vitals.as_ref();
+    let graph = graph.filter(|graph| 0 < Usage::sum(&graph.bars).millis);
+    html! {
+        article class={ "panel board " (tone) } {
+            header {
+                h3 { (board.name) }
+                span class={ "role " (board.role()) } { (board.role()) }
+            }
+            p.quiet {
+                (board.host)
+                @if let Some(model) = vitals.and_then(|vitals| vitals.model.as_ref()) { " · " (model) }
+            }
+            @match (board.away_for, vitals) {
+                (Some(silent), _) => p.note { "No answer for " (span(silent.as_secs())) "." },
+                (None, None) => p.note { "No report: it is starting, or runs an older release." },
+                (None, Some(vitals)) => (facts(board, vitals)),
+            }
+            @if let Some(graph) = graph {
+                (graph::fsyncs(graph))
+                (graph::bytes(graph, vitals.is_none_or(|vitals| vitals.counters.card_bytes.is_some())))
+            } @else if vitals.is_some() {
+                p.note { "The graphs of the card begin within a minute." }
+            }
+            @if let Some(vitals) = vitals {
+                p.quiet.last {
+                    @if let Some(card) = &vitals.card { (card) " · " }
+                    "k3s-server " (vitals.release)
+                }
+            }
+        }
+    }
+}
+
+fn facts(board: &BoardState, vitals: &Vitals) -> Markup {
+    let room = vitals.free_bytes.zip(vitals.total_bytes);
+    html! {
+        dl.facts {
+            div {
+                dt { "K3s" }
+                dd {
+                    (board.k3s_word().unwrap_or(UNKNOWN))
+                    @if let Some(k3s) = board.k3s.filter(|k3s| 0 < k3s.restarts) {
+                        small { (k3s.restarts) "× restarted" }
+                    }
+                }
+            }
+            div {
+                dt { "Temperature" }
+                dd { @if let Some(celsius) = vitals.celsius { (celsius) " °C" } @else { (UNKNOWN) } }
+            }
+            div {
+                dt { "Free room" }
+                dd {
+                    @if let Some((free, total)) = room {
+                        (size(free)) small { "of " (size(total)) }
+                    } @else { (UNKNOWN) }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Draws a card's history as two small bar graphs. Each has a dark bar in front of a light one, so
+//! they can be told apart without colour, and says in words what it shows.
+
+use maud::{Markup, html};
+
+use crate::conditions::words::{micros, size};
+use crate::conditions::{Graph, Usage};
+
+/// Of the drawing, in its own units. Its width is the number of bars.
+const HEIGHT: u64 = 100;
+
+/// The lowest bar: a measurement of nothing still differs from none.
+const LOWEST: u64 = 2;
+
+/// The ends of the fsyncs' scale in microseconds, which is logarithmic and the same for all cards.
+const FASTEST: f64 = 100.0;
+const SLOWEST: f64 = 10_000_000.0;
+
+fn fsync_height(micros: u64) -> u64 {
+    #[allow(
+        clippy::cast_precision_loss,
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a share between 0 and 1 of a hundred"
+    )]
+    let height = {
+        let share = (micros as f64 / FASTEST).log(SLOWEST / FASTEST);
+        (share.clamp(0.0, 1.0) * HEIGHT as f64).round() as u64
+    };
+    height
+}
+
+/// One stroke for each bar that has a height.
+fn strokes(bars: &[Usage], height: impl Fn(&Usage) -> Option<u64>) -> String {
+    let stroke = |(at, bar)| Some(format!("M{at}.5 {HEIGHT}v-{}", height(bar)?.max(LOWEST)));
+    bars.iter().enumerate().filter_map(stroke).collect()
+}
+
+fn drawing(graph: &Graph, top: &str, light: &str, dark: &str) -> Markup {
+    html! {
+        div.plot {
+            svg viewBox={ "0 0 " (graph.bars.len()) " " (HEIGHT) } preserveAspectRatio="none"
+                aria-hidden="true" {
+                path.light d=(light) {}
+                path.dark d=(dark) {}
+            }
+            span.top { (top) }
+        }
+        div.axis { span { (graph.hours) " h ago" } span { "now" } }
+    }
+}
+
+/// The times of the log's fsyncs.
+pub(super) fn fsyncs(graph: &Graph) -> Markup {
+    let all = Usage::sum(&graph.bars);
+    let of = |time: fn(&Usage) -> u64| {
+        strokes(&graph.bars, |bar| (0 < bar.fsyncs).then(|| fsync_height(time(bar))))
+    };
+    html! {
+        figure {
+            figcaption {
+                span.what { "Time of an fsync" }
+                @if all.fsyncs == 0 {
+                    span { "none in this time" }
+                } @else {
+                    span.key.dark { "average " b { (micros(all.average_micros())) } }
+                    span.key.light { "slowest " b { (micros(all.slowest_micros)) } }
+                }
+            }
+            (drawing(graph, "10 s, logarithmic", &of(|bar| bar.slowest_micros), &of(Usage::average_micros)))
+        }
+    }
+}
+
+/// The bytes that the card takes. `has_rest`: the kernel counts those of the whole card.
+pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
+    let all = Usage::sum(&graph.bars);
+    let total = |bar: &Usage| bar.datastore_a_day().saturating_add(bar.rest_a_day());
+    let top = graph.bars.iter().map(total).max().unwrap_or(0).max(1 << 20);
+    let of = |a_day: fn(&Usage) -> u64| {
+        strokes(&graph.bars, |bar| (0 < bar.millis).then(|| a_day(bar) / (top / HEIGHT)))
+    };
+    html! {
+        figure {
+            figcaption {
+                span.what { "Written a day, at this pace" }
+                span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
+                @if has_rest { span.key.light { "the rest " b { (size(all.rest_a_day())) } } }
+            }
+            (drawing(graph, &size(top), &of(total), &of(Usage::datastore_a_day)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_tenfold_time_of_an_fsync_is_a_fifth_of_the_height() {
+        let times = [0, 100, 1_000, 100_000, 10_000_000, u64::MAX];
+        assert_eq!(times.map(fsync_height), [0, 0, 20, 60, 100, 100]);
+    }
+}

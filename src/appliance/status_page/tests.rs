@@ -1,0 +1,69 @@
+//! The page of clusters that a test of real servers cannot make.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::testkit::ManualClock;
+
+use super::view::page;
+use crate::boards::Board;
+use crate::conditions::examples::{board, condition, counters};
+use crate::conditions::words::one_line;
+use crate::conditions::{Backup, Kind, Monitor, Overview, Severity, Vitals};
+
+/// Seven boards that say `text` wherever they can, after a day with all that can be wrong.
+fn worst_page(text: &str) -> String {
+    let clock = Arc::new(ManualClock::new());
+    let monitor = Monitor::new(text, Arc::<ManualClock>::clone(&clock));
+    let said = || text.to_owned();
+    for step in 0..100 {
+        let backup = Backup { name: said(), servers: vec![said()], ..Backup::default() };
+        let vitals = Vitals {
+            release: said(),
+            model: Some(said()),
+            card: Some(said()),
+            backup: Some(backup),
+            counters: counters(1, step * 900),
+            ..Vitals::default()
+        };
+        let named = |mut board: Board| {
+            (board.member.name, board.member.peer_urls) = (said(), vec![said()]);
+            board.with(&vitals)
+        };
+        let mut overview = Overview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
+        for number in 0..50 {
+            let name = format!("{step}-{number}");
+            let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, 0);
+            (one.sentence, one.remedy) = (said(), format!("`{text}`"));
+            overview.conditions.push(one);
+        }
+        monitor.show(overview);
+        clock.advance(Duration::from_mins(15));
+    }
+    page(text, &monitor.snapshot(), &Report::default()).into_string()
+}
+
+#[test]
+fn hostile_text_stays_text_everywhere() {
+    let (hostile, harmless) = ("\"><script>x</script>&", "harmless");
+    let escaped = "&quot;&gt;&lt;script&gt;x&lt;/script&gt;&amp;";
+    let (page, expected) = (worst_page(hostile), worst_page(harmless));
+    assert!(50 < expected.matches(harmless).count());
+    assert_eq!(page, expected.replace(harmless, escaped));
+
+    let monitor = Monitor::new("pi-1", Arc::new(ManualClock::new()));
+    let phase = Report { detail: hostile.to_owned(), ..Report::default() };
+    let starting = super::view::page("pi-1", &monitor.snapshot(), &phase).into_string();
+    assert!(starting.contains("<h1>pi-1 does not take part yet.</h1>"), "{starting}");
+    assert!(starting.contains(escaped) && !starting.contains("<script"), "{starting}");
+}
+
+#[test]
+fn the_largest_page_has_a_day_of_each_card_in_less_than_100_kb() {
+    let page = worst_page(&one_line(&"long ".repeat(1_000)));
+    assert!(page.len() < 100_000, "{} bytes", page.len());
+    assert_eq!(page.matches("24 h ago").count(), 7 * 2);
+    assert_eq!(page.matches("datastore <b>337.5 MiB</b>").count(), 7);
+    assert_eq!(page.matches("the rest <b>82.4 MiB</b>").count(), 7);
+}

@@ -1,0 +1,132 @@
+//! What is wrong with a cluster is said alike by `status`, the status page and the metrics, on
+//! every server.
+
+use std::fs;
+use std::net::Ipv4Addr;
+
+use serde_json::Value;
+
+use crate::support::cluster::Cluster;
+use crate::support::etcd::http_get;
+use crate::support::k3s_port::K3sPort;
+use crate::support::machine::{Machine, until};
+
+/// The condition as `status` lists it. The machine that runs the test may have others: a full disk.
+fn listed(machine: &Machine, id: &str, board: Option<&str>) -> Option<Value> {
+    let status = machine.cli(&["status", "-o", "json"]).json();
+    let all = status["cluster"]["conditions"].as_array()?;
+    all.iter().find(|one| one["id"] == id && one["board"].as_str() == board).cloned()
+}
+
+/// Waits for the condition, and returns it.
+fn comes(machine: &Machine, id: &str, board: Option<&str>) -> Value {
+    let mut found = None;
+    until(&format!("{} lists {id}", machine.name), || {
+        found = listed(machine, id, board);
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Waits until a page of port 2381 has all these texts, and returns it.
+fn shows(machine: &Machine, path: &str, texts: &[&str]) -> String {
+    let mut page = String::new();
+    until(&format!("{path} of {} has {texts:?}", machine.name), || {
+        page = machine.get(path);
+        texts.iter().all(|text| page.contains(text))
+    });
+    page
+}
+
+#[test]
+fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
+    let mut cluster = Cluster::of(3, "");
+    let [first, second, third] = &mut cluster.machines[..] else { unreachable!() };
+    let k3s = K3sPort::open(second.address);
+    for machine in [&*first, second, third] {
+        shows(machine, "/", &["1 board may fail.</h1>", "3 of 3 servers answer", "<dd>ready"]);
+        let ready = "k3s_server_board_k3s_ready{board=\"pi-2\"} 1";
+        shows(machine, "/metrics", &["k3s_server_boards_may_fail 1", ready]);
+    }
+
+    // One board knows it, and all say it.
+    drop(k3s);
+    third.kill();
+    comes(first, "k3s-not-ready", Some("pi-2"));
+    let away = comes(second, "server-away", Some("pi-3"));
+    assert_eq!(away["severity"], "warning");
+    assert!(away["remedy"].as_str().unwrap().starts_with("check the power and the cable of pi-3"));
+    until("both tell one start", || {
+        let [here, there] = [&*first, second].map(|one| listed(one, "server-away", Some("pi-3")));
+        here.is_some() && here == there
+    });
+    let sentence = away["sentence"].as_str().unwrap();
+    shows(
+        first,
+        "/",
+        &["No board may fail.</h1>", sentence, "<code>k3s-server member remove pi-3"],
+    );
+    let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
+    shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
+    until("a warning is no failure of status", || {
+        let (status, said) = first.command(&["status"]);
+        status == 0 && said.contains(&format!("WARNING: {sentence}"))
+    });
+
+    // Without a quorum; also after a start, which cannot finish then.
+    second.kill();
+    assert_eq!(comes(first, "no-quorum", None)["severity"], "critical");
+    for is_restarted in [false, true] {
+        if is_restarted {
+            first.kill();
+            first.start();
+        }
+        shows(first, "/", &["<h1>There is no quorum.", "1 of 3 servers answers", sentence]);
+        let gauge = r#"k3s_server_condition{id="no-quorum",board="",severity="critical"} 1"#;
+        shows(first, "/metrics", &[gauge, "k3s_server_boards_may_fail 0"]);
+    }
+
+    second.start();
+    third.start();
+    shows(first, "/", &["1 board may fail.</h1>", "The quorum is back", "pi-3 answers again"]);
+    until("it is over", || !first.get("/metrics").contains("server-away"));
+}
+
+#[test]
+fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
+    let mut server = Machine::configured("pi-1", "status-page: true\n");
+    // Loopback stands in for the configured socket, and the node's address for the network.
+    let [a, b, c, _] = server.address.octets();
+    let (inner, obstacle) = (Ipv4Addr::new(a, b, c, 99), server.dir.join("<script>x&"));
+    fs::write(&obstacle, "no directory").unwrap();
+    let backups = obstacle.join("backups");
+    server
+        .set(&format!("metrics-listen: {inner}:2381\netcd-snapshot-dir: {}\n", backups.display()));
+    server.up();
+    assert!(http_get(&format!("{inner}:2381"), "/").unwrap().contains("<h1>"));
+
+    assert_ne!(server.command(&["etcd-snapshot", "save"]).0, 0);
+    let failed = comes(&server, "backup-failed", Some("pi-1"));
+    assert!(failed["sentence"].as_str().unwrap().contains("<script>x&"), "{failed}");
+    let page = shows(&server, "/", &["&lt;script&gt;x&amp;", "Time of an fsync"]);
+    assert!(!page.contains("<script") && !page.contains(&server.token()), "{page}");
+    assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
+
+    until("a hundred pages cost no write", || {
+        let written = || {
+            let metrics = server.get("/metrics");
+            let line = metrics.lines().find(|line| line.starts_with("k3s_server_written_bytes"));
+            line.unwrap().to_owned()
+        };
+        let before = written();
+        (0..100).for_each(|_| drop(server.get("/")));
+        before == written()
+    });
+
+    assert!(failed["remedy"].as_str().unwrap().starts_with("remove the cause that is named"));
+    fs::remove_file(&obstacle).unwrap();
+    fs::create_dir_all(&backups).unwrap();
+    server.run(&["etcd-snapshot", "save"]);
+    shows(&server, "/", &["Over: The last backup on pi-1 failed", "<dd>on-demand-pi-1-"]);
+    assert_eq!(listed(&server, "backup-failed", Some("pi-1")), None);
+}
