@@ -206,6 +206,7 @@ fn not_administered(error: AdminError) -> Failure {
         | AdminError::Refused(_)
         | AdminError::Waits { .. }
         | AdminError::Member(_)
+        | AdminError::Rollout(_)
         | AdminError::NotConfirmed => failed(error),
     };
     failure.remedied(remedy)

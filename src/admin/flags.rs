@@ -8,11 +8,18 @@ use tonic::transport::Channel;
 
 use super::table;
 use super::{AdminError, Format, majority};
+use k3s_server_appliance::boards;
+use k3s_server_appliance::k3s::Places;
+use k3s_server_appliance::reconfigure::{self, plans};
+use k3s_server_appliance::rollout::{RolloutError, State, command};
+use k3s_server_base::env::host;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::Connection;
-use k3s_server_settings::critical_flags::{Change, ClusterFlags, ClusterSide, Flag, day, line};
+use k3s_server_settings::critical_flags::{
+    Change, ChangeRefused, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
+};
 
 /// What a server knows of the flags.
 pub struct Known {
@@ -148,12 +155,23 @@ pub async fn set(
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
-    let mut client = AdminClient::new(channel);
-    let request = ChangeFlagRequest { flag: flag.to_owned(), value: value.to_owned() };
-    let reply = client.change_flag(request).await?.into_inner();
-    writeln!(out, "{flag} of the cluster changed from {} to {}", reply.old, reply.new)?;
+    let by_rollout = match reconfigure::is_by_rollout(connection, &Places::default()).await {
+        // By hand the first K3s that restarts would make a key of its own.
+        Err(RolloutError::Older(_)) if flag != Flag::SecretsEncryption.name() => false,
+        found => found?,
+    };
+    if by_rollout {
+        return roll_out(connection, channel, flag, value, out).await;
+    }
+    let line = record(channel, flag, value, out).await?;
+    if flag == Flag::SecretsEncryption.name() {
+        writeln!(
+            out,
+            "K3s needs its own steps around these: see `k3s secrets-encrypt` in its manual"
+        )?;
+    }
     writeln!(out, "now, on every server, one after the other:")?;
-    writeln!(out, "  1. in /etc/k3s/config.yaml write:  {}", reply.line)?;
+    writeln!(out, "  1. in /etc/k3s/config.yaml write:  {line}")?;
     writeln!(out, "  2. systemctl restart k3s-server, and wait until it is ready")?;
     writeln!(out, "  3. systemctl restart k3s, which goes on with the old value until then")?;
     writeln!(
@@ -161,6 +179,67 @@ pub async fn set(
         "until its file has the new line, a server goes on with the old value and warns"
     )?;
     Ok(())
+}
+
+/// Changes the cluster's record. Returns the line for a configuration file.
+async fn record(
+    channel: Channel,
+    flag: &str,
+    value: &str,
+    out: &mut dyn Write,
+) -> Result<String, AdminError> {
+    let request = ChangeFlagRequest { flag: flag.to_owned(), value: value.to_owned() };
+    let reply = AdminClient::new(channel).change_flag(request).await?.into_inner();
+    writeln!(out, "{flag} of the cluster changed from {} to {}", reply.old, reply.new)?;
+    Ok(reply.line)
+}
+
+async fn roll_out(
+    connection: &Connection,
+    channel: Channel,
+    name: &str,
+    value: &str,
+    out: &mut dyn Write,
+) -> Result<(), AdminError> {
+    let (env, known) = (host::env(), ask(channel.clone()).await?);
+    let plan = match change(&known.record, name, value, env.clock.wall(), &known.name) {
+        Ok(Changed { flag, record: wanted, .. }) => {
+            if !plans::records_itself(flag) {
+                record(channel, name, value, out).await?;
+            }
+            plans::of_flag(flag, &wanted)
+        }
+        Err(ChangeRefused::Same { flag, value })
+            if is_unfinished(connection, &known.record, flag).await? =>
+        {
+            writeln!(out, "{flag} of the cluster is {value}, but not on every board yet")?;
+            plans::of_flag(flag, &known.record)
+        }
+        Err(refused) => return Err(AdminError::Refused(refused.to_string())),
+    };
+    let rollout = command::begin(connection, &env, plan).await?;
+    writeln!(out, "{}", plans::GOES_ON)?;
+    Ok(command::follow(connection, &env, rollout.id, out).await?)
+}
+
+/// Whether a change was cut off or cancelled, or was made before there were rollouts.
+async fn is_unfinished(
+    connection: &Connection,
+    record: &ClusterFlags,
+    flag: Flag,
+) -> Result<bool, AdminError> {
+    let (last, _) = command::look(connection).await?;
+    if last.is_some_and(|last| last.name == plans::name(flag) && last.state != State::Done) {
+        return Ok(true);
+    }
+    for board in boards::ask(connection).await.map_err(RolloutError::from)? {
+        // One that is off is looked at when the command is given again.
+        let Ok(channel) = connection.to(&board.member.client_urls).open().await else { continue };
+        if ask(channel).await.is_ok_and(|theirs| theirs.own.value(flag) != record.value(flag)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ use tonic::Response;
 use tonic::transport::Channel;
 
 use self::members::MemberError;
+use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
 use k3s_server_cluster::client::{self, Connection, ConnectionError};
@@ -99,6 +100,9 @@ pub enum AdminError {
     /// There is no such member, or it cannot be told which is meant.
     #[error(transparent)]
     Member(#[from] MemberError),
+    /// The change does not reach every board.
+    #[error(transparent)]
+    Rollout(#[from] RolloutError),
     /// The operator did not confirm.
     #[error("nothing was changed")]
     NotConfirmed,
@@ -112,6 +116,7 @@ impl AdminError {
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::Connection(error) => Some(error.remedy()),
+            Self::Rollout(error) => error.remedy(),
             Self::Waits { remedy, .. } => Some(remedy.clone()),
             Self::Member(_) => Some("`k3s-server member list` shows names and ids".to_owned()),
             Self::NotConfirmed => Some(

@@ -27,3 +27,4 @@ pub mod rollout;
 pub mod conditions;
 
 pub mod status_page;
+pub mod reconfigure;

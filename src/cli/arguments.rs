@@ -459,8 +459,8 @@ fn flags_parser() -> clap::Command {
             on_server(clap::Command::new("set"))
                 .about("Give a flag another value in the whole cluster")
                 .long_about(
-                    "Give a flag another value in the whole cluster. Servers go on with the old value, also after a restart, and warn until \
-                     their configuration has the new one. Networks, DNS address and domain of a living cluster cannot change.",
+                    "Give a flag another value in the whole cluster. A rollout writes it into the configuration of every server and \
+                     restarts K3s, one board at a time. Without systemd or K3s the command prints the steps. Networks, DNS address and domain of a living cluster cannot change.",
                 )
                 .arg(Arg::new("flag").required(true).value_name("FLAG").value_parser(AnyText(CRITICAL)).help("Its name"))
                 .arg(

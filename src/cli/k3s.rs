@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{given, with_keys};
-use super::{Exit, Failure, World, k3s_install, nodes};
+use super::{Exit, Failure, World, k3s_install, nodes, rollout};
 use crate::server;
 use k3s_server_appliance::import::Request;
 use k3s_server_appliance::k3s::effective::Effective;
@@ -19,6 +19,8 @@ use k3s_server_appliance::k3s::{
     Places, adopt, carry, differences, finalizers, kubeconfig, program, settings, terms, units,
 };
 use k3s_server_appliance::nodes::password;
+use k3s_server_appliance::reconfigure;
+use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_settings::config::{Config, Given, Loaded};
@@ -100,8 +102,7 @@ pub fn rotate_parser() -> clap::Command {
         .about("Give the cluster another token, for servers and workers that join from now on")
         .long_about(
             "Give the cluster another token, for servers and workers that join from now on. Run it as root on a server whose K3s \
-             runs. The other servers learn the token from the datastore, at once or when they come back; their configuration may \
-             keep the old one. K3s on them uses the new token after its next start.",
+             runs. A rollout writes it into the configuration of every server and worker and restarts K3s, one board at a time.",
         )
         .arg(
             Arg::new("new-token-file")
@@ -313,6 +314,12 @@ fn rotate(
     };
     let wanted = file.map(read).transpose()?;
     let env = host::env();
+    let connection = Connection::of(config);
+    let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, places))? {
+        // The rotation says what is wrong with the datastore.
+        Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
+        found => found.map_err(rollout::failure)?,
+    };
     let rotated = client::block_on(rotate::rotate(&env, config, places, wanted.as_deref()))?;
     let k3s_too = rotated.map_err(|error| {
         Failure::failed(error.to_string()).fix(match error {
@@ -332,6 +339,13 @@ fn rotate(
         out,
         "the cluster has a new token; `k3s-server token --show` prints it in some seconds"
     )?;
+    if by_rollout {
+        writeln!(
+            out,
+            "workers without k3s-server need it in their configuration before their next start"
+        )?;
+        return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), true, out);
+    }
     if k3s_too {
         writeln!(
             out,

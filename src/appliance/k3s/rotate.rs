@@ -74,7 +74,10 @@ pub async fn rotate(
         let now = password_of(&String::from_utf8_lossy(&line));
         let port = config.text("https-listen-port").parse().unwrap_or(6443);
         let supervisor = Supervisor { port, authority: &authority, password: &now };
-        supervisor.rotate(&Secret::new(new.text())).await.map_err(RotateError::K3s)?;
+        // The same file again finishes a rotation whose rollout did not begin.
+        if !store.look().await?.bootstrap.opens_with(&new.text()) {
+            supervisor.rotate(&Secret::new(new.text())).await.map_err(RotateError::K3s)?;
+        }
     }
     store.settle(sealed(env, &taken, &new)).await?;
     Ok(by_k3s)

@@ -1,12 +1,13 @@
-//! Deletes the node password of a server's former card.
+//! Deletes the node password of a board's former card.
 //!
 //! K3s makes a password on each card, and keeps its hash in a Secret with the node's name. A new
-//! card has proved the token and taken the old one's place among the members, so the name is its
-//! own. K3s then makes the Secret again.
+//! card has proved the token and taken the old one's place among the members or the workers, so the
+//! name is its own. K3s then makes the Secret again.
 
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use super::NODES;
 use crate::k3s::objects::{METADATA, Message};
@@ -14,6 +15,8 @@ use crate::k3s::store::StoreError;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::raft::{Node, ProposeError};
+use k3s_server_store::command::Command;
 
 /// Where K3s keeps the password.
 pub const DIRECTORY: &str = "/etc/rancher/node";
@@ -21,11 +24,13 @@ pub const DIRECTORY: &str = "/etc/rancher/node";
 /// Beside the password, until the Secret is deleted: K3s starts also after a handover that failed.
 const DUE: &str = "new-card";
 
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Number of `ObjectMeta.labels`.
 const LABELS: u32 = 11;
 
 /// The key of a node's Secret.
-pub fn key(node: &str) -> String {
+fn key(node: &str) -> String {
     format!("/registry/secrets/kube-system/{node}.node-password.k3s")
 }
 
@@ -49,6 +54,16 @@ pub async fn forget_former(connection: &Connection, dir: &Path, node: &str) -> i
     let deleted = delete(connection, node).await.map_err(io::Error::other)?;
     fs::remove_file(dir.join(DUE))?;
     Ok(deleted)
+}
+
+/// Does it for a worker, on the server to which that has proved the token. Its K3s tries again by
+/// itself.
+pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), ProposeError> {
+    let request = DeleteRangeRequest { key: key(worker).into(), ..Default::default() };
+    let deadline = server.env().clock.now() + WRITE_TIMEOUT;
+    server.propose(Command::DeleteRange(request), deadline).await?;
+    tracing::info!("the node password of the former card of {worker} is deleted");
+    Ok(())
 }
 
 async fn delete(connection: &Connection, node: &str) -> Result<bool, StoreError> {

@@ -31,7 +31,7 @@ pub enum Action {
     SecretsEncrypt(EncryptStep),
 }
 
-/// A subcommand of `k3s secrets-encrypt`.
+/// A step around `secrets-encryption`; most are subcommands of `k3s secrets-encrypt`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EncryptStep {
@@ -41,6 +41,10 @@ pub enum EncryptStep {
     Disable,
     /// `rotate-keys`
     RotateKeys,
+    /// No subcommand: encrypts the Secrets that `rotate-keys` has left as they were.
+    Encrypt,
+    /// No subcommand: stores all Secrets plain, and then turns the cluster's flag off.
+    Decrypt,
 }
 
 impl Action {
@@ -61,7 +65,9 @@ impl fmt::Display for Action {
             Self::ApplyToken => "takes the cluster's token",
             Self::SecretsEncrypt(EncryptStep::Enable) => "enables the encryption of Secrets",
             Self::SecretsEncrypt(EncryptStep::Disable) => "disables the encryption of Secrets",
-            Self::SecretsEncrypt(EncryptStep::RotateKeys) => "writes all Secrets again",
+            Self::SecretsEncrypt(EncryptStep::RotateKeys) => "encrypts the Secrets with a new key",
+            Self::SecretsEncrypt(EncryptStep::Encrypt) => "checks that all Secrets are encrypted",
+            Self::SecretsEncrypt(EncryptStep::Decrypt) => "decrypts all Secrets",
         })
     }
 }

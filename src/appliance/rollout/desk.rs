@@ -12,6 +12,7 @@ use super::plan::Workers;
 use super::server::Server;
 use super::turns;
 use crate::boards::record::{self, Found, RecordError};
+use crate::nodes::password;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::visit::Desk;
 use k3s_server_cluster::token::Password;
@@ -68,7 +69,10 @@ impl WorkerDesk {
         }
         let Found { value, revision } = record::get::<Workers>(node).map_err(unavailable)?;
         let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
-        workers.keys.insert(name.to_owned(), digest(&key));
+        // A worker that was known and has no key has a new card, and K3s would refuse its password.
+        if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {
+            password::forget_of_worker(node, name).await.map_err(|it| unavailable(it.into()))?;
+        }
         if WORKERS_MAX < workers.keys.len() {
             return Err(Status::out_of_range(format!(
                 "rollouts have {WORKERS_MAX} workers already"

@@ -172,8 +172,13 @@ fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
     let host = &lab.hosts[0];
     assert!(journal(host, K3S).contains("serving with disable:\n"));
 
+    // Where the command finds no K3s, it leaves the rest to the operator.
+    host.shell(
+        "mv /usr/local/bin/k3s /run/k3s-away; systemctl stop k3s; systemctl restart k3s-server",
+    );
     let told = host.run(&["k3s-server", "flags", "set", "disable", "traefik"]);
     assert!(told.contains("systemctl restart k3s,"), "{told}");
+    host.shell("mv /run/k3s-away /usr/local/bin/k3s");
     until("the daemon has seen it", || host.journal().contains("still runs with another value"));
     host.run(&["systemctl", "restart", K3S]);
 

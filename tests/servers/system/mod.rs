@@ -29,6 +29,7 @@ mod nodes;
 mod package;
 mod real_k3s;
 mod rebooting;
+mod reconfiguring;
 mod remedies;
 mod rollouts;
 mod upgrading;

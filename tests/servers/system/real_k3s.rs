@@ -57,11 +57,10 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
     serves(&lab.hosts[0]);
     let told = lab.hosts[0].run(&rotate);
     assert!(told.contains("`k3s-server token --show` prints it in some seconds"), "{told}");
-    assert!(told.contains("one after the other: systemctl restart k3s"), "{told}");
+    assert!(told.contains("token rotate: 3 of 3 done"), "{told}");
     let token = lab.hosts[0].shell("cat /var/lib/rancher/k3s/server/token");
     assert!(!token.contains("a-long-random-text"));
     for host in &lab.hosts {
-        host.run(&["systemctl", "restart", K3S]);
         serves(host);
         assert_eq!(host.shell("cat /var/lib/rancher/k3s/server/token"), token);
         assert_eq!(host.run(&["systemctl", "--failed", "--no-legend", "list-units"]).trim(), "");

@@ -255,11 +255,6 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "tests/servers/system/real_k3s.rs",
         "three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token",
     ),
-    (
-        "one after the other: systemctl restart k3s",
-        "tests/servers/system/real_k3s.rs",
-        "three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token",
-    ),
 ];
 
 /// The beginning of the remedy, and what it needs that no test has.
@@ -393,6 +388,10 @@ const BY_NOBODY: &[(&str, &str)] = &[
         "a K3s whose token is too short for the store: `token rotate` is followed elsewhere",
     ),
     ("install this release on that server by hand", "a server of a release without rollouts"),
+    (
+        "now, on each of the other servers, one after the other: systemctl restart k3s",
+        "a real K3s beside a server of a release without rollouts",
+    ),
     ("name it with --host", "a board without an address"),
     ("check that the card is neither full nor read-only, and", "a card that refuses to read"),
     ("nothing was changed for K3s; check that the card", "a card that refuses to write"),

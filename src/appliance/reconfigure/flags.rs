@@ -1,0 +1,108 @@
+//! Writes the cluster's critical flags into a server's configuration, and restarts its datastore.
+
+use std::fs;
+use std::time::Duration;
+
+use super::plans::encrypts;
+use crate::k3s::store::StoreError;
+use crate::k3s::{Places, owner_file, server_file, take, units};
+use crate::rollout::{Context, Then, Work};
+use k3s_server_base::proto::node::FlagsRequest;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::join::flags;
+use k3s_server_settings::config::Config;
+use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
+
+/// The daemon writes down what it has learnt within seconds.
+const POLLS: u32 = 120;
+const POLL: Duration = Duration::from_millis(500);
+
+/// The work of [`crate::rollout::Action::ApplyFlags`].
+pub struct Flags;
+
+/// The cluster's record as a quorum has it, and the flags with which this server's daemon runs.
+pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), String> {
+    let reply = call(async {
+        let mut client = AdminClient::new(Connection::of(config).open().await?);
+        Ok(client.flags(FlagsRequest { local: false }).await?.into_inner())
+    })?;
+    let decode = |bytes: &[u8]| ClusterFlags::decode(bytes).map_err(|error| error.to_string());
+    Ok((decode(&reply.record)?, decode(&reply.own)?))
+}
+
+/// Waits for the datastore's answer.
+pub(super) fn call<T>(asked: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
+    client::block_on(asked).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+/// Waits a minute at most until something is so; else the last reason.
+pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+    for _ in 0..POLLS {
+        if let Ok(found) = look() {
+            return Ok(found);
+        }
+        std::thread::sleep(POLL);
+    }
+    look()
+}
+
+/// A K3s with a configuration of its own would come back as it was.
+pub(super) fn then() -> Then {
+    if Places::default().is_handed_over() { Then::RestartK3s } else { Then::Nothing }
+}
+
+impl Work for Flags {
+    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+        let config = context.config;
+        let (record, running) = until(|| ask(config))?;
+        if encrypts(&record) && !encrypts(&running) {
+            // K3s would take the hash of a former time with encryption for that of its keys.
+            drop(fs::remove_file(server_file(&config.data_dir, "cred/encryption-state.json")));
+        }
+        let differing = CriticalFlags::of(config).matches(&record).err();
+        for one in differing.iter().flat_map(|all| all.iter()) {
+            write(context, one.flag, one.cluster.value())?;
+        }
+        // The handover reads the flags from the daemon's file.
+        until(|| {
+            let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
+            let seen =
+                bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
+            let (record, _) = ask(config)?;
+            let has_it = seen.is_some_and(|seen| seen == record);
+            has_it
+                .then_some(())
+                .ok_or_else(|| "the datastore has not noted the new flags".to_owned())
+        })?;
+        if record.agrees_with(&running).is_err() {
+            (context.progress)("restarts its datastore");
+            units::systemctl(&["restart", units::STORE]).map_err(|error| error.to_string())?;
+        }
+        Ok(then())
+    }
+
+    fn check(&self, context: &Context<'_>) -> Result<(), String> {
+        let (record, running) = until(|| ask(context.config))?;
+        record.agrees_with(&running).map(drop).map_err(|differing| {
+            let names: Vec<_> = differing.into_iter().map(Flag::name).collect();
+            format!("the command line of k3s-server.service overrules {}", names.join(", "))
+        })
+    }
+}
+
+fn write(context: &Context<'_>, flag: Flag, value: &Value) -> Result<(), String> {
+    if let Change::Never(_) = flag.change() {
+        return Err(format!("{flag} in this board's configuration is not the cluster's {value}"));
+    }
+    let values = match value {
+        Value::Set(words) => words.iter().cloned().collect(),
+        Value::Switch(_) | Value::Text(_) | Value::Networks(_) | Value::Addresses(_) => {
+            vec![value.text()]
+        }
+    };
+    let path = owner_file::set(context.config, flag.name(), &values)
+        .map_err(|error| format!("{flag} cannot be written into the configuration: {error}"))?;
+    (context.progress)(&format!("has {flag}: {value} in {}", path.display()));
+    Ok(())
+}

@@ -1,0 +1,47 @@
+//! Decides which passes a rollout makes for a changed flag or token.
+
+use crate::rollout::{Action, EncryptStep, Pass, Plan, Scope};
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag, Value};
+
+/// What a command says before it follows its rollout.
+pub const GOES_ON: &str = "the boards follow one at a time, also after Ctrl-C";
+
+/// Whether a record has Secrets encrypted.
+pub(super) fn encrypts(record: &ClusterFlags) -> bool {
+    record.value(Flag::SecretsEncryption) == Some(Value::Switch(true))
+}
+
+/// Whether the rollout changes the cluster's record at its moment, and not the command beforehand.
+pub fn records_itself(flag: Flag) -> bool {
+    flag == Flag::SecretsEncryption
+}
+
+/// The name of the rollouts for a flag.
+pub fn name(flag: Flag) -> String {
+    format!("flags set {flag}")
+}
+
+/// For a flag that has its new value in `wanted`.
+pub fn of_flag(flag: Flag, wanted: &ClusterFlags) -> Plan {
+    use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
+    let once = |step| Pass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
+    let restart = |on| Pass { action: Action::RestartK3s, on };
+    let apply = Pass { action: Action::ApplyFlags, on: Scope::Servers };
+    // The other servers get the new key at their start.
+    let new_key = [once(RotateKeys), restart(Scope::Servers), once(Encrypt)];
+    let is_provider = flag == Flag::SecretsEncryptionProvider;
+    let passes = match (records_itself(flag), is_provider, encrypts(wanted)) {
+        (true, _, true) => [once(Enable), apply].into_iter().chain(new_key).collect(),
+        (true, _, false) => vec![once(Disable), restart(Scope::Servers), once(Decrypt), apply],
+        (false, true, true) => [apply].into_iter().chain(new_key).collect(),
+        (false, true, false) => vec![apply],
+        // A worker asks a server for these flags when it starts.
+        (false, false, _) => vec![apply, restart(Scope::Workers)],
+    };
+    Plan { name: name(flag), passes }
+}
+
+/// For a token that the cluster has already.
+pub fn of_token() -> Plan {
+    Plan::one("token rotate", Action::ApplyToken, Scope::All)
+}

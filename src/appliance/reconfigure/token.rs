@@ -1,0 +1,113 @@
+//! Writes the cluster's token where a board's configuration has the old one.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::flags::{call, then, until};
+use crate::k3s::{owner_file, take};
+use crate::rollout::{Context, Then, Work};
+use k3s_server_base::env::small_file;
+use k3s_server_base::proto::etcdserverpb::RangeRequest;
+use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::token::rotation;
+use k3s_server_settings::config::{Config, TokenSource};
+
+/// Where the units' `LoadCredential=` and `LoadCredentialEncrypted=` find it.
+const PLAIN: &str = "/etc/credstore/k3s-server.token";
+const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
+
+/// The work of [`crate::rollout::Action::ApplyToken`].
+pub struct Token;
+
+impl Work for Token {
+    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+        let password = match context.token {
+            Some(password) => password.to_owned(),
+            None => until(|| of_server(context.config))?,
+        };
+        let written = write(context, &password);
+        written.map_err(|error| format!("the token cannot be written: {error}"))?;
+        Ok(then())
+    }
+}
+
+/// The password in the daemon's file, once that is the one of the last rotation.
+fn of_server(config: &Config) -> Result<String, String> {
+    let taken = take::take(&config.db_dir).map_err(|error| error.to_string())?;
+    let sealed = call(async {
+        let mut client = KvClient::new(Connection::of(config).open().await?);
+        let range = RangeRequest { key: rotation::KEY.into(), ..RangeRequest::default() };
+        Ok(client.range(range).await?.into_inner().kvs.pop())
+    })?;
+    match sealed.and_then(|sealed| rotation::open(&taken.key, taken.hash, &sealed.value)) {
+        Some(newest) if !newest.equals(&taken.password) => {
+            Err("the datastore has not noted the new token".to_owned())
+        }
+        Some(_) | None => Ok(taken.password.text()),
+    }
+}
+
+/// A token of the same form with another password: the hash in a worker's may be of K3s' own CA.
+fn like(old: &str, password: &str) -> String {
+    match old.trim().split_once("::server:").filter(|(hash, _)| hash.starts_with("K10")) {
+        Some((hash, _)) => format!("{hash}::server:{password}"),
+        None => password.to_owned(),
+    }
+}
+
+fn write(context: &Context<'_>, password: &str) -> io::Result<()> {
+    let config = context.config;
+    let renewed = |old: &str| Some(like(old, password)).filter(|new| new != old.trim());
+    let path = match &config.token {
+        Some(TokenSource::Inline(old)) => {
+            let Some(new) = renewed(old.expose()) else { return Ok(()) };
+            owner_file::set(config, "token", &[new])?
+        }
+        // The daemon keeps that one itself.
+        Some(TokenSource::File(path)) if path.starts_with(&config.db_dir) => return Ok(()),
+        Some(TokenSource::File(path)) => {
+            let Some(new) = renewed(&fs::read_to_string(path)?) else { return Ok(()) };
+            owner_file::replace(config, path, &format!("{new}\n"))?;
+            path.clone()
+        }
+        Some(TokenSource::Credential(_)) | None => {
+            let (path, bytes) = match fs::read_to_string(PLAIN) {
+                Ok(old) => (PLAIN, format!("{}\n", like(&old, password)).into_bytes()),
+                Err(_) if Path::new(SEALED).exists() => (SEALED, seal(password)?),
+                // A first server may have none.
+                Err(_) => return Ok(()),
+            };
+            client::block_on(small_file::replace(context.env, Path::new(path), &bytes))??;
+            path.into()
+        }
+    };
+    (context.progress)(&format!("has the new token in {}", path.display()));
+    Ok(())
+}
+
+/// As only this machine can read it.
+fn seal(password: &str) -> io::Result<Vec<u8>> {
+    let mut command = Command::new("systemd-creds");
+    command.args(["encrypt", "--name=token-sealed", "-", "-"]);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    child.stdin.take().map_or(Ok(()), |mut pipe| writeln!(pipe, "{password}"))?;
+    let output = child.wait_with_output()?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    Err(io::Error::other(format!("systemd-creds: {}", output.status)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_keeps_its_form() {
+        assert_eq!(like("K10ab::server:old::server:\n", "new"), "K10ab::server:new");
+        assert_eq!(like("old::server:old", "new"), "new");
+    }
+}

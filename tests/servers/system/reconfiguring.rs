@@ -1,0 +1,87 @@
+//! `flags set` and `token rotate` finish the job on every board, and the owner edits no file.
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, journal, ready};
+use crate::system::nodes::{cluster, done};
+use crate::system::story::CONFIG;
+
+const SECRET: &str = "/registry/secrets/default/password";
+
+fn set(host: &Host, flag: &str, value: &str) -> (i32, String) {
+    host.command(&["timeout", "300", "k3s-server", "flags", "set", flag, value])
+}
+
+#[test]
+fn flag_and_encryption_reach_every_file_and_k3s_in_its_own_order() {
+    let Some(lab) = cluster(2, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n") else {
+        return;
+    };
+    let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
+    first.put(SECRET, "plain");
+    let rolls = |host, flag, value| {
+        let (status, said) = set(host, flag, value);
+        assert_eq!(status, 0, "{said}");
+    };
+
+    rolls(second, "disable", "traefik");
+    for host in &lab.hosts {
+        let file = host.run(&["cat", CONFIG]);
+        assert!(file.ends_with("# mine\ndisable: [traefik]\ndebug: false\n"), "{file}");
+        host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
+    }
+    for (value, why) in [("traefik", "already"), ("treafik", "unknown component")] {
+        let (status, said) = set(first, "disable", value);
+        assert!(status == 1 && said.contains(why), "{said}");
+    }
+
+    rolls(first, "secrets-encryption", "true");
+    assert_eq!(first.value(SECRET), "k8s:enc:aescbc:v1:");
+    rolls(first, "secrets-encryption", "false");
+    assert_eq!(first.value(SECRET), "plain");
+    let steps = ["enable", "rotate-keys", "disable"].map(|step| format!("secrets-encrypt {step}"));
+    assert_eq!(done(first), steps);
+    for host in &lab.hosts {
+        let said = journal(host, K3S);
+        assert!(!said.contains("key of its own") && !said.contains("cannot read"), "{said}");
+        assert!(host.run(&["cat", CONFIG]).ends_with("secrets-encryption: false\n"));
+    }
+}
+
+#[test]
+fn token_reaches_a_worker_that_was_off_and_its_new_card_needs_no_password() {
+    const AGENT: &str = "k3s-agent.service";
+    const NEW: &str = "another-long-random-text";
+    const PASSWORD: &str = "/registry/secrets/kube-system/pi-2.node-password.k3s";
+    let Some(lab) = cluster(1, 1, "") else { return };
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let sealed = "/etc/credstore.encrypted/k3s-server.token-sealed";
+    worker.shell(&format!(
+        "mkdir -p /etc/credstore.encrypted; echo a-long-random-text | systemd-creds encrypt --name=token-sealed - {sealed}"
+    ));
+    worker.write(CONFIG, "agent: true\nserver: https://10.88.0.1:6443\n");
+    server.put(PASSWORD, "of the first card");
+    worker.run(&["systemctl", "start", UNIT]);
+    until("the server knows the worker", || server.value("/k3s-server/workers").contains("pi-2"));
+    ready(worker, AGENT);
+    worker.run(&["systemctl", "stop", UNIT]);
+
+    // K3s has the new token, as after a command that was cut off before its rollout.
+    server.run(&["k3s", "token", "rotate", NEW]);
+    server.write("/run/new", NEW);
+    server.shell(
+        "systemd-run --quiet --unit=rotate k3s-server token rotate --new-token-file /run/new",
+    );
+    until("the rollout begins", || server.value("/k3s-server/rollout").contains("token rotate"));
+    worker.run(&["systemctl", "start", UNIT]);
+
+    until("the rollout ends", || journal(server, "rotate").contains("2 of 2 done"));
+    assert!(server.run(&["cat", CONFIG]).contains(&format!("token: {NEW}\n")));
+    assert!(journal(worker, AGENT).contains(&format!("with {NEW}")));
+    worker.shell(&format!("! grep -r {NEW} /etc/k3s /etc/credstore*"));
+
+    assert_eq!(server.value(PASSWORD), "of the first card");
+    worker.shell(&format!("systemctl stop k3s-server; rm -r /var/lib/k3s-server/* {sealed}"));
+    worker.write(CONFIG, server.run(&["k3s-server", "config", "new-board", "pi-2", "--worker"]));
+    worker.run(&["systemctl", "start", UNIT]);
+    until("the former card's password is deleted", || server.value(PASSWORD).is_empty());
+}
