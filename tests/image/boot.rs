@@ -61,8 +61,9 @@ const PROMISES: &[Promise] = &[
         |said| said == "no\nactive",
     ),
     ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |said| said == "1min"),
-    ("hostname; cat /etc/hostname; grep -c '^127.0.1.1 pi-1$' /etc/hosts", |said| {
-        said == "pi-1\npi-1\n1"
+    // cloud-init may have put the name from Imager behind the board's own.
+    ("hostname; cat /etc/hostname; grep ^127.0.1.1 /etc/hosts", |said| {
+        said.split_whitespace().take(4).eq(["pi-1", "pi-1", "127.0.1.1", "pi-1"])
     }),
     ("stat -c '%a %U %G' /etc/k3s/config.yaml", |said| said == "640 root k3s-server"),
     (
@@ -112,7 +113,7 @@ fn takes_the_package_while_it_runs(board: &Board) {
     let read = "runuser -u pi -- cat /boot/firmware/k3s-server.yaml";
     board.run(
         "root",
-        "dpkg --remove k3s-server-board && umount /boot/firmware && mount /boot/firmware",
+        "dpkg --purge k3s-server-board && umount /boot/firmware && mount /boot/firmware",
     );
     assert!(board.run("root", read).contains("token"), "as on a stock card");
     assert!(!board.run("root", "cat /boot/firmware/cmdline.txt").contains("cgroup"));
