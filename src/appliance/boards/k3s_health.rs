@@ -67,6 +67,8 @@ fn by_unit(unit: &UnitState, is_installed: bool) -> Option<K3sState> {
 /// See the module documentation.
 pub struct K3sWatch {
     probe: Probe,
+    /// K3s was found at the probe's address. Its own files may name another one.
+    has_answered: bool,
     is_installed: fn() -> bool,
     bus: Option<Connection>,
     bus_tried: Option<Instant>,
@@ -80,7 +82,8 @@ impl K3sWatch {
         let address = address.or_else(|| config.node_ips.first().copied());
         let port = config.text("https-listen-port").parse().unwrap_or(6443);
         let address = SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
-        Self { probe: Probe::new(address), is_installed, bus: None, bus_tried: None }
+        let probe = Probe::new(address);
+        Self { probe, has_answered: false, is_installed, bus: None, bus_tried: None }
     }
 
     /// Publishes [`K3sHealth`] for as long as the node runs.
@@ -96,8 +99,8 @@ impl K3sWatch {
 
     async fn look(&mut self, before: K3sHealth, now: Instant) -> K3sHealth {
         // systemd is not asked while all is well, and is not waited for when that ends.
-        if before.state == K3sState::Ready {
-            let state = if self.serves().await { K3sState::Ready } else { K3sState::Down };
+        if before.state == K3sState::Ready && self.has_answered {
+            let state = if self.serves(false).await { K3sState::Ready } else { K3sState::Down };
             return K3sHealth { state, ..before };
         }
         let unit = self.unit(now).await;
@@ -106,15 +109,25 @@ impl K3sWatch {
         let is_installed = was_there || (self.is_installed)();
         let state = match unit.as_ref().and_then(|unit| by_unit(unit, is_installed)) {
             Some(state) => state,
-            None if self.serves().await => K3sState::Ready,
+            None if self.serves(unit.as_ref().is_some_and(UnitState::is_running)).await => {
+                K3sState::Ready
+            }
             None if was_there || unit.is_some_and(|unit| unit.is_running()) => K3sState::Down,
             None => K3sState::Absent,
         };
         K3sHealth { state, restarts }
     }
 
-    async fn serves(&mut self) -> bool {
-        tokio::time::timeout(PROBE_TIMEOUT, self.probe.serves()).await.unwrap_or(false)
+    /// systemd's word counts for a K3s that runs and has never had this port open.
+    async fn serves(&mut self, unit_runs: bool) -> bool {
+        match tokio::time::timeout(PROBE_TIMEOUT, self.probe.serves()).await {
+            Ok(Some(serves)) => {
+                self.has_answered = true;
+                serves
+            }
+            Ok(None) => unit_runs && !self.has_answered,
+            Err(_) => false,
+        }
     }
 
     async fn unit(&mut self, now: Instant) -> Option<UnitState> {

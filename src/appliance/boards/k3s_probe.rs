@@ -32,15 +32,15 @@ impl Probe {
         Self { address, open: None }
     }
 
-    /// Waits for as long as K3s hangs.
-    pub(super) async fn serves(&mut self) -> bool {
+    /// `None`: no connection. Waits for as long as K3s hangs.
+    pub(super) async fn serves(&mut self) -> Option<bool> {
         if let Some(open) = self.open.take()
             && let Ok(serves) = self.ask(open).await
         {
-            return serves;
+            return Some(serves);
         }
-        let Ok(open) = connect(self.address).await else { return false };
-        self.ask(open).await.unwrap_or(false)
+        let open = connect(self.address).await.ok()?;
+        Some(self.ask(open).await.unwrap_or(false))
     }
 
     async fn ask(&mut self, mut open: SendRequest<String>) -> io::Result<bool> {
