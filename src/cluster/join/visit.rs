@@ -1,8 +1,8 @@
 //! Carries the messages of workers, which have no certificate, over the connection for joining.
 //!
 //! A worker proves the token once ([`Visit::prove`]), and so learns the CA and whatever secret the
-//! [`Desk`] gives it. From then on it knows servers by that CA, and its messages carry its own proof
-//! ([`Visit::send`]). So a new token does not lock it out, and it never holds the CA's key.
+//! [`Desk`] gives it. From then on it knows servers by that CA, and its messages carry its own
+//! proof ([`Visit::send`]). So a new token does not lock it out, and it never holds the CA's key.
 //!
 //! # Not here
 //!
