@@ -15,4 +15,5 @@ mod events;
 mod installing;
 mod metrics;
 mod pki;
+mod prometheus;
 mod unit_file;
