@@ -26,5 +26,6 @@ pub mod rollout;
 
 pub mod conditions;
 
+pub mod notify;
 pub mod status_page;
 pub mod reconfigure;

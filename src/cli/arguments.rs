@@ -14,7 +14,7 @@ use super::options::{
 };
 use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
-    k3s_install, nodes, restore, rollout, snapshot,
+    k3s_install, nodes, notify, restore, rollout, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -80,6 +80,7 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         Some(("doctor", matches)) => {
             Command::Doctor(given(matches), doctor::length(matches), format(matches))
         }
+        Some(("notify", matches)) => Command::NotifyTest(notify::given(matches)),
         Some(("kubeconfig", matches)) => {
             let (given, action) = k3s::of_kubeconfig(matches);
             Command::K3s(given, action)
@@ -238,6 +239,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             config_parser(),
             status_parser(),
             doctor::parser(),
+            notify::parser(),
             health_parser(),
             wal_parser(),
             import_parser(),

@@ -22,6 +22,7 @@ pub mod k3s_install;
 mod k3s_worker;
 pub mod man;
 pub mod nodes;
+mod notify;
 mod options;
 mod report;
 pub mod restore;
@@ -76,6 +77,8 @@ pub enum Command {
     K3sInstall(k3s_install::Order),
     /// Test the board, and the card and the supply for so long.
     Doctor(Vec<Given>, Duration, Format),
+    /// Send a message to the owner.
+    NotifyTest(Vec<Given>),
     /// Print the configuration with origins.
     ConfigShow(Vec<Given>, Show),
     /// Look for damage in a log.
@@ -337,6 +340,7 @@ fn carry_out(
             let db_dir = load(given, world).ok().map(|loaded| loaded.config.db_dir.clone());
             doctor::run(db_dir.as_deref(), length, format, out)
         }
+        Command::NotifyTest(given) => notify::test(&load(given, world)?.config, out),
         Command::ConfigShow(given, show) => {
             Ok(report::config(&load(given, world)?.config, show, out)?)
         }

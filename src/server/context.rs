@@ -7,6 +7,7 @@ use super::error::RunError;
 use super::host::dbus::DbusState;
 use super::metrics_server::MetricsServer;
 use k3s_server_appliance::conditions::Monitor;
+use k3s_server_appliance::notify::Outlook;
 use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
@@ -23,6 +24,8 @@ pub(super) struct ProcessContext {
     pub(super) metrics_server: MetricsServer,
     pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
+    /// What messages to the owner are made from.
+    pub(super) outlook: Outlook,
     /// Of the process before this one; for the first instance.
     pub(super) inherited: Inherited,
     /// For the process after this one.
@@ -69,6 +72,7 @@ impl ProcessContext {
             metrics_server,
             monitor,
             repeats,
+            outlook: Outlook::default(),
             inherited,
             sockets,
         })

@@ -119,6 +119,7 @@ pub(super) async fn begin(
     let mut background = keep_in_touch(config, &live.node, &entered);
     background.extend(live.duties(config, &entered, &stopping).start());
     background.push(live.list_conditions(config, context, &entered, &scrubbing));
+    background.push(tokio::spawn(context.outlook.clone().follow(live.boards.clone())));
     let addresses = entered.member.client_urls.join(", ");
     let Entered { dir, clients, peers, mut serving, .. } = entered;
     background

@@ -9,9 +9,9 @@ use super::restart_loop::RestartLoop;
 use super::upkeep::pulse;
 use k3s_server_appliance::k3s::own_address;
 use k3s_server_appliance::nodes::members;
-use k3s_server_appliance::supply;
 use k3s_server_appliance::telemetry::logging::{self, Logging, Logs, Output};
 use k3s_server_appliance::telemetry::repeat::Repeats;
+use k3s_server_appliance::{notify, supply};
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
@@ -66,6 +66,8 @@ async fn serve(
     let clock = Arc::clone(&context.env.clock);
     let on_address = tokio::spawn(async move { own_address::follow(&*clock).await });
     members::note_own_removal(None);
+    let messages = notify::run(config, Arc::clone(&context.env.clock), context.outlook.clone());
+    let messages = tokio::spawn(messages);
     let ended = RestartLoop::new(config, &context).run().await;
     if let Err(RunError::Retired(reason)) = &ended {
         members::note_own_removal(Some(reason));
@@ -80,6 +82,7 @@ async fn serve(
     on_host.abort();
     on_supply.abort();
     on_address.abort();
+    messages.abort();
     signals.abort();
     ended
 }

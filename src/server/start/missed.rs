@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::server::context::ProcessContext;
 use k3s_server_appliance::data_dir::DataDir;
+use k3s_server_appliance::notify::View;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::Phase;
@@ -43,12 +44,13 @@ impl Missed {
         Self { voters, own: dir.identity.node, peers: peers.clone() }
     }
 
-    /// Tells the journal, systemd's status line, `status` and the health port, for as long as it is
-    /// polled.
+    /// Tells the journal, systemd's status line, `status`, the health port and the owner, for as
+    /// long as it is polled.
     pub(crate) async fn tell(&self, context: &ProcessContext) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
         let (mut said, mut missed) = (String::new(), None);
+        let shown = context.outlook.show(View::Unknown);
         loop {
             clock.sleep(LOOK).await;
             if clock.now().saturating_duration_since(since) < PATIENCE || self.voters.is_empty() {
@@ -60,6 +62,7 @@ impl Missed {
             let outage = Outage::among(&self.voters, since, &silent);
             context.monitor.waits(&self.voters, self.own, &outage);
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
+            shown.set(View::waiting(&context.monitor));
             if said != sentence {
                 context.notifier.status(&sentence);
                 context.phases.set(Phase::Meeting, format!("{sentence}; {remedy}"));

@@ -33,6 +33,16 @@ fn status(machine: &Machine) -> String {
     said.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// A server that changes its role observes its links anew, so `status` may lack for some seconds
+/// what the journal has.
+fn names(machine: &mut Machine, link: &str, remedy: &str) {
+    machine.says(link);
+    machine.wait_until("shows the link", |machine| {
+        let said = status(machine);
+        said.contains(link) && said.contains(remedy)
+    });
+}
+
 fn write_large_value(machine: &Machine) {
     let value = "v".repeat(3_000);
     until("a large write", || {
@@ -58,9 +68,7 @@ fn leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
     let (from, to) = (&cluster.machines[leader].name, &cluster.machines[followers[1]].name);
     let link =
         format!("entries from {from} do not reach {to} ({}:2380)", lan.address(followers[1]));
-    cluster.machines[leader].says(&link);
-    let said = status(&cluster.machines[leader]);
-    assert!(said.contains(&link) && said.contains("MTU"), "{said}");
+    names(&mut cluster.machines[leader], &link, "MTU");
 }
 
 #[test]
@@ -75,9 +83,7 @@ fn leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_work
     let link =
         format!("does not reach {} ({}:2380)", cluster.machines[leader].name, lan.address(leader));
     for at in [leader, cluster.leader()] {
-        cluster.machines[at].says(&link);
-        let said = status(&cluster.machines[at]);
-        assert!(said.contains(&link) && said.contains("firewall"), "{said}");
+        names(&mut cluster.machines[at], &link, "firewall");
     }
     drop_nothing(&cluster.machines[leader]);
     for machine in &cluster.machines {

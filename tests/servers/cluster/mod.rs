@@ -25,6 +25,7 @@ mod joining;
 mod links;
 mod lost_board;
 mod membership;
+mod messages;
 mod outages;
 mod outside;
 mod owners;

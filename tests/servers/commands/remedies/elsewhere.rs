@@ -21,6 +21,26 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "hostile_error_text_stays_text_and_the_page_writes_nothing",
     ),
     (
+        "write `notify-url: https",
+        "tests/servers/cluster/messages.rs",
+        "test_message_is_delivered_or_the_command_says_why_not",
+    ),
+    (
+        "compare the URL with the one",
+        "tests/servers/cluster/messages.rs",
+        "test_message_is_delivered_or_the_command_says_why_not",
+    ),
+    (
+        "write the same `notify-url` into /etc/k3s/config.yaml on every server",
+        "tests/servers/cluster/messages.rs",
+        "only_server_that_comes_back_after_a_power_cut_tells_that_it_has_no_quorum",
+    ),
+    (
+        "run `k3s-server notify test`, which says",
+        "tests/servers/cluster/messages.rs",
+        "each_begin_and_end_is_told_once_by_the_servers_that_are_left",
+    ),
+    (
         "write the backup's values, then run the restore again",
         "tests/servers/cluster/restore.rs",
         "backup_with_other_settings_comes_back_once_its_values_are_written",

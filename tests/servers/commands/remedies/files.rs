@@ -9,6 +9,16 @@ const S3: &str = "etcd-s3: true\netcd-s3-bucket: b\netcd-s3-access-key: a\netcd-
 
 /// On a server that has never started.
 pub const ON_A_NEW_CARD: &[Edit] = &[
+    // Messages.
+    ("notify-url: nas/topic\n", &["notify-url: 'http://nas/topic'\n"]),
+    (
+        "notify-format: ntfy\n",
+        &["notify-format: ntfy\nnotify-url: http://nas/topic\n", "debug: true\n"],
+    ),
+    (
+        "agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\nnotify-url: http://nas/topic\n",
+        &["agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n"],
+    ),
     // Lines that are no YAML.
     ("```yaml\ncluster-init: true\n", &["cluster-init: true\n"]),
     ("cluster-init: true\n{% if x %}\n", &["cluster-init: true\n"]),

@@ -1,0 +1,140 @@
+//! Writes a message in the form that its receiver reads.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use super::ledger::Told;
+use crate::conditions::{Condition, Severity};
+use k3s_server_settings::config::MessageFormat;
+
+/// ntfy makes an attachment of a text above 4,096 bytes.
+const TEXT_BYTES_MAX: usize = 4_000;
+
+#[derive(Clone, Debug)]
+enum About {
+    Begin(Condition),
+    End(Condition),
+    Test,
+}
+
+/// One message to the owner.
+#[derive(Clone, Debug)]
+pub struct Message {
+    about: About,
+    /// The server that sends it.
+    server: String,
+}
+
+/// A request without its URL.
+#[derive(Debug)]
+pub(super) struct Written {
+    pub(super) headers: Vec<(&'static str, String)>,
+    pub(super) body: String,
+}
+
+impl Message {
+    /// That of `k3s-server notify test`.
+    pub fn test(server: &str) -> Self {
+        Self { about: About::Test, server: server.to_owned() }
+    }
+
+    pub(super) fn of(told: &Told, server: &str) -> Self {
+        let about = if told.is_over { About::End } else { About::Begin };
+        Self { about: about(told.condition.clone()), server: server.to_owned() }
+    }
+
+    pub(super) fn title(&self) -> String {
+        let place = |one: &Condition| one.board.clone().unwrap_or_else(|| "the cluster".to_owned());
+        match &self.about {
+            About::Begin(one) => format!("K3s {}: {}", one.severity.word(), place(one)),
+            About::End(one) => format!("K3s resolved: {}", place(one)),
+            About::Test => format!("K3s test: {}", self.server),
+        }
+    }
+
+    fn text(&self) -> String {
+        let mut text = match &self.about {
+            About::Begin(one) => format!("{}.\nFix: {}", one.sentence, one.remedy),
+            About::End(one) => format!("This is over: {}.", one.sentence),
+            About::Test => format!("Messages from {} arrive here.", self.server),
+        };
+        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        text
+    }
+
+    pub(super) fn written(&self, format: MessageFormat) -> Written {
+        // ntfy's priority and the tag that it shows as a picture, then Gotify's priority.
+        let (state, condition, (ntfy, tag, gotify)) = match &self.about {
+            About::Begin(one) if one.severity == Severity::Critical => {
+                ("begin", Some(one), (5, "rotating_light", 8))
+            }
+            About::Begin(one) => ("begin", Some(one), (4, "warning", 5)),
+            About::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
+            About::Test => ("test", None, (3, "wave", 4)),
+        };
+        match format {
+            MessageFormat::Ntfy => Written {
+                headers: vec![
+                    ("Content-Type", "text/plain; charset=utf-8".to_owned()),
+                    ("Title", in_header(&self.title())),
+                    ("Priority", ntfy.to_string()),
+                    ("Tags", tag.to_owned()),
+                ],
+                body: self.text(),
+            },
+            // No field is called `id`: Gotify would refuse one that is no number.
+            MessageFormat::Json => Written {
+                headers: vec![("Content-Type", "application/json".to_owned())],
+                body: json!({
+                    "title": self.title(),
+                    "message": self.text(),
+                    "priority": gotify,
+                    "state": state,
+                    "condition": condition.map(|one| &one.id),
+                    "board": condition.map(|one| &one.board),
+                    "severity": condition.map(|one| one.severity),
+                    "since": condition.map(|one| one.since),
+                    "server": self.server,
+                })
+                .to_string(),
+            },
+        }
+    }
+}
+
+/// Anything but plain ASCII as an encoded word of RFC 2047, which ntfy reads.
+fn in_header(text: &str) -> String {
+    if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
+        return text.to_owned();
+    }
+    format!("=?UTF-8?B?{}?=", STANDARD.encode(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_stays_text_in_a_header_and_in_json_and_a_long_text_is_cut() {
+        let name = "pi\r\nActions: \"ü\"";
+        let condition = Condition {
+            id: "too-hot".to_owned(),
+            board: Some(name.to_owned()),
+            severity: Severity::Warning,
+            since: 7,
+            sentence: format!("x{}", "ü".repeat(3_000)),
+            remedy: String::new(),
+        };
+        let message = Message { about: About::Begin(condition), server: "pi-1".to_owned() };
+
+        let Written { headers, body } = message.written(MessageFormat::Ntfy);
+        let title = headers[1].1.strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();
+        assert_eq!(STANDARD.decode(title).unwrap(), format!("K3s warning: {name}").as_bytes());
+        assert_eq!(body.len(), TEXT_BYTES_MAX - 1);
+
+        let body = message.written(MessageFormat::Json).body;
+        let json: serde_json::Value = serde_json::from_str(&body).unwrap();
+        assert_eq!((&json["board"], &json["severity"]), (&json!(name), &json!("warning")));
+    }
+}

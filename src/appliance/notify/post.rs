@@ -1,0 +1,117 @@
+//! Delivers one request. Neither the URL nor the receiver's text, which may repeat it, gets into an
+//! error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{Response, StatusCode};
+use thiserror::Error;
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::{Agent, Body};
+
+use super::message::Message;
+use k3s_server_settings::config::{Receiver, Secret};
+
+/// For one request as a whole.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+const ANSWER_BYTES_MAX: u64 = 16 * 1024;
+
+/// What a receiver has taken.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivered {
+    /// The answer is ntfy's.
+    pub by_ntfy: bool,
+}
+
+/// Why a receiver does not have a request, or has not said so.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum Undelivered {
+    /// It asks for a pause, perhaps of a given length.
+    #[error("the receiver answers 429 Too Many Requests")]
+    TooMany(Option<Duration>),
+    /// It refuses, or sends us elsewhere.
+    #[error("the receiver answers {0}")]
+    Refused(StatusCode),
+    /// There is no answer.
+    #[error("the receiver is not reached: {0}")]
+    Unreached(String),
+}
+
+impl From<ureq::Error> for Undelivered {
+    #[allow(clippy::wildcard_enum_match_arm, reason = "the texts of the others may hold the URL")]
+    fn from(error: ureq::Error) -> Self {
+        Self::Unreached(match error {
+            ureq::Error::Timeout(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
+            ureq::Error::HostNotFound => "its name is not known".to_owned(),
+            ureq::Error::Io(error) => match error.get_ref().and_then(|why| why.downcast_ref()) {
+                Some(tls) => of_tls(tls),
+                None => error.to_string(),
+            },
+            ureq::Error::Rustls(error) => of_tls(&error),
+            _ => "no connection, or an answer that is not HTTP".to_owned(),
+        })
+    }
+}
+
+fn of_tls(error: &rustls::Error) -> String {
+    let is_certificate = matches!(error, rustls::Error::InvalidCertificate(_));
+    let why = "its certificate is not valid for its name, by this board's CAs and clock";
+    if is_certificate { why } else { "it does not speak TLS" }.to_owned()
+}
+
+/// Blocks for up to 15 s in each call. Clones share the host's CAs, once they are read.
+#[derive(Clone)]
+pub struct Client(Agent);
+
+impl Default for Client {
+    fn default() -> Self {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(provider)
+            .root_certs(RootCerts::PlatformVerifier);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            .user_agent(concat!("k3s-server/", env!("CARGO_PKG_VERSION")))
+            .http_status_as_error(false)
+            // A redirected POST becomes a GET, which a receiver answers without taking anything.
+            .max_redirects(0)
+            .max_redirects_will_error(false)
+            .max_idle_connections(0)
+            .timeout_global(Some(TIMEOUT));
+        Self(config.build().new_agent())
+    }
+}
+
+impl Client {
+    /// Sends a message.
+    pub fn tell(&self, receiver: &Receiver, message: &Message) -> Result<Delivered, Undelivered> {
+        let written = message.written(receiver.format);
+        let mut request = self.0.post(receiver.url.expose());
+        for (name, value) in written.headers {
+            request = request.header(name, value);
+        }
+        judge(request.send(written.body)?)
+    }
+
+    /// Calls the heartbeat. Uptime Kuma before 2.0 takes only GET, and all others take it, too.
+    pub fn beat(&self, url: &Secret) -> Result<Delivered, Undelivered> {
+        judge(self.0.get(url.expose()).call()?)
+    }
+}
+
+fn judge(mut answer: Response<Body>) -> Result<Delivered, Undelivered> {
+    let status = answer.status();
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        let pause = answer.headers().get(http::header::RETRY_AFTER);
+        let seconds = pause.and_then(|pause| pause.to_str().ok()?.trim().parse().ok());
+        return Err(Undelivered::TooMany(seconds.map(Duration::from_secs)));
+    }
+    if !status.is_success() {
+        return Err(Undelivered::Refused(status));
+    }
+    let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
+    let json: serde_json::Value =
+        serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
+    Ok(Delivered { by_ntfy: json["event"] == "message" && json["topic"].is_string() })
+}

@@ -1,0 +1,284 @@
+//! The tasks that send messages and the heartbeat, and the choice of the server that does it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::ledger::{Ledger, Teller};
+use super::message::Message;
+use super::post::{Client, Delivered, Undelivered};
+use crate::boards::{Board, Boards, K3sHealth, Section};
+use crate::conditions::{self, Condition, Kind, Monitor};
+use k3s_server_base::announce;
+use k3s_server_base::env::{Clock, threads};
+use k3s_server_base::events::EventId;
+use k3s_server_base::timings::Timings;
+use k3s_server_settings::config::{Config, Receiver, Secret};
+
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Longer than an election or a restart of the service.
+const DELAY: Duration = Duration::from_secs(30);
+
+const HEARTBEAT: Duration = Duration::from_secs(60);
+
+/// Another server sends in the place of one that has been silent for so long.
+const SILENT_MAX: Duration = Duration::from_secs(10);
+
+/// Pauses after a failure: doubled from the first to the second. A receiver may ask for the third.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+const RETRY_ASKED_MAX: Duration = Duration::from_secs(3_600);
+
+/// After so many failures the next server tries: the fault may be this one's DNS, or its URL.
+const FAILURES_IN_A_TURN: u32 = 2;
+
+/// Where a server learns the conditions from.
+#[derive(Clone, Debug, Default)]
+pub enum View {
+    /// It is starting or stopping, and knows nothing.
+    #[default]
+    Unknown,
+    /// It has started without a quorum, and knows only that.
+    Waiting(Condition),
+    /// It takes part.
+    Boards(Boards),
+}
+
+impl View {
+    /// Of a server that waits at its start. Which of the others are away it cannot know for sure.
+    pub fn waiting(monitor: &Monitor) -> Self {
+        let outage = |all: &[Condition]| all.iter().find(|one| one.is(Kind::NoQuorum)).cloned();
+        let outage = monitor.overview().and_then(|overview| outage(&overview.conditions));
+        outage.map_or(Self::Unknown, Self::Waiting)
+    }
+}
+
+/// The [`View`] of a process, which outlasts the instances of its node.
+#[derive(Clone, Debug, Default)]
+pub struct Outlook(watch::Sender<View>);
+
+/// The view is unknown again when this is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Shown(Outlook);
+
+impl Outlook {
+    /// Takes a view.
+    pub fn show(&self, view: View) -> Shown {
+        self.0.send_replace(view);
+        Shown(self.clone())
+    }
+
+    /// Takes the view of a node that takes part, until it is dropped.
+    pub async fn follow(self, boards: Boards) {
+        let _shown = self.show(View::Boards(boards));
+        std::future::pending::<()>().await;
+    }
+
+    fn view(&self) -> View {
+        self.0.borrow().clone()
+    }
+}
+
+impl Shown {
+    /// Takes a newer view.
+    pub fn set(&self, view: View) {
+        self.0.0.send_replace(view);
+    }
+}
+
+impl Drop for Shown {
+    fn drop(&mut self) {
+        self.set(View::Unknown);
+    }
+}
+
+/// The section of a server that has a `notify-url`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sender {
+    /// Since its last delivery.
+    failures: u32,
+    ledger: Ledger,
+}
+
+impl Section for Sender {
+    const NAME: &'static str = "notify";
+}
+
+/// The section of a server that has a `heartbeat-url`.
+#[derive(Serialize, Deserialize)]
+struct Beats {
+    /// Since its last delivery.
+    failures: u32,
+}
+
+impl Section for Beats {
+    const NAME: &'static str = "heartbeat";
+}
+
+/// Whether this server is the one to act: of those that answer and have a rank, the lowest.
+fn is_own_turn(all: &[Board], rank: impl Fn(&Board) -> Option<u32>) -> bool {
+    let present = all.iter().filter(|board| board.silent_for < SILENT_MAX);
+    let ranked = present.filter_map(|board| Some((rank(board)?, board)));
+    ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
+}
+
+/// The names of the servers that run without a `notify-url`.
+pub fn without_receiver(all: &[Board]) -> Vec<&str> {
+    let has_reported = |board: &&Board| board.section::<K3sHealth>().is_some();
+    let lacking = all.iter().filter(has_reported).filter(|one| one.section::<Sender>().is_none());
+    lacking.map(|board| board.member.name.as_str()).collect()
+}
+
+/// Runs for as long as the process, or ends at once if the configuration names no receiver.
+pub fn run(
+    config: &Config,
+    clock: Arc<dyn Clock>,
+    outlook: Outlook,
+) -> impl Future<Output = ()> + use<> {
+    let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
+    let name = config.node_name.clone();
+    let service = Service { name, clock, outlook, timings: Timings::of_process() };
+    async move {
+        let messages = async { service.send_messages(receiver?).await };
+        let beats = async { service.call_heartbeat(heartbeat?).await };
+        tokio::join!(messages, beats);
+    }
+}
+
+struct Service {
+    name: String,
+    clock: Arc<dyn Clock>,
+    outlook: Outlook,
+    timings: Timings,
+}
+
+impl Service {
+    async fn send_messages(&self, receiver: Receiver) -> Option<()> {
+        let (client, mut teller) = (Client::default(), Teller::new(self.timings.pause(DELAY)));
+        let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
+        let mut uneven = Uneven::default();
+        loop {
+            let is_own_turn = self.look(&mut teller, failures, &mut uneven);
+            let now = self.clock.now();
+            let Some(told) = teller.due(now).filter(|_| is_own_turn && not_before <= now) else {
+                self.clock.sleep(LOOK).await;
+                continue;
+            };
+            let (client, receiver) = (client.clone(), receiver.clone());
+            let message = Message::of(&told, &self.name);
+            let what = format!("\"{}\" ({})", message.title(), told.condition.id);
+            match apart(move || client.tell(&receiver, &message)).await {
+                Ok(_) => {
+                    tracing::info!("told the owner {what}");
+                    teller.delivered(told);
+                    (failures, retries) = (0, 0);
+                }
+                Err(why) => {
+                    if retries == 0 {
+                        announce!(
+                            EventId::MessageUndelivered,
+                            "{what} is not delivered yet: {why}"
+                        );
+                    }
+                    not_before = self.clock.now() + self.pause_after(&why, retries);
+                    retries = retries.saturating_add(1);
+                    // A pause that the receiver asks for is for all servers.
+                    failures += u32::from(!matches!(why, Undelivered::TooMany(_)));
+                }
+            }
+        }
+    }
+
+    /// Shows the teller what holds and what was told. Returns whether this server sends.
+    fn look(&self, teller: &mut Teller, failures: u32, uneven: &mut Uneven) -> bool {
+        let now = self.clock.now();
+        let boards = match self.outlook.view() {
+            View::Unknown => {
+                teller.cannot_look(now);
+                return false;
+            }
+            View::Waiting(condition) => {
+                teller.look(now, &[condition]);
+                // What else was told before is not known to be over.
+                teller.cannot_look(now);
+                return true;
+            }
+            View::Boards(boards) => boards,
+        };
+        boards.all().iter().filter_map(Board::section::<Sender>).for_each(|sender| {
+            teller.merge(sender.ledger);
+        });
+        boards.publish(&Sender { failures, ledger: teller.ledger.clone() });
+        let all = boards.all();
+        teller.look(now, &conditions::list(&all));
+        uneven.look(now, self.timings.pause(DELAY), &without_receiver(&all));
+        is_own_turn(&all, |board| Some(board.section::<Sender>()?.failures / FAILURES_IN_A_TURN))
+    }
+
+    fn pause_after(&self, why: &Undelivered, retries: u32) -> Duration {
+        let doubled = self.timings.pause((RETRY_MIN * (1 << retries.min(8))).min(RETRY_MAX));
+        let asked = if let Undelivered::TooMany(asked) = why { *asked } else { None };
+        doubled.max(asked.unwrap_or_default().min(RETRY_ASKED_MAX))
+    }
+
+    async fn call_heartbeat(&self, url: Secret) -> Option<()> {
+        let (client, mut failures, mut not_before) = (Client::default(), 0, self.clock.now());
+        loop {
+            self.clock.sleep(LOOK).await;
+            let View::Boards(boards) = self.outlook.view() else { continue };
+            boards.publish(&Beats { failures });
+            let all = boards.all();
+            // A server that has just started does not know yet that another one is away.
+            let is_known = all.iter().all(|board| board.was_heard || SILENT_MAX < board.silent_for);
+            let rank =
+                |board: &Board| Some(board.section::<Beats>()?.failures / FAILURES_IN_A_TURN);
+            let is_due = is_known && is_own_turn(&all, rank) && not_before <= self.clock.now();
+            if !is_due || conditions::list(&all).iter().any(Condition::is_alarm) {
+                continue;
+            }
+            not_before = self.clock.now() + self.timings.pause(HEARTBEAT);
+            let (client, url) = (client.clone(), url.clone());
+            match apart(move || client.beat(&url)).await {
+                Ok(_) => failures = 0,
+                Err(why) if failures == 0 => {
+                    announce!(EventId::MessageUndelivered, "the heartbeat is not delivered: {why}");
+                    (failures, not_before) = (1, self.clock.now() + self.pause_after(&why, 0));
+                }
+                Err(_) => failures += 1,
+            }
+        }
+    }
+}
+
+/// Warns once of servers that lack a `notify-url` for longer than their start takes.
+#[derive(Default)]
+struct Uneven {
+    since: Option<Instant>,
+    was_said: bool,
+}
+
+impl Uneven {
+    fn look(&mut self, now: Instant, patience: Duration, lacking: &[&str]) {
+        if lacking.is_empty() {
+            *self = Self::default();
+        } else if patience <= now.duration_since(*self.since.get_or_insert(now)) && !self.was_said {
+            self.was_said = true;
+            let names = lacking.join(", ");
+            announce!(
+                EventId::MessagesUneven,
+                "no notify-url on {names}: no message comes from there"
+            );
+        }
+    }
+}
+
+async fn apart(
+    call: impl FnOnce() -> Result<Delivered, Undelivered> + Send + 'static,
+) -> Result<Delivered, Undelivered> {
+    threads::apart("notify", call).await.map_err(|why| Undelivered::Unreached(why.to_string()))?
+}

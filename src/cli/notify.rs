@@ -1,0 +1,85 @@
+//! `notify test`: sends one message and one heartbeat, and says which servers would send.
+
+use std::io::Write;
+
+use k3s_server_appliance::boards;
+use k3s_server_appliance::notify::{self, Client, Message, Undelivered};
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_settings::config::{Config, Given, MessageFormat, Receiver};
+
+use super::Failure;
+use super::options::{self, with_keys};
+
+/// The parser of the command.
+pub(super) fn parser() -> clap::Command {
+    let test = with_keys(clap::Command::new("test"), false)
+        .about("Send a message to notify-url, and call heartbeat-url")
+        .long_about(
+            "Send a message to notify-url and call heartbeat-url, as this board's configuration \
+             has them now, and name the running servers that have no notify-url. Needs no running \
+             server. The URLs are not printed.",
+        )
+        .after_help("Exit status: 0 delivered, 1 not delivered, 64 wrong usage, 78 no URL is set.");
+    clap::Command::new("notify")
+        .about("Try the messages to the owner")
+        .subcommand_required(true)
+        .disable_help_subcommand(true)
+        .subcommand(test)
+}
+
+/// The settings on the command line of `test`.
+pub(super) fn given(matches: &clap::ArgMatches) -> Vec<Given> {
+    matches.subcommand_matches("test").map(options::given).unwrap_or_default()
+}
+
+/// Tries both URLs, whatever becomes of the first.
+pub(super) fn test(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
+    let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
+    if receiver.is_none() && heartbeat.is_none() {
+        return Err(Failure::configuration("neither notify-url nor heartbeat-url is set").fix(
+            "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
+        ));
+    }
+    let (client, mut failed) = (Client::default(), Vec::new());
+    if let Some(receiver) = &receiver {
+        let sent = message(&client, receiver, config, out)?;
+        failed.extend(sent.err().map(|why| format!("notify-url: {why}")));
+    }
+    match heartbeat.map(|url| client.beat(&url)) {
+        Some(Ok(_)) => writeln!(out, "heartbeat-url: called")?,
+        Some(Err(why)) => failed.push(format!("heartbeat-url: {why}")),
+        None => {}
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(failed.join("\n")).fix(
+        "compare the URL with the one that the receiver shows, its token and `https` included",
+    ))
+}
+
+fn message(
+    client: &Client,
+    receiver: &Receiver,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<Result<(), Undelivered>, Failure> {
+    let delivered = match client.tell(receiver, &Message::test(&config.node_name)) {
+        Ok(delivered) => delivered,
+        Err(why) => return Ok(Err(why)),
+    };
+    let is_ntfy = receiver.format == MessageFormat::Ntfy;
+    writeln!(out, "notify-url: delivered, as {}", if is_ntfy { "ntfy's text" } else { "JSON" })?;
+    if delivered.by_ntfy && !is_ntfy {
+        writeln!(
+            out,
+            "the receiver is ntfy, which shows JSON as it is: add `notify-format: ntfy`"
+        )?;
+    }
+    if let Ok(Ok(all)) = client::block_on(boards::ask(&Connection::of(config))) {
+        for name in notify::without_receiver(&all) {
+            writeln!(out, "{name} runs without notify-url: set it there, and restart k3s-server")?;
+        }
+    }
+    Ok(Ok(()))
+}
