@@ -8,7 +8,7 @@
 .POSIX:
 PROFILE = dist
 ARCH =
-.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -68,6 +68,10 @@ lint:
 
 bench:
 	cargo bench
+
+# How long a client misses the cluster address after each kind of failure; see docs/address.md. Needs root.
+bench-address: setup
+	cargo bench --bench address
 
 # Real etcd and this server side by side on emulated SD cards; see docs/performance.md. Needs root.
 #   make bench-sd                      everything: about three hours

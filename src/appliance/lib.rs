@@ -10,6 +10,7 @@ pub mod telemetry;
 
 pub mod boards;
 
+pub mod cluster_address;
 pub mod healing;
 pub mod k3s;
 

@@ -13,8 +13,8 @@ use super::options::{
     with_keys,
 };
 use super::{
-    Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, doctor, k3s,
-    k3s_install, nodes, notify, restore, rollout, snapshot,
+    Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, address, doctor,
+    k3s, k3s_install, nodes, notify, restore, rollout, snapshot,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -70,6 +70,7 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
         Some((name @ ("restart" | "reboot" | "rollout"), matches)) => {
             rollout_command(name, matches)
         }
+        Some(("address", matches)) => address_command(matches),
         Some(("first-steps", _)) => Command::FirstSteps,
         Some(("man", matches)) => Command::Man(directory(matches)),
         Some(("etcd-snapshot", matches)) => snapshot_command(matches),
@@ -105,6 +106,11 @@ fn shell(matches: &ArgMatches) -> Shell {
         Some("fish") => Shell::Fish,
         _ => Shell::Bash,
     }
+}
+
+fn address_command(matches: &ArgMatches) -> Command {
+    let (given, action) = address::of(matches);
+    Command::Address(given, action)
 }
 
 fn k3s_command(matches: &ArgMatches) -> Command {
@@ -247,6 +253,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             snapshot::parser(),
             restore::parser(),
             flags_parser(),
+            address::parser(),
             member_parser(),
             join_parser(),
             token_parser(),

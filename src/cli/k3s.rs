@@ -8,15 +8,16 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::options::{given, with_keys};
-use super::{Exit, Failure, World, k3s_install, nodes, rollout};
+use super::{Exit, Failure, World, k3s_install, kubeconfig, nodes, rollout};
 use crate::server;
+use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::import::Request;
 use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::k3s::handover::{Handover, Outcome};
 use k3s_server_appliance::k3s::rotate::{self, RotateError};
 use k3s_server_appliance::k3s::store::Tokens as _;
 use k3s_server_appliance::k3s::{
-    Places, adopt, carry, differences, finalizers, kubeconfig, program, settings, terms, units,
+    Places, adopt, carry, differences, finalizers, program, settings, terms, units,
 };
 use k3s_server_appliance::nodes::password;
 use k3s_server_appliance::reconfigure;
@@ -61,7 +62,7 @@ pub fn parsers() -> [clap::Command; 2] {
     let host = Arg::new("host")
         .long("host")
         .value_name("NAME")
-        .help("Name or address by which the PC reaches this board [default: its address]");
+        .help("Name or address by which the PC reaches this board [default: the cluster address, else each server's own]");
     let prepare = with_keys(clap::Command::new("prepare"), false)
         .about("Write K3s' configuration; what k3s-server-handover.service runs")
         .hide(true)
@@ -161,7 +162,7 @@ pub fn run(
             Ok(write!(out, "{done}")?)
         }
         Action::Rotate { file } => rotate(config, &places, file.as_deref(), out),
-        Action::Kubeconfig { host } => print_kubeconfig(config, host.as_deref(), out),
+        Action::Kubeconfig { host } => kubeconfig::print(config, host.as_deref(), out),
     }
 }
 
@@ -238,7 +239,11 @@ fn prepare(
         noted.map_err(|error| Failure::failed(format!("{}: {error}", password::DIRECTORY)))?;
     }
     let stop = &|| units::stop(units::SERVER, &directory);
-    let handover = Handover { config, places, env: &env, store, runs, stop, address: &address };
+    // A datastore that does not answer is reported by the handover.
+    let cluster_address = client::block_on(setting::ask(config))?.unwrap_or(config.cluster_address);
+    let address = &address;
+    let handover =
+        Handover { config, places, env: &env, store, runs, stop, address, cluster_address };
     let outcome = client::block_on(handover.run())?;
     let outcome = outcome.map_err(|error| {
         let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
@@ -354,21 +359,4 @@ fn rotate(
         writeln!(out, "workers need the new token in their configuration before their next start")?;
     }
     Ok(())
-}
-
-fn print_kubeconfig(
-    config: &Config,
-    host: Option<&str>,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    let path = kubeconfig::path(config);
-    let text = fs::read_to_string(&path).map_err(|error| {
-        Failure::failed(format!("{}: {error}", path.display()))
-            .fix("run this as root, on a server where K3s has started")
-    })?;
-    let server = kubeconfig::server(config, host)
-        .ok_or_else(|| Failure::failed("this board has no address").fix("name it with --host"))?;
-    let text = kubeconfig::with_server(&text, &server)
-        .ok_or_else(|| Failure::failed(format!("{} names no server", path.display())))?;
-    Ok(out.write_all(text.as_bytes())?)
 }

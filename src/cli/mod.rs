@@ -15,11 +15,13 @@
 //!
 //! What values mean (`config`), what the daemon does (`server`).
 
+pub mod address;
 pub mod arguments;
 mod doctor;
 pub mod k3s;
 pub mod k3s_install;
 mod k3s_worker;
+mod kubeconfig;
 pub mod man;
 pub mod nodes;
 mod notify;
@@ -71,6 +73,8 @@ pub enum Command {
     Admin(Vec<Given>, Target, Action, admin::Format),
     /// Print where the token is, or the token.
     Token(Vec<Given>, bool),
+    /// Around the cluster address.
+    Address(Vec<Given>, address::Action),
     /// Around K3s.
     K3s(Vec<Given>, k3s::Action),
     /// Install K3s. It needs no configuration.
@@ -327,6 +331,9 @@ fn carry_out(
             programs.status(&config, &connection, format, again, out)
         }
         Command::Health(directory, patience) => health(&directory, patience, out),
+        Command::Address(given, action) => {
+            address::run(action, || Ok(load(given, world)?.config), out)
+        }
         Command::FirstSteps => first_steps(&world.paths),
         Command::Man(directory) => Ok(man::write(&directory)?),
         Command::Join(given, yes) => programs.join(&load(given, world)?.config, yes, out),

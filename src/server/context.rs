@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::error::RunError;
 use super::host::dbus::DbusState;
 use super::metrics_server::MetricsServer;
+use k3s_server_appliance::cluster_address;
 use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::notify::Outlook;
 use k3s_server_appliance::telemetry::repeat::Repeats;
@@ -26,6 +27,7 @@ pub(super) struct ProcessContext {
     pub(super) repeats: Repeats,
     /// What messages to the owner are made from.
     pub(super) outlook: Outlook,
+    pub(super) cluster_address: cluster_address::Handle,
     /// Of the process before this one; for the first instance.
     pub(super) inherited: Inherited,
     /// For the process after this one.
@@ -73,6 +75,7 @@ impl ProcessContext {
             monitor,
             repeats,
             outlook: Outlook::default(),
+            cluster_address: cluster_address::Handle::default(),
             inherited,
             sockets,
         })

@@ -28,6 +28,7 @@ use k3s_server_api::etcd::{self, Api, Leases, Retention, Settings};
 use k3s_server_appliance::backup::source;
 use k3s_server_appliance::backup::{self, BackupService};
 use k3s_server_appliance::boards::{self, Boards};
+use k3s_server_appliance::cluster_address::Keeper;
 use k3s_server_appliance::conditions::{self, Watched};
 use k3s_server_appliance::data_dir::scrub::{self, ScrubMetrics, Scrubber};
 use k3s_server_appliance::data_dir::{DataDir, Lock};
@@ -45,6 +46,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::flags;
 use k3s_server_cluster::listen::{Caps, Incoming};
 use k3s_server_cluster::peers::Peers;
+use k3s_server_cluster::pki::Pki;
 use k3s_server_cluster::raft::{self, Node, Parts};
 use k3s_server_cluster::start_check::{Finder, Inquirer};
 use k3s_server_cluster::token::rotation;
@@ -130,12 +132,13 @@ pub(super) async fn begin(
     serving_latch.set();
     serving.spawn(resync::run(resync, stopping.clone()).err_into());
 
-    let Live { node, hub, leases, backups, .. } = live;
+    let Live { node, hub, leases, backups, boards } = live;
+    background.extend(keep_address(config, context, node.clone(), boards));
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
     background.extend([
         tokio::spawn(leases.run(node.clone(), settings, stopped(stopping.clone()))),
-        tokio::spawn(certificates::keep_certificates(pki, dbus_state.names.subscribe())),
+        tokio::spawn(keep_certificates(pki, context)),
         tokio::spawn(ready),
     ]);
     background.extend(look_after(scrubber(env, &dir, scrubbing, timings, damaged), backups));
@@ -146,6 +149,22 @@ pub(super) async fn begin(
     let shutdown = shutdown.clone();
     let running = Running { node, shutdown, stop_serving, hub, serving, background, store, lock };
     Ok(ControlFlow::Continue((running, unsettled)))
+}
+
+/// The tasks of the cluster address.
+fn keep_address(
+    config: &Config,
+    context: &ProcessContext,
+    node: Node,
+    boards: Boards,
+) -> [JoinHandle<()>; 2] {
+    let (handle, written) = (context.cluster_address.clone(), config.cluster_address);
+    Keeper { node, boards, handle, written }.spawn()
+}
+
+fn keep_certificates(pki: Pki, context: &ProcessContext) -> impl Future<Output = ()> + use<> {
+    let (names, address) = (context.dbus_state.names.subscribe(), context.cluster_address.watch());
+    certificates::keep_certificates(pki, names, address)
 }
 
 /// The tasks that check what is on the card, and make copies of it.

@@ -164,6 +164,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
         announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
     }
     running.node.will_stop(true);
+    context.cluster_address.give_up().await;
     // Closed here before the port is: no client shall wait for a process that does not come.
     let sockets = context.sockets.take();
     if matches!(&end, End::Asked(reason) if reason.is_asked()) {

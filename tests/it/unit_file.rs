@@ -11,6 +11,10 @@ const EXPOSURE_MAX: &str = "18";
 
 const UNITS: [&str; 2] = ["k3s-server.service", "k3s-server-health.service"];
 
+/// Sandboxed as the others, but with two capabilities.
+const NETWORK_UNIT: &str = "k3s-server-cluster-address@.service";
+const NETWORK_EXPOSURE_MAX: &str = "25";
+
 fn file(name: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("systemd").join(name)).unwrap()
 }
@@ -27,7 +31,7 @@ fn values<'u>(unit: &'u str, setting: &str) -> Vec<&'u str> {
 /// Runs systemd-analyze on copies of which the programs exist; `None` without the tool.
 fn analyze(arguments: &[&str], name: &str) -> Option<Output> {
     let dir = tempfile::tempdir().unwrap();
-    for name in UNITS {
+    for name in UNITS.into_iter().chain([NETWORK_UNIT]) {
         let text = file(name).replace("/usr/bin/k3s-server", "/bin/true");
         fs::write(dir.path().join(name), text).unwrap();
     }
@@ -76,8 +80,9 @@ fn units_use_no_setting_that_debian_12_does_not_know() {
 
 #[test]
 fn exposure_stays_below_the_limit() {
-    let threshold = format!("--threshold={EXPOSURE_MAX}");
-    for name in UNITS {
+    let limits = UNITS.into_iter().map(|name| (name, EXPOSURE_MAX));
+    for (name, limit) in limits.chain([(NETWORK_UNIT, NETWORK_EXPOSURE_MAX)]) {
+        let threshold = format!("--threshold={limit}");
         let arguments = ["security", "--offline=yes", "--no-pager", &threshold];
         let Some(output) = analyze(&arguments, name) else { return };
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
@@ -126,7 +131,7 @@ fn unit_says_what_the_daemon_relies_on() {
     }
     assert_eq!(
         values(&unit, "Wants"),
-        ["k3s-server-handover.service"],
+        ["k3s-server-handover.service", "k3s-server-cluster-address.socket"],
         "nothing may delay the start"
     );
     assert!(file("k3s-server-handover.service").contains("After=k3s-server.service"));

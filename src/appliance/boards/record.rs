@@ -22,7 +22,7 @@ use k3s_server_cluster::client::{Connection, ConnectionError};
 use k3s_server_cluster::raft::{Node, ProposeError};
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
-use k3s_server_store::mvcc::StoreError;
+use k3s_server_store::mvcc::{Store, StoreError};
 
 /// Longest wait of a server for its own write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -96,7 +96,12 @@ fn swapping<R: Record>(revision: i64, value: Option<&R>) -> TxnRequest {
 /// As this server has it, which may be behind the cluster. A block that is not in memory is read
 /// from the card, so a task that must not wait for the card leaves this to another one.
 pub fn get<R: Record>(node: &Node) -> Result<Found<R>, RecordError> {
-    found(threads::blocking(|| node.store().read()?.get(&key::<R>(), None))?)
+    get_stored(node.store())
+}
+
+/// The same before the node runs.
+pub fn get_stored<R: Record>(store: &Store) -> Result<Found<R>, RecordError> {
+    found(threads::blocking(|| store.read()?.get(&key::<R>(), None))?)
 }
 
 /// Writes or deletes it, unless it has changed since `revision`. Returns whether it did.

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -105,8 +105,8 @@ pub enum HandoverError {
         /// The kernel's answer.
         source: io::Error,
     },
-    /// K3s of another cluster goes on.
-    #[error("K3s still belongs to the former cluster of this board, and cannot be stopped: {0}")]
+    /// K3s goes on with another cluster, or without the cluster address.
+    #[error("K3s must start again with what it is told now, and cannot be stopped: {0}")]
     Stop(#[source] std::io::Error),
     /// The datastore does not answer.
     #[error(transparent)]
@@ -148,6 +148,8 @@ pub struct Handover<'a> {
     pub stop: &'a dyn Fn() -> std::io::Result<()>,
     /// This board's address by its default route.
     pub address: &'a dyn Fn() -> Option<IpAddr>,
+    /// The address that the servers hold in turn.
+    pub cluster_address: Option<Ipv4Addr>,
 }
 
 /// The CA that the store had at the last handover, as its file says.
@@ -234,10 +236,23 @@ impl Handover<'_> {
                 self.give(password.expose()).await?;
             }
         }
+        if self.lacks_cluster_address(&written) {
+            (self.stop)().map_err(HandoverError::Stop)?;
+        }
         let settings = self.settings(flags.as_ref(), &token_file);
         let head: Vec<_> = [format!("{AUTHORITY}{now}")].into_iter().chain(restore).collect();
         self.tell(&head, &settings).await?;
         self.give_token().await
+    }
+
+    /// Whether K3s runs without the cluster address in its certificate, and was not told of it
+    /// either. All K3s servers share that certificate, so the first restart spares the others theirs.
+    fn lacks_cluster_address(&self, written: &str) -> bool {
+        let Some(address) = self.cluster_address else { return false };
+        let certificate = server_file(&self.config.data_dir, "tls/dynamic-cert.json");
+        let certificate = fs::read_to_string(certificate).unwrap_or_default();
+        let has = |text: &str| text.contains(&format!("\"{address}\""));
+        !has(written) && !has(&certificate) && (self.runs)()
     }
 
     /// The line for the newest restore that the store's data has gone through.
@@ -346,6 +361,9 @@ impl Handover<'_> {
         let effective = Effective::read(self.places);
         let elsewhere = settings::elsewhere(&effective);
         let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
+        if let Some(address) = self.cluster_address {
+            settings::add_value(&mut settings, "tls-san", address.to_string());
+        }
         settings::beside_arguments(&mut settings, &effective);
         settings
     }

@@ -119,7 +119,10 @@ impl Board {
             self.stopped.set(self.runs);
             Ok(())
         };
-        Handover { config, places, env: &env, store, runs, stop, address: &|| None }.run().await
+        let (address, cluster_address) = (&|| None, config.cluster_address);
+        Handover { config, places, env: &env, store, runs, stop, address, cluster_address }
+            .run()
+            .await
     }
 
     /// K3s runs once, and writes what it needs into the datastore.
@@ -393,4 +396,23 @@ async fn drop_ins_that_k3s_reads_later_do_not_overrule_and_leave_nothing_behind(
     }
     board.hand_over().await.unwrap();
     assert_eq!(fs::read_dir(board.places.dropins()).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn running_k3s_is_restarted_once_for_a_cluster_address_that_its_certificate_lacks() {
+    for (in_certificate, is_restarted) in [("10.0.0.500", true), ("10.0.0.50", false)] {
+        let mut board = Board::new("cluster-address: 10.0.0.50\n");
+        board.put("etc/config.yaml", "tls-san: k3s.home\n");
+        board.k3s_runs().await;
+        assert_eq!(read_by_k3s(&board, "tls-san"), ["k3s.home", "pi-1.local", "10.0.0.50"]);
+        let file = "etc/config.yaml.d/99-k3s-server.yaml";
+        board.put(file, &board.text(file).replace("10.0.0.50", "10.0.0.49"));
+        board.put("k3s/server/tls/dynamic-cert.json", &format!("[\"{in_certificate}\"]"));
+        board.runs = true;
+
+        board.hand_over().await.unwrap();
+        assert_eq!(board.stopped.replace(false), is_restarted);
+        board.hand_over().await.unwrap();
+        assert!(!board.stopped.get());
+    }
 }

@@ -197,7 +197,7 @@ fn setting_of(flag: Flag, value: &Value) -> Setting {
     Setting::new(flag.name(), values)
 }
 
-fn add_value(settings: &mut Vec<Setting>, key: &str, value: String) {
+pub(super) fn add_value(settings: &mut Vec<Setting>, key: &str, value: String) {
     match settings.iter_mut().find(|setting| setting.key == key) {
         Some(setting) if setting.values.contains(&value) => {}
         Some(setting) => setting.values.push(value),

@@ -70,6 +70,11 @@ pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     forget(runtime_dir)
 }
 
+/// Runs the handover now, and waits for it. One that is under way may have read older settings.
+pub fn hand_over_again() -> std::io::Result<()> {
+    systemctl(&["restart", "k3s-server-handover.service"])
+}
+
 /// A store answers some moments before systemd counts it as started, and one that has failed is
 /// tried again.
 fn is_store_up() -> std::io::Result<bool> {

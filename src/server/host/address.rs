@@ -29,6 +29,7 @@ use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use tokio::sync::watch;
 
+use k3s_server_appliance::cluster_address;
 use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
@@ -111,9 +112,10 @@ pub fn of_interfaces() -> Interfaces {
     interfaces
 }
 
-/// The addresses of all interfaces, if they can be found out.
+/// The addresses of all interfaces, if they can be found out; without the cluster address.
 pub fn of_host() -> Option<Vec<IpAddr>> {
-    Some(getifaddrs().ok()?.filter_map(|one| ip(&one.address?)).collect())
+    let own = getifaddrs().ok()?.filter(|one| one.interface_name != cluster_address::INTERFACE);
+    Some(own.filter_map(|one| ip(&one.address?)).collect())
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {

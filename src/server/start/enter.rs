@@ -33,6 +33,7 @@ use crate::server::host::address::{self, Follower};
 use crate::server::names::names;
 use crate::server::upkeep::certificates;
 use crate::server::wiring::dispatch::{Dispatch, Doorman};
+use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
 use k3s_server_appliance::healing::damaged;
 use k3s_server_appliance::healing::ending::{Next, stopped};
@@ -58,7 +59,7 @@ use k3s_server_cluster::join::{
 use k3s_server_cluster::listen::{InboundPeers, Listeners, PeersIncoming, Presence, Security};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{self, CallMetadata, Peers};
-use k3s_server_cluster::pki::{Owner, Pki, Port};
+use k3s_server_cluster::pki::{Names, Owner, Pki, Port};
 use k3s_server_cluster::raft::storage::stored;
 use k3s_server_cluster::raft::transport::Transport;
 use k3s_server_cluster::raft::{Member, reset};
@@ -70,7 +71,7 @@ use k3s_server_cluster::start_check::{
 use k3s_server_cluster::token::EstablishError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
-use k3s_server_settings::config::{Config, ServerUrl, Start, TokenSource};
+use k3s_server_settings::config::{Config, Listen, ServerUrl, Start, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// A node that may take part, and everything it holds.
@@ -130,7 +131,14 @@ impl Ports {
         let security = Security::ClosedUntilTls;
         let peers = Listeners::bind_at(&addresses, inherited, presence, security, "other servers")?;
         address::tell_absent(config);
-        Ok(Self { clients, peers })
+        let with_cluster_address = |listeners: Listeners, listen: &Listen| match *listen {
+            Listen::Port { port, node_addresses: true } => {
+                listeners.also_at(context.cluster_address.watch(), port)
+            }
+            Listen::Port { .. } | Listen::At(_) => listeners,
+        };
+        let clients = with_cluster_address(clients, &config.client_listen);
+        Ok(Self { clients, peers: with_cluster_address(peers, &config.peer_listen) })
     }
 }
 
@@ -190,7 +198,10 @@ async fn meet(
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
     let (env, identity) = (&context.env, dir.identity);
     let alone = compare_alone(&dir, &flags)?;
-    let pki = establish_pki(config, env, &dir.path, identity).await?;
+    let cluster_address = setting::stored(&dir.store);
+    context.cluster_address.begin(cluster_address);
+    let names = certificates::with_address(names(config)?, cluster_address.map(Into::into));
+    let pki = establish_pki(&names, env, &dir.path, identity).await?;
     let token = establish_token(config, env, &dir, &pki).await?;
     let clients = secure(config, &pki, ports.clients)?;
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
@@ -242,13 +253,13 @@ async fn meet(
 
 /// This server's certificates, made where there are none.
 async fn establish_pki(
-    config: &Config,
+    names: &Names,
     env: &Env,
     path: &Path,
     identity: Identity,
 ) -> Result<Pki, RunError> {
     let owner = Owner { cluster: identity.cluster, node: identity.node };
-    let (pki, issued) = Pki::establish(env, &path.join(TLS), owner, &names(config)?).await?;
+    let (pki, issued) = Pki::establish(env, &path.join(TLS), owner, names).await?;
     issued.iter().for_each(certificates::announce_issued);
     Ok(pki)
 }

@@ -194,6 +194,16 @@ impl Lab {
         }
     }
 
+    /// The process that holds the switch's network.
+    pub fn switch(&self) -> u32 {
+        self.switch.pid()
+    }
+
+    /// A line for the shell on the switch, whose ports are `v0`, `v1`, … of `br0`.
+    pub fn on_switch(&self, line: &str) {
+        network(self.switch.pid(), line);
+    }
+
     /// Pulls a host's cable.
     pub fn unplug(&self, at: usize) {
         network(self.switch.pid(), &format!("ip link set v{at} down"));

@@ -9,11 +9,13 @@
 //! [`host`] is one machine, [`lab`] three of them on a switch, [`layout`] puts the package's files into place, [`story`] is what they
 //! have in common. The other files are the tests, one subject each. Where hosts cannot boot, every test says `skipped:` and why.
 
+mod client;
 mod host;
 mod lab;
 mod layout;
 mod story;
 
+mod address;
 mod board;
 mod bus;
 mod carrying;

@@ -111,6 +111,26 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "one_command_starts_k3s_and_replaces_only_its_own_program_unasked",
     ),
     (
+        "with a free address in the network that the servers share",
+        "tests/servers/system/address.rs",
+        "one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices",
+    ),
+    (
+        "give that device another address",
+        "tests/servers/system/address.rs",
+        "one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices",
+    ),
+    (
+        "systemctl start k3s-server-cluster-address.socket",
+        "tests/servers/system/address.rs",
+        "one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices",
+    ),
+    (
+        "remove `cluster-address` from the file, or run",
+        "tests/servers/system/address.rs",
+        "one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices",
+    ),
+    (
         "add --replace to overwrite it",
         "tests/servers/system/k3s_install.rs",
         "one_command_starts_k3s_and_replaces_only_its_own_program_unasked",

@@ -104,6 +104,12 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ("cluster-init: maybe\n", &["cluster-init: true\n", ""]),
     ("cluster-init:\n", &[""]),
     ("node-external-ip: here\n", &["node-external-ip: 127.0.0.1\n"]),
+    ("cluster-address: fd00::50\n", &["cluster-address: 192.168.1.50\n"]),
+    ("cluster-address: 10.43.0.50\n", &["cluster-address: 192.168.1.50\n"]),
+    (
+        "agent: true\nserver: https://a:6443\ntoken: a-long-random-text\ncluster-address: 10.0.0.50\n",
+        &["agent: true\nserver: https://a:6443\ntoken: a-long-random-text\n"],
+    ),
     ("node-ip: here\n", &["node-ip: 127.0.0.1\n"]),
     ("node-ip: fe80::1\n", &["node-ip: 127.0.0.1\n"]),
     ("https-listen-port: 06443\n", &["https-listen-port: 6443\n"]),

@@ -1,0 +1,155 @@
+//! ARP over Ethernet (RFC 826): its packets, what they mean for one address, and their socket.
+
+use std::io::{self, Read as _};
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd as _;
+
+use nix::libc;
+use nix::sys::socket::{LinkAddr, bind};
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
+
+use super::protocol::{Heard, Mac};
+
+const ETHER_TYPE: u16 = 0x0806;
+
+/// The Ethernet type, then: Ethernet, IPv4, the lengths of their addresses, and the high byte of
+/// the operation.
+const HEAD: [u8; 9] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0];
+
+/// The shortest Ethernet frame.
+const FRAME_BYTES: usize = 60;
+
+const BROADCAST: Mac = Mac([0xff; 6]);
+const UNKNOWN: Mac = Mac([0; 6]);
+
+/// Marks a probe as a demand, in the target's hardware address, which other devices ignore.
+const DEMAND: Mac = Mac(*b"\x02k3s\x00\x01");
+
+/// Devices whose claims one answer tells.
+const CLAIMS_MAX: usize = 8;
+
+/// A request, which goes to all, or a reply, which goes to its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Packet {
+    is_reply: bool,
+    pub(super) sender: (Mac, Ipv4Addr),
+    target: (Mac, Ipv4Addr),
+}
+
+impl Packet {
+    /// With the same address twice it is an announcement; from no address, a probe.
+    pub(super) const fn request(sender: (Mac, Ipv4Addr), wanted: Ipv4Addr) -> Self {
+        Self { is_reply: false, sender, target: (UNKNOWN, wanted) }
+    }
+
+    pub(super) const fn demand(from: Mac, wanted: Ipv4Addr) -> Self {
+        Self { is_reply: false, sender: (from, Ipv4Addr::UNSPECIFIED), target: (DEMAND, wanted) }
+    }
+
+    /// The answer of a holder, if this asks for its address.
+    pub(super) fn answer(&self, holder: (Mac, Ipv4Addr)) -> Option<Self> {
+        let asks = !self.is_reply && self.target.1 == holder.1 && self.sender.1 != holder.1;
+        asks.then_some(Self { is_reply: true, sender: holder, target: self.sender })
+    }
+
+    /// Notes what this packet of another device says of the address. A plain request from the
+    /// address is no claim: a deaf board's kernel sends those for its old connections.
+    pub(super) fn note(&self, address: Ipv4Addr, heard: &mut Heard) {
+        let (mac, from) = self.sender;
+        let is_claim = from == address && (self.is_reply || self.target.1 == address);
+        if is_claim && !heard.claims.contains(&mac) && heard.claims.len() < CLAIMS_MAX {
+            heard.claims.push(mac);
+        }
+        heard.demand |= *self == Self::demand(mac, address);
+        heard.anything = true;
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let to = if self.is_reply { self.target.0 } else { BROADCAST };
+        let operation = if self.is_reply { 2 } else { 1 };
+        let mut frame = [&to.0[..], &self.sender.0.0, &HEAD, &[operation]].concat();
+        for (mac, address) in [self.sender, self.target] {
+            frame.extend(mac.0.into_iter().chain(address.octets()));
+        }
+        frame.resize(FRAME_BYTES, 0);
+        frame
+    }
+
+    fn decode(frame: &[u8]) -> Option<Self> {
+        let (operation, parties) = frame.get(12..)?.strip_prefix(&HEAD)?.split_first()?;
+        let party = |bytes: &[u8]| {
+            let (mac, address) = bytes.split_first_chunk::<6>()?;
+            Some((Mac(*mac), Ipv4Addr::from(*address.first_chunk::<4>()?)))
+        };
+        let (sender, target) = (party(parties)?, party(parties.get(10..)?)?);
+        matches!(operation, 1 | 2).then_some(Self { is_reply: *operation == 2, sender, target })
+    }
+}
+
+/// Sends and receives on one interface. tokio's type for UDP serves any socket of datagrams, and
+/// needs no unsafe code.
+pub(super) struct ArpSocket(UdpSocket);
+
+impl ArpSocket {
+    pub(super) fn open(interface: &LinkAddr) -> io::Result<Self> {
+        let protocol = libc::c_int::from(ETHER_TYPE.to_be());
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol.into()))?;
+        bind(socket.as_raw_fd(), interface)?;
+        // Until now it has received on every interface.
+        while (&socket).read(&mut [0]).is_ok() {}
+        Ok(Self(UdpSocket::from_std(socket.into())?))
+    }
+
+    /// A packet that cannot be sent is one that got lost: all are repeated.
+    pub(super) fn send(&self, packet: &Packet) {
+        drop(SockRef::from(&self.0).send(&packet.encode()));
+    }
+
+    /// `None` for a frame that is no ARP of IPv4, and when the interface goes down.
+    pub(super) async fn receive(&self) -> Option<Packet> {
+        let mut frame = [0; FRAME_BYTES];
+        let length = self.0.recv(&mut frame).await.ok()?;
+        Packet::decode(&frame[..length])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
+    const OTHER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 7);
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
+
+    #[test]
+    fn only_announcements_and_replies_claim_the_address() {
+        let asked = Packet::request((UNKNOWN, OTHER), ADDRESS);
+        for (packet, is_claim, is_demand, is_answered) in [
+            (Packet::request((MAC, ADDRESS), ADDRESS), true, false, false),
+            (asked.answer((MAC, ADDRESS)).unwrap(), true, false, false),
+            (Packet::request((MAC, ADDRESS), OTHER), false, false, false),
+            (Packet::request((MAC, Ipv4Addr::UNSPECIFIED), ADDRESS), false, false, true),
+            (Packet::demand(MAC, ADDRESS), false, true, true),
+            (Packet::demand(MAC, OTHER), false, false, false),
+        ] {
+            let (packet, mut heard) = (Packet::decode(&packet.encode()).unwrap(), Heard::default());
+            packet.note(ADDRESS, &mut heard);
+            let found =
+                (heard.claims == [MAC], heard.demand, packet.answer((MAC, ADDRESS)).is_some());
+            assert_eq!(found, (is_claim, is_demand, is_answered), "{packet:?}");
+        }
+    }
+
+    #[test]
+    fn short_or_foreign_frames_are_no_packets() {
+        let frame = Packet::demand(MAC, ADDRESS).encode();
+        assert!((0..42).all(|length| Packet::decode(&frame[..length]).is_none()));
+        assert!(Packet::decode(&frame[..42]).is_some());
+        for at in 12..22 {
+            let mut other = frame.clone();
+            other[at] ^= 0x40;
+            assert_eq!(Packet::decode(&other), None, "byte {at}");
+        }
+    }
+}

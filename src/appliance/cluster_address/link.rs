@@ -1,0 +1,143 @@
+//! Finds the interface by which this board is in the network of an address.
+
+use std::net::Ipv4Addr;
+use std::{fs, io};
+
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::{LinkAddr, SockaddrStorage};
+
+use super::interface::INTERFACE;
+use super::protocol::{Link, Mac, Obstacle};
+
+/// One IPv4 address of the board.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Attachment {
+    interface: String,
+    own: Ipv4Addr,
+    mask: Ipv4Addr,
+    mac: Option<Mac>,
+    has_carrier: bool,
+}
+
+impl Attachment {
+    fn network(&self) -> String {
+        format!("{}/{}", self.own & self.mask, self.mask.to_bits().count_ones())
+    }
+}
+
+/// Where packets for the address are sent and heard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Port {
+    /// What a packet socket is bound to.
+    pub(super) hardware: LinkAddr,
+    /// The board's own address there.
+    pub(super) own: Ipv4Addr,
+    /// The router there.
+    pub(super) gateway: Option<Ipv4Addr>,
+    pub(super) link: Link,
+    /// Of every interface of the board: what they send is no other device's.
+    pub(super) own_macs: Vec<Mac>,
+}
+
+/// The first interface in the address' network that works: on a Pi, Ethernet comes before Wi-Fi.
+fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, Link), Obstacle> {
+    if let Some(own) = all.iter().find(|one| one.own == address) {
+        return Err(Obstacle::Own(own.interface.clone()));
+    }
+    let inside = || all.iter().filter(|one| one.own & one.mask == address & one.mask);
+    let Some(best) = inside().min_by_key(|one| (one.mac.is_none(), !one.has_carrier)) else {
+        return Err(Obstacle::Outside(all.iter().map(Attachment::network).collect()));
+    };
+    let Some(mac) = best.mac else { return Err(Obstacle::NoArp(best.interface.clone())) };
+    if address == address & best.mask || address == address | !best.mask {
+        return Err(Obstacle::Reserved(best.network()));
+    }
+    if !best.has_carrier {
+        return Err(Obstacle::NoCarrier(best.interface.clone()));
+    }
+    Ok((best, Link { mac, macs: inside().filter_map(|one| one.mac).collect() }))
+}
+
+/// As it is now.
+pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
+    let counts = |one: &InterfaceAddress| {
+        one.interface_name != INTERFACE && !one.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+    };
+    let all: Vec<InterfaceAddress> = getifaddrs()?.filter(counts).collect();
+    let hardware = |one: &InterfaceAddress| one.address.as_ref()?.as_link_addr().copied();
+    let hardware_of =
+        |name: &str| all.iter().filter(|one| one.interface_name == name).find_map(hardware);
+    let four = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
+    let attachment = |one: &InterfaceAddress| {
+        let (own, mask) = (four(one.address)?, four(one.netmask)?);
+        // An address may have a label, such as `eth0:1`.
+        let interface = one.interface_name.split(':').next()?.to_owned();
+        let has_arp = |hardware: &LinkAddr| {
+            hardware.hatype() == nix::libc::ARPHRD_ETHER
+                && !one.flags.contains(InterfaceFlags::IFF_NOARP)
+        };
+        let mac = hardware_of(&interface).filter(has_arp).and_then(|at| at.addr()).map(Mac);
+        let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
+        Some(Attachment { interface, own, mask, mac, has_carrier })
+    };
+    let attachments: Vec<Attachment> = all.iter().filter_map(attachment).collect();
+    let own_macs = all.iter().filter_map(|one| hardware(one)?.addr()).map(Mac).collect();
+    Ok(choose(address, &attachments).and_then(|(chosen, link)| {
+        let interface = &chosen.interface;
+        let gateway = gateway(interface);
+        if gateway == Some(address) {
+            return Err(Obstacle::Gateway);
+        }
+        let hardware = hardware_of(interface).ok_or(Obstacle::NoArp(interface.clone()))?;
+        Ok(Port { hardware, own: chosen.own, gateway, link, own_macs })
+    }))
+}
+
+/// A router that is reached by this interface.
+fn gateway(interface: &str) -> Option<Ipv4Addr> {
+    let of_route = |line: &str| {
+        let mut columns = line.split_whitespace();
+        columns.next().filter(|name| *name == interface)?;
+        let gateway = u32::from_str_radix(columns.nth(1)?, 16).ok().filter(|bits| *bits != 0)?;
+        Some(Ipv4Addr::from(gateway.to_ne_bytes()))
+    };
+    fs::read_to_string("/proc/net/route").ok()?.lines().find_map(of_route)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_needs_a_working_interface_with_arp_in_its_network() {
+        let one = |interface: &str, own: &str, mac: Option<u8>, has_carrier| Attachment {
+            interface: interface.to_owned(),
+            own: own.parse().unwrap(),
+            mask: Ipv4Addr::new(255, 255, 255, 0),
+            mac: mac.map(|byte| Mac([byte; 6])),
+            has_carrier,
+        };
+        let all = [
+            one("eth0", "10.0.0.1", Some(1), false),
+            one("wlan0", "10.0.0.2", Some(2), true),
+            one("eth1", "10.0.1.1", Some(3), false),
+            one("wg0", "10.0.2.1", None, true),
+        ];
+        for (address, expected) in [
+            ("10.0.0.50", "wlan0, one of 2"),
+            ("10.0.0.1", "is the board's own address on eth0"),
+            ("10.0.0.0", "is the network or broadcast address of 10.0.0.0/24"),
+            ("10.0.0.255", "is the network or broadcast address of 10.0.0.0/24"),
+            ("10.0.1.50", "is in the network of eth1, which has no link"),
+            ("10.0.2.50", "is in the network of wg0, which has no ARP"),
+            ("10.0.3.50", "is outside the board's networks (10.0.0.0/24, "),
+        ] {
+            let chosen = choose(address.parse().unwrap(), &all).map_or_else(
+                |obstacle| obstacle.to_string(),
+                |(one, link)| format!("{}, one of {}", one.interface, link.macs.len()),
+            );
+            assert!(chosen.starts_with(expected), "{address}: {chosen}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! What people are shown of the address, from the servers' reports.
+
+use std::fmt;
+use std::net::Ipv4Addr;
+
+use super::election::{SILENCE, Standing};
+use super::protocol::{Mac, Obstacle};
+use crate::boards::Board;
+
+/// The address as one server sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overview {
+    /// The address.
+    pub address: Ipv4Addr,
+    /// The name of the server that holds it. There is none for a moment in every move.
+    pub holder: Option<String>,
+    /// Another device that answers for it.
+    pub conflict: Option<Mac>,
+    /// The servers that cannot hold it, and why.
+    pub obstacles: Vec<(String, Obstacle)>,
+}
+
+impl Overview {
+    /// `None` if the cluster has no address. A silent server's last report does not count.
+    pub fn of(boards: &[Board]) -> Option<Self> {
+        let address = boards.iter().find(|board| board.is_own)?.section::<Standing>()?.address?;
+        let mut overview = Self { address, holder: None, conflict: None, obstacles: Vec::new() };
+        for board in boards.iter().filter(|board| board.silent_for < SILENCE) {
+            let standing = board.section::<Standing>();
+            let Some(standing) = standing.filter(|one| one.address == Some(address)) else {
+                continue;
+            };
+            let name = || board.member.name.clone();
+            overview.holder = overview.holder.or(standing.holds.then(name));
+            overview.conflict = overview.conflict.or(standing.conflict);
+            overview.obstacles.extend(standing.obstacle.map(|obstacle| (name(), obstacle)));
+        }
+        Some(overview)
+    }
+}
+
+impl fmt::Display for Overview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, held by {}", self.address, self.holder.as_deref().unwrap_or("no server"))?;
+        self.conflict.map_or(Ok(()), |mac| write!(f, "; the device {mac} answers for it"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_cluster::raft::Member;
+
+    #[test]
+    fn holder_is_no_server_that_is_silent_or_holds_a_former_address() {
+        let board = |name: &str, last, holds| {
+            let member = Member { name: name.to_owned(), ..Member::default() };
+            let address = Some(Ipv4Addr::new(10, 0, 0, last));
+            Board::new(member, name == "own").with(&Standing { address, holds, ..<_>::default() })
+        };
+        let mut boards =
+            vec![board("own", 50, false), board("behind", 49, true), board("off", 50, true)];
+        boards[2].silent_for = SILENCE;
+        let line = |boards: &[Board]| Overview::of(boards).map(|overview| overview.to_string());
+        assert_eq!(line(&boards).unwrap(), "10.0.0.50, held by no server");
+
+        boards.push(board("pi-4", 50, true));
+        assert_eq!(line(&boards).unwrap(), "10.0.0.50, held by pi-4");
+        assert_eq!(line(&[Board::new(Member::default(), true)]), None);
+    }
+}

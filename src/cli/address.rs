@@ -1,0 +1,205 @@
+//! `k3s-server address`: shows, sets and removes the cluster address.
+
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches};
+
+use super::Failure;
+use super::options::{given, with_keys};
+use k3s_server_appliance::boards;
+use k3s_server_appliance::boards::record::{self, RecordError};
+use k3s_server_appliance::cluster_address::setting::Setting;
+use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
+use k3s_server_appliance::k3s::{Places, units};
+use k3s_server_base::events::EventId;
+use k3s_server_base::systemd::phase;
+use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_settings::config::{Config, Given, usable_as_cluster_address};
+
+/// How often `set` looks for a holder, and the pause in between.
+const HOLDER_POLLS: u32 = 120;
+const HOLDER_POLL: Duration = Duration::from_millis(250);
+
+/// What is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Print the address and its holder.
+    Show,
+    /// Give the cluster this address.
+    Set(IpAddr),
+    /// Leave it without one.
+    Remove,
+    /// Move the address away, because K3s is about to stop.
+    HandOver,
+    /// Be the network unit.
+    Serve,
+}
+
+/// The parser.
+pub fn parser() -> clap::Command {
+    let address = Arg::new("address")
+        .required(true)
+        .value_name("ADDRESS")
+        .value_parser(clap::value_parser!(IpAddr))
+        .help("A free IPv4 address in the servers' network, outside the router's DHCP range");
+    with_keys(clap::Command::new("address"), false)
+        .about("Show, set or remove the address that one living server holds for the cluster")
+        .disable_help_subcommand(true)
+        .subcommands([
+            with_keys(clap::Command::new("set"), false)
+                .about("Give the cluster this address, in place of the one that it has")
+                .long_about(
+                    "Give the cluster this address, in place of the one that it has. For root on a server \
+                     whose K3s runs. An address that another device answers for is refused. K3s on this \
+                     server is restarted once if its certificate lacks the address; pods go on meanwhile.",
+                )
+                .arg(address),
+            with_keys(clap::Command::new("remove"), false)
+                .about("Leave the cluster without an address; the servers keep their own"),
+            clap::Command::new("hand-over")
+                .about("Move the address to another server; what k3s.service runs before it stops")
+                .hide(true),
+            clap::Command::new("serve")
+                .about("Do the network's part; what k3s-server-cluster-address@.service runs")
+                .hide(true),
+        ])
+}
+
+/// `address …`
+pub fn of(matches: &ArgMatches) -> (Vec<Given>, Action) {
+    let both = |further| [given(matches), given(further)].concat();
+    match matches.subcommand() {
+        None => (given(matches), Action::Show),
+        Some(("set", set)) => match set.get_one::<IpAddr>("address") {
+            Some(address) => (both(set), Action::Set(*address)),
+            None => unreachable!("clap asks for the address"),
+        },
+        Some(("remove", remove)) => (both(remove), Action::Remove),
+        Some(("hand-over", _)) => (Vec::new(), Action::HandOver),
+        Some(_) => (Vec::new(), Action::Serve),
+    }
+}
+
+/// Does it. The units' commands do not `load` the configuration.
+pub fn run(
+    action: Action,
+    load: impl FnOnce() -> Result<Config, Failure>,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    match action {
+        Action::Show => block_on(show(&load()?, out))?,
+        Action::Set(address) => block_on(set(&load()?, address, out))?,
+        Action::Remove => block_on(remove(&load()?, out))?,
+        Action::HandOver => {
+            cluster_address::hand_over(Path::new(phase::DIRECTORY));
+            Ok(())
+        }
+        Action::Serve => block_on(unit::run())?
+            .map_err(|error| Failure::failed(format!("the cluster address: {error}"))),
+    }
+}
+
+fn failure(error: RecordError) -> Failure {
+    let failure = Failure::failed(error.to_string());
+    if let RecordError::Connection(error) = error { failure.fix(error.remedy()) } else { failure }
+}
+
+async fn overview(connection: &Connection) -> Result<Option<Overview>, Failure> {
+    Ok(Overview::of(&boards::ask(connection).await.map_err(failure)?))
+}
+
+async fn show(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
+    print(overview(&Connection::of(config)).await?.as_ref(), out)
+}
+
+/// Fails if there is an address and no holder.
+fn print(overview: Option<&Overview>, out: &mut dyn Write) -> Result<(), Failure> {
+    let Some(overview) = overview else { return Ok(writeln!(out, "the cluster has no address")?) };
+    writeln!(out, "{overview}")?;
+    for (server, obstacle) in &overview.obstacles {
+        writeln!(out, "{server} cannot hold it: it {obstacle}")?;
+    }
+    if overview.holder.is_some() {
+        return Ok(());
+    }
+    let conflict = overview.conflict.and(EventId::ClusterAddressConflict.remedy());
+    let obstacle = overview.obstacles.first().map(|(_, obstacle)| obstacle.remedy());
+    Err(Failure::failed("no server holds the cluster address").remedied(conflict.or(obstacle)))
+}
+
+async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<(), Failure> {
+    let address =
+        usable_as_cluster_address(address, &config.node_ips, &config.network).map_err(|what| {
+            Failure::failed(format!("{address} {what}; expected a free IPv4 address"))
+                .remedied(EventId::ClusterAddressUnusable.remedy())
+        })?;
+    let connection = Connection::of(config);
+    let found = record::get_through::<Setting>(&connection).await.map_err(failure)?;
+    let wanted = Setting { address: Some(address) };
+    if found.value != Some(wanted) {
+        refuse_if_taken(address).await?;
+        swap(&connection, found.revision, wanted).await?;
+    }
+    tell_k3s(address, out)?;
+    let mut seen = None;
+    for _ in 0..HOLDER_POLLS {
+        seen = overview(&connection).await?;
+        if seen.as_ref().is_some_and(|seen| seen.address == address && seen.holder.is_some()) {
+            break;
+        }
+        tokio::time::sleep(HOLDER_POLL).await;
+    }
+    print(seen.as_ref(), out)
+}
+
+async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), Failure> {
+    match session::probe(address).await {
+        Ok(None) => Ok(()),
+        Ok(Some(mac)) => Err(Failure::failed(format!("the device {mac} has {address}"))
+            .remedied(EventId::ClusterAddressConflict.remedy())),
+        Err(obstacle) => {
+            Err(Failure::failed(format!("{address} {obstacle}")).fix(obstacle.remedy()))
+        }
+    }
+}
+
+async fn swap(connection: &Connection, revision: i64, setting: Setting) -> Result<(), Failure> {
+    if record::swap_through(connection, revision, Some(&setting)).await.map_err(failure)? {
+        return Ok(());
+    }
+    Err(Failure::failed("another command has changed the cluster address meanwhile"))
+}
+
+/// K3s' servers share one certificate, which gets the address when one of them starts with it.
+fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), Failure> {
+    if !Places::default().is_handed_over() {
+        writeln!(
+            out,
+            "k3s-server configures no K3s here; one that has its own configuration needs {address} in `tls-san`"
+        )?;
+    } else if units::runs(units::SERVER) {
+        units::hand_over_again().map_err(|error| Failure::failed(error.to_string()))?;
+    } else {
+        writeln!(
+            out,
+            "K3s does not run here; its certificate gets {address} when K3s next starts on any server"
+        )?;
+    }
+    Ok(())
+}
+
+async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
+    let connection = Connection::of(config);
+    let found = record::get_through::<Setting>(&connection).await.map_err(failure)?;
+    let Some(address) = found.value.and_then(|setting| setting.address) else {
+        return print(None, out);
+    };
+    swap(&connection, found.revision, Setting::default()).await?;
+    Ok(writeln!(
+        out,
+        "the cluster has given up {address}; kubeconfigs and `server` lines with it lead nowhere now"
+    )?)
+}

@@ -1,0 +1,60 @@
+//! `k3s-server kubeconfig`: finds out where a PC reaches the cluster, and prints the file.
+
+use std::fs;
+use std::io::{self, Write};
+
+use super::Failure;
+use k3s_server_appliance::boards::{self, Board};
+use k3s_server_appliance::cluster_address::setting;
+use k3s_server_appliance::k3s::kubeconfig::{self, Kubeconfig};
+use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_settings::config::Config;
+
+/// For `host` if one is named, else for the cluster address, else for this board and every server.
+pub(super) fn print(
+    config: &Config,
+    host: Option<&str>,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let path = kubeconfig::path(config);
+    let text = fs::read_to_string(&path).map_err(|error| {
+        Failure::failed(format!("{}: {error}", path.display()))
+            .fix("run this as root, on a server where K3s has started")
+    })?;
+    let (host, boards) = match host {
+        Some(host) => (Some(host.to_owned()), Vec::new()),
+        None => block_on(hosts(config))?,
+    };
+    let server = kubeconfig::server(config, host.as_deref())
+        .ok_or_else(|| Failure::failed("this board has no address").fix("name it with --host"))?;
+    let mut file = Kubeconfig::with_server(&text, &server)
+        .ok_or_else(|| Failure::failed(format!("{} names no server", path.display())))?;
+    for Board { member, is_own, .. } in &boards {
+        let url = member.peer_urls.first().and_then(|url| url.parse::<http::Uri>().ok());
+        let host = url.as_ref().and_then(http::Uri::host).filter(|_| !is_own);
+        if let Some(server) = kubeconfig::server(config, host) {
+            file.add_context(&member.name, &server);
+        }
+    }
+    if let Some(end) = file.certificate_end() {
+        let end = end.strftime("%Y-%m-%d");
+        let said = format!("The certificate in this kubeconfig ends on {end}.");
+        // Once for the terminal, and once for the day when the file stops working.
+        writeln!(io::stderr(), "{said}")?;
+        writeln!(out, "# {said}")?;
+    }
+    Ok(write!(out, "{file}")?)
+}
+
+/// The cluster address, or the servers. Without the datastore only this board is known.
+async fn hosts(config: &Config) -> (Option<String>, Vec<Board>) {
+    let found = match setting::ask(config).await {
+        Ok(Some(address)) => Ok((Some(address.to_string()), Vec::new())),
+        Ok(None) => boards::ask(&Connection::of(config)).await.map(|boards| (None, boards)),
+        Err(error) => Err(error),
+    };
+    found.unwrap_or_else(|error| {
+        drop(writeln!(io::stderr(), "This kubeconfig names only this board: {error}"));
+        (None, Vec::new())
+    })
+}

@@ -1,0 +1,132 @@
+//! A cluster with an address, and a client on its switch that records which host answers there.
+//!
+//! The client is the switch's own network stack: it connects to port 6443, and knows a host by the
+//! MAC that its ARP table has for the address. Nothing flushes that table.
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+
+pub const ADDRESS: &str = "10.88.0.50";
+
+/// Sends a signal to the network unit of the cluster address.
+pub const SIGNAL_UNIT: &str = "systemctl kill 'k3s-server-cluster-address@*' --signal";
+
+/// Follows `tc qdisc add dev NAME`: nothing leaves by that interface any more.
+pub const DROP_ALL: &str = "root pfifo limit 0";
+
+/// Three servers with the stand-in for K3s. Only the first one's file has the address; the others
+/// join through it.
+pub fn cluster() -> Option<Lab> {
+    let lab = Lab::boot(3)?;
+    let k3s = fs::read(root().join("tests/servers/system/k3s-stand-in")).unwrap();
+    for (at, host) in lab.hosts.iter().enumerate() {
+        host.write("/usr/local/bin/k3s", &k3s);
+        host.shell("chmod 755 /usr/local/bin/k3s");
+        let start = match at {
+            0 => format!("cluster-init: true\ncluster-address: {ADDRESS}"),
+            _ => format!("server: https://{ADDRESS}:6443"),
+        };
+        host.write("/etc/k3s/config.yaml", format!("{start}\ntoken: a-long-random-text\n"));
+        host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
+    }
+    lab.hosts.iter().for_each(serves);
+    Some(lab)
+}
+
+/// Waits until the server and its K3s are ready.
+pub fn serves(host: &Host) {
+    host.ready();
+    until("K3s is ready", || host.command(&["systemctl", "is-active", "k3s"]).0 == 0);
+}
+
+/// Whether the host's kernel has this address.
+pub fn has(host: &Host, address: &str) -> bool {
+    host.run(&["ip", "-4", "-o", "address"]).contains(&format!(" {address}/"))
+}
+
+/// One connection that was accepted.
+#[derive(Clone, Copy, Debug)]
+pub struct Answer {
+    pub at: Instant,
+    pub host: usize,
+}
+
+/// See the module documentation.
+pub struct Client {
+    answers: Arc<Mutex<Vec<Answer>>>,
+    ends: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Client {
+    /// Tries to connect at this interval, each time for as long.
+    pub fn start(lab: &Lab, interval: Duration) -> Self {
+        let mac = |host: &Host| host.shell("ip -br link show eth0 | awk '{ printf $3 }'");
+        let macs: Vec<String> = lab.hosts.iter().map(mac).collect();
+        let network = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
+        let (answers, ends) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
+        let (record, has_ended) = (Arc::clone(&answers), Arc::clone(&ends));
+        let thread = thread::spawn(move || {
+            setns(network, CloneFlags::CLONE_NEWNET).unwrap();
+            while !has_ended.load(Ordering::Relaxed) {
+                let began = Instant::now();
+                let answer = ask(&macs, interval).map(|host| Answer { at: began, host });
+                record.lock().unwrap().extend(answer);
+                thread::sleep(interval.saturating_sub(began.elapsed()));
+            }
+        });
+        Self { answers, ends, thread: Some(thread) }
+    }
+
+    /// The answers to the connections that began after a moment.
+    pub fn since(&self, moment: Instant) -> Vec<Answer> {
+        self.answers.lock().unwrap().iter().filter(|one| moment < one.at).copied().collect()
+    }
+
+    /// Waits until a host answers for which this holds.
+    pub fn answered_by(&self, what: &str, is_wanted: impl Fn(usize) -> bool) -> usize {
+        let (began, mut found) = (Instant::now(), None);
+        until(what, || {
+            found = self.since(began).last().map(|one| one.host).filter(|host| is_wanted(*host));
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Waits until one host answers and no other has the address. All must be on.
+    pub fn settled(&self, lab: &Lab) -> usize {
+        let is_only = |holder: usize| {
+            lab.hosts.iter().enumerate().all(|(at, host)| has(host, ADDRESS) == (at == holder))
+        };
+        self.answered_by("one holder that answers", is_only)
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.ends.store(true, Ordering::Relaxed);
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+fn ask(macs: &[String], patience: Duration) -> Option<usize> {
+    let known = || {
+        let table = fs::read_to_string("/proc/thread-self/net/arp").unwrap();
+        let line = table.lines().find(|line| line.split(' ').next() == Some(ADDRESS))?;
+        macs.iter().position(|mac| line.contains(mac))
+    };
+    let before = known();
+    let to: SocketAddr = format!("{ADDRESS}:6443").parse().unwrap();
+    TcpStream::connect_timeout(&to, patience).ok()?;
+    before.filter(|_| before == known())
+}
