@@ -17,6 +17,7 @@
 //! | #2091: a leader that is half removed has the longest log and may not stand; the others may not be elected | `openraft_2091_…` |
 //! | leadership is offered to a node that cannot take it, and no node takes writes | `leadership_offered_to_a_dead_node_comes_back` |
 
+mod address;
 mod leader;
 mod links;
 mod owner;
@@ -92,6 +93,8 @@ pub(crate) const NAMES: &[&str] = &[
     "a_rollout_takes_no_second_server_down_2_of_3",
     "a_rollout_takes_no_second_server_down_3_of_3",
     "a_rollout_takes_no_second_server_down_4_of_3",
+    "the_address_moves_in_time_and_for_no_other_reason",
+    "the_address_has_one_holder_whatever_fails",
     "bridge_of_3",
     "bridge_of_5",
     "bridge_of_7",
@@ -174,6 +177,8 @@ async fn scenario(name: String, world: World) {
         "leadership_offered_to_a_dead_node_comes_back" => scene.offer_to_the_dead().await,
         name if name.starts_with(rollout::PREFIX) => scene.roll_out(name).await,
         name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
+        "the_address_moves_in_time_and_for_no_other_reason" => address::single_faults(&world),
+        "the_address_has_one_holder_whatever_fails" => address::by_chance(&world),
         "bridge_of_3" => scene.shape(3, Shape::Bridge, Place::Second, true).await,
         "bridge_of_5" => scene.shape(5, Shape::Bridge, Place::Second, true).await,
         "bridge_of_7" => scene.shape(7, Shape::Bridge, Place::Last, true).await,

@@ -1,0 +1,376 @@
+//! The election of the cluster address, on boards whose kernel, network unit and wire are models.
+//!
+//! Each board runs the real [`Election`] at the pace that it asks for. The oracle is a client on
+//! the switch: it looks at the kernels that it can reach, not at what the elections believe.
+
+use std::mem;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use k3s_server::cluster_address::election::{Election, Fitness, Other, Standing, View};
+use k3s_server::cluster_address::protocol::{
+    Heard, LEASE, LIFETIME, Link, Mac, Obstacle, Order, Request, Seen, Want,
+};
+use k3s_server::testkit::Random;
+use k3s_server::types::NodeId;
+
+use crate::world::{World, trace};
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
+const FOREIGN: Mac = Mac([0x80; 6]);
+const STEP: Duration = Duration::from_millis(25);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Two boards that the client reaches have the address for no longer, after the last change.
+const OVERLAP_MAX: Duration = Duration::from_secs(5);
+
+/// After the last change there is a holder within this time.
+const SETTLES: Duration = Duration::from_secs(12);
+
+/// What is wrong with one board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Power,
+    Cable,
+    /// The daemon stands still.
+    Hang,
+    /// The daemon and its unit stand still; the kernel runs.
+    Freeze,
+    /// The daemon was told to stop.
+    Stop,
+    K3sDown,
+    /// No reports get through; ARP and the client do.
+    Firewall,
+    /// Its link only sends.
+    Deaf,
+    /// Its link only receives.
+    Mute,
+    /// It is behind another switch, without the client and the router.
+    Apart,
+}
+
+use Fault::{Apart, Cable, Deaf, Firewall, Freeze, Hang, K3sDown, Mute, Power, Stop};
+const FAULTS: [Fault; 10] =
+    [Power, Cable, Hang, Freeze, Stop, K3sDown, Firewall, Deaf, Mute, Apart];
+
+struct Board {
+    mac: Mac,
+    fault: Option<Fault>,
+    election: Election,
+    due: Instant,
+    next_report: Instant,
+    published: Standing,
+    /// Of each board: when it was heard last, and what it said.
+    reports: Vec<Option<(Instant, Standing)>>,
+    /// The last order to hold the address, while the kernel has it.
+    held: Option<Instant>,
+    heard: Heard,
+}
+
+impl Board {
+    fn new(mac: Mac, count: usize, now: Instant) -> Self {
+        Self {
+            mac,
+            fault: None,
+            election: Election::new(ADDRESS),
+            due: now,
+            next_report: now,
+            published: Standing::default(),
+            reports: vec![None; count],
+            held: None,
+            heard: Heard::default(),
+        }
+    }
+
+    fn is(&self, faults: &[Fault]) -> bool {
+        self.fault.is_some_and(|fault| faults.contains(&fault))
+    }
+
+    fn runs(&self) -> bool {
+        !self.is(&[Power, Hang, Freeze])
+    }
+
+    fn is_reached_by_client(&self) -> bool {
+        !self.is(&[Power, Cable, Deaf, Mute, Apart])
+    }
+
+    fn hear(&mut self, from: Mac, claims: bool, demands: bool) {
+        self.heard.claims.extend(claims.then_some(from));
+        (self.heard.demand, self.heard.anything) = (self.heard.demand || demands, true);
+    }
+}
+
+struct Lan {
+    now: Instant,
+    boards: Vec<Board>,
+    has_router: bool,
+    /// Whether a foreign device has the address.
+    is_taken: bool,
+    /// Of ARP packets, in a hundred.
+    loss: u64,
+    random: Random,
+    /// Since when two boards that the client reaches have the address.
+    overlap: Option<Instant>,
+    overlap_longest: Duration,
+}
+
+impl Lan {
+    fn new(count: usize, mut random: Random) -> Self {
+        let now = Instant::now();
+        let mac = |_| Mac(random.noise(6).try_into().unwrap_or_default());
+        let macs: Vec<Mac> = (0..count).map(mac).collect();
+        Self {
+            now,
+            boards: macs.into_iter().map(|mac| Board::new(mac, count, now)).collect(),
+            has_router: true,
+            is_taken: false,
+            loss: 0,
+            random,
+            overlap: None,
+            overlap_longest: Duration::ZERO,
+        }
+    }
+
+    fn set(&mut self, at: usize, fault: Option<Fault>) {
+        let count = self.boards.len();
+        let board = &mut self.boards[at];
+        if board.is(&[Power, Stop]) || fault == Some(Power) {
+            *board = Board::new(board.mac, count, self.now);
+        }
+        if !board.runs() {
+            // Its unit has ended meanwhile.
+            board.heard = Heard::default();
+            board.election.see(self.now, Err("ended".to_owned()));
+        }
+        (board.fault, board.due) = (fault, self.now);
+        self.overlap = None;
+    }
+
+    /// Whether a frame gets from one board to another.
+    fn passes(&self, from: usize, to: usize) -> bool {
+        let (sender, receiver) = (&self.boards[from], &self.boards[to]);
+        from != to
+            && !sender.is(&[Power, Cable, Mute])
+            && !receiver.is(&[Power, Cable, Deaf])
+            && sender.is(&[Apart]) == receiver.is(&[Apart])
+    }
+
+    fn holders(&self) -> Vec<usize> {
+        let holds = |board: &Board| board.held.is_some() && board.is_reached_by_client();
+        (0..self.boards.len()).filter(|at| holds(&self.boards[*at])).collect()
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += STEP;
+            for at in 0..self.boards.len() {
+                let board = &mut self.boards[at];
+                let lasts = if board.is(&[Freeze]) { LIFETIME + SECOND / 2 } else { LEASE };
+                board.held.take_if(|held| *held + lasts < self.now);
+                if board.runs() && board.due <= self.now {
+                    self.decide(at);
+                }
+            }
+            // Reports take longer than ARP, so decisions cross.
+            (0..self.boards.len()).for_each(|at| self.report(at));
+            self.overlap = (1 < self.holders().len()).then(|| self.overlap.unwrap_or(self.now));
+            let overlap = self.overlap.map_or(Duration::ZERO, |since| self.now + STEP - since);
+            self.overlap_longest = self.overlap_longest.max(overlap);
+        }
+    }
+
+    fn view(&self, at: usize) -> View {
+        let (board, id) = (&self.boards[at], |at: usize| NodeId::new(at as u64 + 1));
+        let other = |(other, report): (usize, &Option<(Instant, Standing)>)| Other {
+            id: id(other),
+            silent_for: report.as_ref().map_or(Duration::MAX, |(heard, _)| self.now - *heard),
+            standing: report.clone().map(|(_, standing)| standing).unwrap_or_default(),
+        };
+        let others = board.reports.iter().enumerate().filter(|(other, _)| *other != at);
+        let fitness = match (board.is(&[Stop]), board.is(&[K3sDown])) {
+            (true, _) => Fitness::Unfit,
+            (_, true) => Fitness::Alive,
+            _ => Fitness::Ready,
+        };
+        View { own: id(at), fitness, others: others.map(other).collect() }
+    }
+
+    fn decide(&mut self, at: usize) {
+        let (now, view) = (self.now, self.view(at));
+        let board = &mut self.boards[at];
+        let Order { want, send } = board.election.step(now, &view);
+        let link = Some(Link { mac: board.mac, macs: vec![board.mac] });
+        let link = link.filter(|_| !board.is(&[Cable])).ok_or(Obstacle::NoCarrier(String::new()));
+        board.held = (want == Want::Hold && link.is_ok()).then_some(now);
+        let heard = mem::take(&mut board.heard);
+        board.election.see(now, Ok(Seen { link, heard }));
+        board.due = now + board.election.pause(now);
+        send.into_iter().for_each(|request| self.send(at, request));
+    }
+
+    fn send(&mut self, from: usize, request: Request) {
+        let (mac, asks) =
+            (self.boards[from].mac, matches!(request, Request::Probe | Request::Demand));
+        for to in 0..self.boards.len() {
+            if !self.passes(from, to) || self.random.percent(self.loss) {
+                continue;
+            }
+            self.boards[to].hear(mac, request == Request::Announcement, request == Request::Demand);
+            if asks && self.boards[to].held.is_some() && self.passes(to, from) {
+                let holder = self.boards[to].mac;
+                self.boards[from].hear(holder, true, false);
+            }
+        }
+        let is_answered = asks && self.is_taken || request == Request::Gateway && self.has_router;
+        if is_answered && self.boards[from].is_reached_by_client() {
+            self.boards[from].hear(FOREIGN, asks, false);
+        }
+    }
+
+    /// Each second, and at once after a change.
+    fn report(&mut self, from: usize) {
+        let (now, board) = (self.now, &mut self.boards[from]);
+        let is_news = board.published != *board.election.standing();
+        if !board.runs() || !is_news && now < board.next_report {
+            return;
+        }
+        let standing = board.election.standing().clone();
+        (board.published, board.next_report) = (standing.clone(), now + SECOND);
+        board.due = if is_news { now } else { board.due };
+        for to in 0..self.boards.len() {
+            let is_open = |at: usize| self.boards[at].runs() && !self.boards[at].is(&[Firewall]);
+            if self.passes(from, to) && self.passes(to, from) && is_open(from) && is_open(to) {
+                let receiver = &mut self.boards[to];
+                let before = receiver.reports[from].replace((now, standing.clone()));
+                if before.is_none_or(|(_, before)| before != standing) {
+                    receiver.due = now;
+                }
+            }
+        }
+    }
+
+    /// The one holder, once there was time to find it.
+    fn settle(&mut self) -> Result<usize, String> {
+        self.pass(SETTLES);
+        match self.holders()[..] {
+            [holder] => Ok(holder),
+            ref holders => Err(format!("holders {holders:?} with {:?}", self.faults())),
+        }
+    }
+
+    fn faults(&self) -> Vec<Option<Fault>> {
+        self.boards.iter().map(|board| board.fault).collect()
+    }
+
+    /// Whether this board is the only holder at every moment of a while.
+    fn stays_with(&mut self, holder: usize) -> bool {
+        (0..SETTLES.as_millis() / STEP.as_millis()).all(|_| {
+            self.pass(STEP);
+            self.holders() == [holder]
+        })
+    }
+}
+
+/// One fault at a time, at all moments between two heartbeats.
+pub(super) fn single_faults(world: &World) -> Result<(), String> {
+    for (count, moment) in [3, 5].into_iter().flat_map(|count| (0..8).map(move |at| (count, at))) {
+        let mut lan = Lan::new(count, world.random());
+        for (fault, seconds) in FAULTS.into_iter().zip([4., 4., 4., 8., 0.5, 0.5, 8., 7., 4., 4.]) {
+            let holder = lan.settle()?;
+            let other = (holder + 1) % count;
+            lan.set(other, Some(fault));
+            let stayed = lan.stays_with(holder);
+            lan.set(other, None);
+            if !(stayed && (fault == Apart || lan.stays_with(holder))) {
+                return Err(format!("{fault:?} of another one of {count} has moved it"));
+            }
+            let holder = lan.settle()?;
+            lan.pass(SECOND / 8 * moment);
+            lan.overlap_longest = Duration::ZERO;
+            lan.set(holder, Some(fault));
+            lan.pass(Duration::from_secs_f64(seconds));
+            let holders = lan.holders();
+            if holders.len() != 1 || holders == [holder] || !lan.overlap_longest.is_zero() {
+                return Err(format!("{seconds} s after {fault:?} of {holder}: {holders:?}"));
+            }
+            lan.set(holder, None);
+        }
+        without_a_quorum(&mut lan, moment.is_multiple_of(2))?;
+        with_a_foreign_device(&mut lan)?;
+    }
+    Ok(())
+}
+
+/// The holder keeps it while the majority goes, and then K3s; the last server takes it.
+fn without_a_quorum(lan: &mut Lan, has_router: bool) -> Result<(), String> {
+    let (holder, count) = (lan.settle()?, lan.boards.len());
+    let last = (holder + 1) % count;
+    lan.has_router = has_router;
+    let gone = (0..count).filter(|at| *at != holder && (*at != last || count == 3));
+    gone.for_each(|at| lan.set(at, Some(Power)));
+    let stayed = lan.stays_with(holder);
+    lan.set(holder, Some(K3sDown));
+    if !(stayed && lan.stays_with(holder)) {
+        return Err(format!("it has left a living holder with {:?}", lan.faults()));
+    }
+    lan.has_router = true;
+    lan.set(last, None);
+    lan.settle()?;
+    lan.set(holder, Some(Power));
+    lan.settle()?;
+    (0..count).for_each(|at| lan.set(at, None));
+    Ok(())
+}
+
+fn with_a_foreign_device(lan: &mut Lan) -> Result<(), String> {
+    lan.settle()?;
+    lan.is_taken = true;
+    lan.pass(SETTLES + SETTLES);
+    let is_told = |board: &Board| board.published.conflict == Some(FOREIGN);
+    if !lan.holders().is_empty() || !lan.boards.iter().any(is_told) {
+        return Err(format!("beside a foreign device: {:?}", lan.holders()));
+    }
+    lan.is_taken = false;
+    lan.settle().map(drop)
+}
+
+/// Faults on any number of boards, in any order, with lost packets.
+pub(super) fn by_chance(world: &World) -> Result<(), String> {
+    let mut random = world.random();
+    for run in 0..60 {
+        let count = 1 + run % 5;
+        let mut lan = Lan::new(count, world.random());
+        for _ in 0..30 {
+            lan.loss = if random.percent(30) { 10 } else { 0 };
+            for _ in 0..=random.below(3) {
+                let fault = Some(FAULTS[random.index(FAULTS.len())]).filter(|_| random.percent(45));
+                lan.set(random.index(count), fault);
+                lan.pass(Duration::from_millis(random.below(4_000)));
+            }
+            lan.loss = 0;
+            lan.pass(SETTLES);
+            trace!(world, "{run}: {:?} held by {:?}", lan.faults(), lan.holders());
+            check(&lan).map_err(|what| format!("run {run}: {what} with {:?}", lan.faults()))?;
+        }
+    }
+    Ok(())
+}
+
+fn check(lan: &Lan) -> Result<(), String> {
+    if OVERLAP_MAX < lan.overlap_longest {
+        return Err(format!("two holders for {:?}", lan.overlap_longest));
+    }
+    let count = |is: &dyn Fn(&Board) -> bool| lan.boards.iter().filter(|board| is(board)).count();
+    let can_hold = count(&|board| board.fault.is_none() || board.is(&[K3sDown, Firewall]));
+    let holders = lan.holders();
+    if holders.len() != can_hold.min(1) {
+        return Err(format!("holders {holders:?}"));
+    }
+    let in_touch = count(&|board| board.fault.is_none() || board.is(&[K3sDown, Stop]));
+    let one_is_ready = lan.boards.len() < 2 * in_touch && 0 < count(&|board| board.fault.is_none());
+    if one_is_ready && holders.iter().any(|at| lan.boards[*at].fault.is_some()) {
+        return Err(format!("{holders:?} holds it, and another server is ready"));
+    }
+    Ok(())
+}
