@@ -22,11 +22,14 @@ pub mod backup;
 pub mod doctor;
 pub mod installer;
 
+pub mod upgrade_plan;
+
 pub mod restore;
 pub mod rollout;
 
 pub mod conditions;
 
 pub mod notify;
-pub mod status_page;
 pub mod reconfigure;
+pub mod status_page;
+pub mod upgrade;

@@ -14,7 +14,7 @@ use super::options::{
 };
 use super::{
     Command, Exit, Failure, Format, RepairArguments, Show, Target, WalArguments, address, doctor,
-    k3s, k3s_install, nodes, notify, restore, rollout, snapshot,
+    k3s, k3s_install, nodes, notify, restore, rollout, snapshot, upgrade,
 };
 use crate::admin::{self, Action};
 use k3s_server_appliance::import::{Request, TAKE};
@@ -71,6 +71,7 @@ pub fn parse(arguments: &[OsString], width: Option<usize>) -> Result<Command, Fa
             rollout_command(name, matches)
         }
         Some(("address", matches)) => address_command(matches),
+        Some(("upgrade", matches)) => upgrade_command(matches)?,
         Some(("first-steps", _)) => Command::FirstSteps,
         Some(("man", matches)) => Command::Man(directory(matches)),
         Some(("etcd-snapshot", matches)) => snapshot_command(matches),
@@ -128,6 +129,10 @@ fn rollout_command(name: &str, matches: &ArgMatches) -> Command {
             Command::Rollout(given(matches), target(matches), rollout::request(name, matches))
         }
     }
+}
+
+fn upgrade_command(matches: &ArgMatches) -> Result<Command, Failure> {
+    upgrade::request(matches).map(|(matches, request)| Command::Upgrade(given(matches), request))
 }
 
 fn snapshot_command(matches: &ArgMatches) -> Command {
@@ -270,6 +275,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             ),
         ])
         .subcommands(rollout::parsers())
+        .subcommand(upgrade::parser())
         .subcommands(k3s::parsers());
     match width {
         Some(width) => parser.term_width(width),

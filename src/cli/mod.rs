@@ -31,6 +31,7 @@ pub mod restore;
 pub mod rollout;
 mod rollout_work;
 mod snapshot;
+pub mod upgrade;
 mod world;
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write};
@@ -103,6 +104,8 @@ pub enum Command {
     Rollout(Vec<Given>, Target, rollout::Request),
     /// Do this board's job in a rollout, as root.
     TakeTurn(Vec<Given>),
+    /// Upgrade all boards, or trust a key for that.
+    Upgrade(Vec<Given>, upgrade::Request),
     /// Read all of a backup.
     BackupVerify(Vec<Given>, PathBuf),
     /// Print the version.
@@ -373,6 +376,7 @@ fn carry_out(
             rollout::run(&connection(given, target, world)?, request, out)
         }
         Command::TakeTurn(given) => rollout::take_turn(&load(given, world)?.config, world),
+        Command::Upgrade(given, request) => upgrade::run(&load(given, world)?.config, request, out),
         Command::ImportTake(directory) => programs.import_take(&directory),
         Command::Version => Ok(writeln!(out, "k3s-server version {}", env!("CARGO_PKG_VERSION"))?),
         Command::Completion(shell) => Ok(out.write_all(&arguments::completion(shell))?),

@@ -13,5 +13,6 @@ pub(super) fn work_of(action: &Action) -> Box<dyn Work> {
         Action::ApplyFlags => Box::new(reconfigure::Flags),
         Action::ApplyToken => Box::new(reconfigure::Token),
         Action::SecretsEncrypt(step) => Box::new(reconfigure::Secrets(*step)),
+        Action::Upgrade(what) => Box::new(what.clone()),
     }
 }

@@ -11,6 +11,7 @@ use k3s_server_appliance::failover::Failover;
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::nodes;
 use k3s_server_appliance::rollout::{self, Local, WorkerDesk};
+use k3s_server_appliance::upgrade;
 use k3s_server_cluster::join::visit::DeskSlot;
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::raft::transport::Transport;
@@ -44,6 +45,7 @@ impl Duties<'_> {
             tokio::spawn(nodes::members::follow(self.node.clone())),
             self.take_turns(&rollouts),
             tokio::spawn(Failover::new(self.node.clone(), boards.clone()).run()),
+            tokio::spawn(upgrade::run(config, &self.node, boards, &rollouts)),
         ]
     }
 

@@ -16,6 +16,39 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Far above a list of checksums.
 const LIST_BYTES_MAX: u64 = 64 << 10;
 
+fn agent(url: &str) -> Agent {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(RootCerts::PlatformVerifier);
+    let config = Agent::config_builder()
+        .tls_config(tls.build())
+        // A redirection must not leave TLS.
+        .https_only(url.starts_with("https:"))
+        .timeout_resolve(Some(PATIENCE))
+        .timeout_connect(Some(PATIENCE))
+        .timeout_per_read(Some(PATIENCE));
+    config.build().new_agent()
+}
+
+/// The newest patch release of this one's minor version. K3s' server redirects to the page of the
+/// release; a mirror may have its name in a file.
+pub fn newest_patch(server: &str, of: Version) -> Result<Version, InstallError> {
+    let url = format!("{}/channels/{}", server.trim_end_matches('/'), of.channel());
+    let failed = |why: String| InstallError::Download { url: url.clone(), why };
+    let request = agent(server).get(&url).config().max_redirects(0).build();
+    let answer = request.call().map_err(|error| failed(error.to_string()))?;
+    let text = match answer.headers().get(http::header::LOCATION) {
+        Some(page) => String::from_utf8_lossy(page.as_bytes()).into_owned(),
+        None => {
+            let text = answer.into_body().into_with_config().limit(LIST_BYTES_MAX).read_to_string();
+            text.map_err(|error| failed(error.to_string()))?
+        }
+    };
+    let name = text.trim().rsplit('/').next().unwrap_or_default().replace("%2B", "+");
+    let found = name.parse().ok().filter(|found| of.has_minor_of(*found));
+    found.ok_or_else(|| failed(format!("the answer names no release of {}", of.channel())))
+}
+
 /// One release on one server.
 pub(super) struct Download {
     agent: Agent,
@@ -25,19 +58,9 @@ pub(super) struct Download {
 
 impl Download {
     pub(super) fn new(releases: &str, version: Version, architecture: Architecture) -> Self {
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(RootCerts::PlatformVerifier);
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            // A redirection must not leave TLS.
-            .https_only(releases.starts_with("https:"))
-            .timeout_resolve(Some(PATIENCE))
-            .timeout_connect(Some(PATIENCE))
-            .timeout_per_read(Some(PATIENCE));
         let version = version.to_string().replace('+', "%2B");
         let directory = format!("{}/{version}", releases.trim_end_matches('/'));
-        Self { agent: config.build().new_agent(), directory, architecture }
+        Self { agent: agent(releases), directory, architecture }
     }
 
     /// The program's URL, for messages.

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use k3s_server_base::env::Env;
 
 use self::download::Download;
+pub use self::download::newest_patch;
 pub use self::error::InstallError;
 use self::place::{CopyError, Place};
 use self::release::{Architecture, Checksum, PINNED, Version};
@@ -230,7 +231,11 @@ fn verified(
 }
 
 /// The version of a staged program, if it is a K3s that runs here.
-fn examine(staged: &Path, origin: String, named: Option<Version>) -> Result<String, InstallError> {
+pub fn examine(
+    staged: &Path,
+    origin: String,
+    named: Option<Version>,
+) -> Result<String, InstallError> {
     let mut header = Vec::new();
     let read = File::open(staged).and_then(|file| file.take(64).read_to_end(&mut header));
     read.map_err(InstallError::at(staged))?;

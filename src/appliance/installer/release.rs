@@ -3,10 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 /// Where K3s publishes them.
 pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
+
+/// Where K3s names the newest release of each minor version.
+pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
 
 /// What is installed unless another one is named. `image/k3s` pins the same one.
 pub const PINNED: Version = Version([1, 36, 3, 1]);
@@ -37,13 +41,24 @@ const ARCHITECTURES: [Architecture; 3] = [
 ];
 
 /// Major, minor and patch of Kubernetes, and K3s' own revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Version([u32; 4]);
 
 impl Version {
     /// Whether Kubernetes supports this step: never back, and one minor version at a time.
     pub fn upgrades_to(self, next: Self) -> bool {
         self <= next && self.0[0] == next.0[0] && next.0[1] - self.0[1] <= 1
+    }
+
+    /// Whether the two differ in their patch release at most.
+    pub fn has_minor_of(self, other: Self) -> bool {
+        self.0[..2] == other.0[..2]
+    }
+
+    /// K3s' name for its minor version: `v1.36`.
+    pub fn channel(self) -> String {
+        format!("v{}.{}", self.0[0], self.0[1])
     }
 }
 
@@ -68,7 +83,8 @@ impl fmt::Display for Version {
 }
 
 /// A SHA-256, in lower-case hexadecimal.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Checksum(String);
 
 impl From<Sha256> for Checksum {
@@ -91,6 +107,30 @@ impl fmt::Display for Checksum {
         f.write_str(&self.0)
     }
 }
+
+/// Stores a type as its text, so that it is read back by its own parser.
+macro_rules! stored_as_text {
+    ($name:ty) => {
+        impl TryFrom<String> for $name {
+            type Error = &'static str;
+
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(value: $name) -> Self {
+                value.to_string()
+            }
+        }
+    };
+}
+
+pub(crate) use stored_as_text;
+
+stored_as_text!(Version);
+stored_as_text!(Checksum);
 
 /// The checksums that a list in the format of `sha256sum` has for a file.
 pub fn listed(list: &str, file: &str) -> Vec<Checksum> {

@@ -52,6 +52,9 @@ pub fn run(config: &Config, clock: &dyn Clock, duties: impl Future<Output = ()>)
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     let _logs =
         logging::init(&Logging { debug: config.debug, filter }).map_err(io::Error::other)?;
+    if !config.text("auto-upgrade").is_empty() {
+        tracing::warn!("auto-upgrade has no effect on a worker: the servers' window counts");
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let shutdown = Shutdown::new();

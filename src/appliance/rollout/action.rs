@@ -3,13 +3,14 @@
 //! # Invariants
 //!
 //! - An action holds no command, path or URL. Its parameters are types that parse only from valid
-//!   text, because the daemon's user writes what root reads.
+//!   text, because the daemon's user writes what root reads. Only root's signature permits more.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::upgrade_plan::Upgrade;
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::Config;
 
@@ -29,6 +30,8 @@ pub enum Action {
     ApplyToken,
     /// One step of `k3s secrets-encrypt`.
     SecretsEncrypt(EncryptStep),
+    /// Install packages or another K3s.
+    Upgrade(Upgrade),
 }
 
 /// A step around `secrets-encryption`; most are subcommands of `k3s secrets-encrypt`.
@@ -58,6 +61,7 @@ impl fmt::Display for Action {
     /// To follow a board's name: "restarts K3s".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Upgrade(what) => return write!(f, "installs {what}"),
             Self::RestartK3s => "restarts K3s",
             Self::Reboot => "reboots",
             Self::RenewCertificates => "renews K3s' certificates",

@@ -40,6 +40,7 @@ use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_appliance::healing::named_server::{self, Placed};
 use k3s_server_appliance::healing::rejoin::Rejoin;
 use k3s_server_appliance::healing::restored::follow;
+use k3s_server_appliance::upgrade::files::Holder;
 use k3s_server_appliance::{import, restore};
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -537,6 +538,7 @@ impl Ties {
         let door = Arc::new(Door::new(env, house, Arc::new(grant)));
         let routes = Routes::new(door.service());
         let routes = routes.add_service(Reception::service(door, Arc::clone(&self.desk)));
+        let routes = routes.add_service(Holder::service());
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
             peers::serve_join(routes, incoming.newcomers, stop).await?;

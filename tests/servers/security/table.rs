@@ -39,7 +39,9 @@ const PEER_SERVICE: &str = "/node.Peers/";
 
 /// Whether an RPC is for callers without a certificate.
 fn is_for_newcomers(path: &str) -> bool {
-    ["/node.Join/", "/node.Visits/"].iter().any(|service| path.starts_with(service))
+    ["/node.Join/", "/node.Visits/", "/node.UpgradeFiles/"]
+        .iter()
+        .any(|service| path.starts_with(service))
 }
 
 /// The path of every RPC there is, those of the helpers of gRPC included.

@@ -1,4 +1,8 @@
-//! A new release, one host after the other.
+//! A new release, one host after the other: by hand, and by `upgrade`.
+
+mod k3s;
+mod packages;
+mod repository;
 
 use crate::system::host::{LONG, UNIT};
 use crate::system::story::{cluster, while_writing};

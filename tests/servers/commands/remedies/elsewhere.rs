@@ -76,6 +76,16 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "release_with_no_version_in_common_is_refused_by_name_on_both_sides",
     ),
     (
+        "run this once as root on every other board, workers too",
+        "tests/servers/system/upgrading/packages.rs",
+        "file_reaches_only_boards_where_root_has_trusted_the_key",
+    ),
+    (
+        "`k3s-server upgrade trust` on the server that has the file prints",
+        "tests/servers/system/upgrading/packages.rs",
+        "file_reaches_only_boards_where_root_has_trusted_the_key",
+    ),
+    (
         "upgrade one server at a time",
         "tests/servers/cluster/upgrade.rs",
         "release_with_no_version_in_common_is_refused_by_name_on_both_sides",
@@ -432,6 +442,7 @@ const BY_NOBODY: &[(&str, &str)] = &[
         "now, on each of the other servers, one after the other: systemctl restart k3s",
         "a real K3s beside a server of a release without rollouts",
     ),
+    ("correct what the message names; the next window tries again", "a window of four hours"),
     ("name it with --host", "a board without an address"),
     ("check that the card is neither full nor read-only, and", "a card that refuses to read"),
     ("nothing was changed for K3s; check that the card", "a card that refuses to write"),

@@ -27,6 +27,7 @@ const OTHERS: &[&str] = &[
     "set is not in order",
     "set aside to be filled again",
     "look for",
+    "upgrade to {upgrade}",
     "join the cluster of {url}",
     "go on with the datastore on disk",
     "make this server the only member",

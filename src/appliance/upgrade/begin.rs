@@ -1,0 +1,186 @@
+//! What comes before the first turn of an upgrade: the checks, the backup, the hold on the format.
+
+use std::time::Duration;
+
+use thiserror::Error;
+
+use k3s_server_base::env::Env;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::backups_request::Operation;
+use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
+use k3s_server_cluster::client::Connection;
+
+use super::installed::{self, Installed};
+use super::{hold, k3s};
+use crate::boards::{self, Board};
+use crate::installer::release::Version;
+use crate::rollout::{Action, Pass, Plan, RolloutError, Scope, command};
+use crate::upgrade_plan::{Key, Upgrade};
+
+/// Begins the names of the backups.
+const BACKUP: &str = "pre-upgrade";
+
+/// A large datastore on a slow card takes minutes.
+const SAVE_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// A refusal may rest on a report from before the operator's last command.
+const LOOKS: u32 = 3;
+
+/// Why an upgrade does not begin. No board has changed then.
+#[derive(Debug, Error)]
+pub enum BeginError {
+    /// The cluster takes no rollout now.
+    #[error(transparent)]
+    Rollout(#[from] RolloutError),
+    /// What it has installed is not known.
+    #[error("{0} has not answered since this server has started")]
+    Unknown(String),
+    /// There is nothing to upgrade.
+    #[error("no server has a K3s")]
+    NoK3s,
+    /// Kubernetes does not support the step.
+    #[error("{0}: {1}")]
+    Step(String, String),
+    /// They would refuse the file.
+    #[error("files from root on this board are not trusted on {boards}")]
+    Untrusted {
+        /// Their names.
+        boards: String,
+        /// Root's key here.
+        key: Key,
+    },
+    /// There would be no way back.
+    #[error("no backup was made: {0}")]
+    Backup(String),
+}
+
+impl BeginError {
+    /// What the operator can do.
+    pub fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Rollout(error) => error.remedy(),
+            Self::Untrusted { key, .. } => Some(trust_remedy(key)),
+            Self::Unknown(_) | Self::NoK3s | Self::Step(..) | Self::Backup(_) => None,
+        }
+    }
+}
+
+/// How another board comes to trust this key.
+pub fn trust_remedy(key: &Key) -> String {
+    format!(
+        "run this once as root on every other board, workers too: k3s-server upgrade trust {key}"
+    )
+}
+
+/// Whether every server would take this K3s, and files with this key.
+fn judge(boards: &[Board], k3s: Option<Version>, key: Option<&Key>) -> Result<(), BeginError> {
+    let (mut distrustful, mut has_k3s) = (Vec::new(), false);
+    for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
+        let name = &board.member.name;
+        let installed: Installed =
+            board.section().ok_or_else(|| BeginError::Unknown(name.clone()))?;
+        if let Some(why) = installed.k3s.zip(k3s).and_then(|(from, to)| k3s::refusal(from, to)) {
+            return Err(BeginError::Step(name.clone(), why));
+        }
+        has_k3s |= installed.k3s.is_some();
+        if !board.is_own && key.is_some_and(|key| !installed.keys.contains(key)) {
+            distrustful.push(name.as_str());
+        }
+    }
+    match key {
+        _ if k3s.is_some() && !has_k3s => Err(BeginError::NoK3s),
+        Some(key) if !distrustful.is_empty() => {
+            Err(BeginError::Untrusted { boards: distrustful.join(", "), key: key.clone() })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Refuses what would stop the rollout half way, as far as the servers tell. Returns them.
+pub async fn check(
+    connection: &Connection,
+    env: &Env,
+    k3s: Option<Version>,
+    key: Option<&Key>,
+) -> Result<Vec<Board>, BeginError> {
+    command::admits(connection).await?;
+    let mut looks = 1;
+    loop {
+        let boards = boards::ask(connection).await.map_err(RolloutError::from)?;
+        match judge(&boards, k3s, key) {
+            Err(_) if looks < LOOKS => env.clock.sleep(installed::INTERVAL).await,
+            verdict => return verdict.map(|()| boards),
+        }
+        looks += 1;
+    }
+}
+
+/// Makes the backup and holds the format. Returns the plan to begin, and the backup's name.
+pub async fn prepare(
+    connection: &Connection,
+    boards: &[Board],
+    name: &str,
+    upgrades: Vec<Upgrade>,
+) -> Result<(Plan, String), BeginError> {
+    let save = Operation::Save(SaveBackup { name: BACKUP.to_owned(), ..SaveBackup::default() });
+    let mut saved = backups(connection, save, true).await.map_err(BeginError::Backup)?;
+    let backup = saved.files.drain(..).next().ok_or(BeginError::Backup(saved.trouble))?.name;
+    for board in boards.iter().filter(|board| board.silent_for < installed::INTERVAL) {
+        let prune = Operation::Prune(PruneBackups { name: BACKUP.to_owned(), retention: None });
+        // The next upgrade prunes what stays now.
+        drop(backups(&connection.to(&board.member.client_urls), prune, board.is_own).await);
+    }
+    if upgrades.iter().any(Upgrade::uses_apt) {
+        hold::hold_format(connection).await.map_err(RolloutError::from)?;
+    }
+    let pass = |upgrade| Pass { action: Action::Upgrade(upgrade), on: Scope::All };
+    Ok((Plan { name: name.to_owned(), passes: upgrades.into_iter().map(pass).collect() }, backup))
+}
+
+async fn backups(
+    connection: &Connection,
+    operation: Operation,
+    with_s3: bool,
+) -> Result<BackupsReply, String> {
+    let channel = connection.open_for(SAVE_TIMEOUT).await.map_err(|error| error.to_string())?;
+    let request = BackupsRequest { operation: Some(operation), with_s3, ..Default::default() };
+    let reply = AdminClient::new(channel).backups(request).await;
+    reply.map(tonic::Response::into_inner).map_err(|refusal| refusal.message().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upgrade_plan::KeyPair;
+    use k3s_server_cluster::raft::Member;
+
+    fn version(text: &str) -> Option<Version> {
+        format!("{text}+k3s1").parse().ok()
+    }
+
+    fn silent(name: &str) -> Board {
+        Board::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")
+    }
+
+    #[test]
+    fn upgrade_is_refused_if_any_server_would_refuse_it() {
+        let key = KeyPair::of_seed(&[1; 32]).unwrap().public();
+        let board = |name, k3s, keys: &[Key]| {
+            silent(name).with(&Installed { k3s: version(k3s), keys: keys.to_vec() })
+        };
+        let said = |boards: &[Board], k3s, key| {
+            judge(boards, version(k3s), key).err().map(|why| why.to_string()).unwrap_or_default()
+        };
+        let trusts = std::slice::from_ref(&key);
+        let mixed = [board("a", "1.36.3", &[]), board("b", "1.35.9", trusts), board("c", "", &[])];
+
+        assert_eq!(said(&mixed, "1.36.3", None), "");
+        assert!(said(&mixed, "1.37.0", None).starts_with("b: K3s is v1.35.9+k3s1"));
+        assert!(said(&mixed, "1.36.2", None).ends_with("never goes back"));
+        assert_eq!(said(&mixed[2..], "1.36.3", None), "no server has a K3s");
+        assert!(said(&mixed, "", Some(&key)).ends_with("not trusted on c"));
+        assert_eq!(said(&mixed[..2], "", Some(&key)), "");
+        assert!(said(&[silent("b")], "1.36.3", None).starts_with("b has not answered"));
+        assert_eq!(said(&[silent("b")], "", None), "");
+    }
+}

@@ -1,0 +1,102 @@
+//! Keeps the data format where it is until an upgrade has ended well, so that every server can go
+//! back until then. The leader obeys the record; see `versions::FORMAT_HOLD_KEY`.
+//!
+//! It is a record of its own because it outlasts a rollout that was cancelled.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::raft::{Node, Role};
+
+use crate::boards::Changes;
+use crate::boards::record::{self, Found, Record, RecordError};
+use crate::rollout::{Action, Rollout, State};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct FormatHold {}
+
+impl Record for FormatHold {
+    const NAME: &'static str = "format-hold";
+}
+
+/// Writes it anew even if it is there: only a rollout that ends later may release it.
+pub(super) async fn hold_format(connection: &Connection) -> Result<(), RecordError> {
+    loop {
+        let before = record::get_through::<FormatHold>(connection).await?;
+        if record::swap_through(connection, before.revision, Some(&FormatHold {})).await? {
+            return Ok(());
+        }
+    }
+}
+
+fn releases(rollout: &Found<Rollout>, held_at: i64) -> bool {
+    let uses_apt = |action: &Action| matches!(action, Action::Upgrade(what) if what.uses_apt());
+    rollout.value.as_ref().is_some_and(|ended| {
+        held_at < rollout.revision
+            && ended.state == State::Done
+            && ended.steps.iter().any(|step| uses_apt(&step.action))
+    })
+}
+
+/// As the leader, deletes the record when its upgrade has ended well. For as long as the node runs.
+pub async fn release_format(node: Node, mut changes: Changes) {
+    loop {
+        // The end of a rollout changes the reports, and the next rollout may soon take its record.
+        tokio::select! {
+            biased;
+            () = changes.changed() => {}
+            () = node.env().clock.sleep(Timings::of_process().pause(INTERVAL)) => {}
+        }
+        if node.status().role == Role::Leader
+            && let Err(error) = release(&node).await
+        {
+            tracing::debug!(%error, "the hold on the data format stays for now");
+        }
+    }
+}
+
+async fn release(node: &Node) -> Result<(), RecordError> {
+    let hold = record::get::<FormatHold>(node)?;
+    if hold.value.is_some() && releases(&record::get(node)?, hold.revision) {
+        record::swap::<FormatHold>(node, hold.revision, None).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::installer::release::PINNED;
+    use crate::rollout::{Plan, Scope, Seen, View, turns};
+    use crate::upgrade_plan::{Source, Upgrade};
+
+    #[test]
+    fn record_is_the_one_that_the_leader_obeys() {
+        let key = format!("/k3s-server/{}", FormatHold::NAME);
+        assert_eq!(key, k3s_server_base::versions::FORMAT_HOLD_KEY);
+    }
+
+    #[test]
+    fn only_a_later_upgrade_of_packages_that_has_ended_well_releases_the_format() {
+        let view = View { boards: vec![Seen::default()], history: Some(1), ..View::default() };
+        let updates = || Action::Upgrade(Upgrade::Updates);
+        for (action, state, revision, expected) in [
+            (updates(), State::Done, 11, true),
+            (updates(), State::Done, 9, false),
+            (updates(), State::Running, 11, false),
+            (updates(), State::Stopped(String::new()), 11, false),
+            (updates(), State::Cancelled(String::new()), 11, false),
+            (Action::Upgrade(Upgrade::K3s(PINNED, Source::Release)), State::Done, 11, false),
+            (Action::Reboot, State::Done, 11, false),
+        ] {
+            let begun = turns::begin(None, &view, &Plan::one("", action, Scope::All), 1).unwrap();
+            let found = Found { value: Some(Rollout { state, ..begun }), revision };
+            assert_eq!(releases(&found, 10), expected, "{found:?}");
+        }
+    }
+}

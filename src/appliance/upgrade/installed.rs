@@ -1,0 +1,56 @@
+//! Tells the other servers which K3s this one has, and whose files it takes.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use k3s_server_base::env::Clock;
+
+use super::{k3s, keys};
+use crate::boards::{Boards, Section};
+use crate::installer::release::Version;
+use crate::k3s::program::PROGRAM;
+use crate::upgrade_plan::Key;
+
+/// Between two looks at the files.
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+
+/// A server's section. It only lets a command refuse early: root checks again in its turn.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Installed {
+    /// The release of K3s' program, if it names one.
+    pub k3s: Option<Version>,
+    /// The keys that root trusts.
+    pub keys: Vec<Key>,
+}
+
+impl Section for Installed {
+    const NAME: &'static str = "installed";
+}
+
+impl Installed {
+    /// Publishes it for as long as the node runs.
+    pub async fn publish(boards: Boards, clock: Arc<dyn Clock>) {
+        let stamp = |path: &str| {
+            let file = fs::metadata(path).ok()?;
+            Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+        };
+        let look = || Self { k3s: k3s::version_of(PROGRAM), keys: keys::trusted() };
+        let mut known = [None, None];
+        boards.publish(&Self::default());
+        loop {
+            let stamps = [PROGRAM, keys::TRUSTED].map(stamp);
+            if stamps != known
+                && let Ok(installed) = tokio::task::spawn_blocking(look).await
+            {
+                boards.publish(&installed);
+                known = stamps;
+            }
+            clock.sleep(INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Upgrades the packages and the K3s of all boards, as a rollout.
+//!
+//! # Shape
+//!
+//! A command or the window of `auto-upgrade` (`schedule`) asks for an
+//! [`Upgrade`](crate::upgrade_plan::Upgrade). [`begin`] has what comes before the first turn: the
+//! checks, by what each server has [`Installed`], the backup, and the hold on the data format. In
+//! its turn root does the `work`, with [`apt`] or `k3s`. [`files`] brings a file from the server
+//! that root has handed it to, and [`keys`] says whose files a board takes.
+//!
+//! # Invariants
+//!
+//! - No upgrade begins without a backup.
+//! - The data format is held from before the first package is installed until an upgrade of
+//!   packages has ended well.
+
+pub mod apt;
+pub mod begin;
+pub mod files;
+mod hold;
+mod installed;
+mod k3s;
+pub mod keys;
+mod schedule;
+mod unpacked;
+mod work;
+
+use std::sync::Arc;
+
+use futures_util::future::{OptionFuture, join3};
+
+pub use self::installed::Installed;
+use self::schedule::Schedule;
+use crate::boards::Boards;
+use crate::rollout::Server;
+use k3s_server_cluster::raft::Node;
+use k3s_server_settings::config::Config;
+
+/// A server's part, for as long as the node runs.
+pub fn run(
+    config: &Config,
+    node: &Node,
+    boards: &Boards,
+    rollouts: &Server,
+) -> impl Future<Output = ()> + use<> {
+    let schedule = Schedule::of(config, node, boards, rollouts).map(Schedule::run);
+    let installed = Installed::publish(boards.clone(), Arc::clone(&node.env().clock));
+    let all = join3(
+        installed,
+        hold::release_format(node.clone(), boards.changes()),
+        OptionFuture::from(schedule),
+    );
+    async move {
+        all.await;
+    }
+}

@@ -1,0 +1,67 @@
+//! Root's side of an upgrade, in a board's turn.
+
+use std::path::PathBuf;
+
+use k3s_server_cluster::client::block_on;
+
+use super::{apt, files, k3s, keys, unpacked};
+use crate::rollout::{Context, Then, Work};
+use crate::upgrade_plan::{FileKind, Signed, Source, Upgrade};
+
+impl Work for Upgrade {
+    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+        files::keep_only(self.files()).map_err(|error| format!("old files stay: {error}"))?;
+        match self {
+            Self::Updates => apt::install_updates(context.progress)?,
+            Self::Packages(packages) => {
+                let paths = packages.iter().map(|file| fetch(context, file, FileKind::Deb));
+                apt::install_files(&paths.collect::<Result<Vec<_>, _>>()?, context.progress)?;
+            }
+            Self::K3s(version, source) => {
+                let file = || match source {
+                    Source::File(file) => fetch(context, file, FileKind::K3s).map(Some),
+                    Source::Release | Source::Patch => Ok(None),
+                };
+                let then = k3s::replace(context, *version, source, file)?;
+                if then == Then::RestartK3s {
+                    let unpacked = unpacked::unpack(&context.config.data_dir);
+                    unpacked.map_err(|error| format!("K3s was not unpacked: {error}"))?;
+                }
+                return Ok(then);
+            }
+        }
+        Ok(if apt::needs_reboot() { Then::Reboot } else { Then::Nothing })
+    }
+
+    fn check(&self, context: &Context<'_>) -> Result<(), String> {
+        if self.uses_apt() {
+            return Ok(());
+        }
+        if let Err(error) = unpacked::remove_old(&context.config.data_dir) {
+            tracing::warn!("what a former K3s has unpacked stays: {error}");
+        }
+        k3s::forget_former(context.env)
+    }
+
+    /// apt has no way back: its repositories keep no former version.
+    fn undo(&self, context: &Context<'_>) -> Result<Then, String> {
+        match self {
+            Self::K3s(version, _) => k3s::put_back(context, *version),
+            Self::Updates | Self::Packages(_) => Ok(Then::Nothing),
+        }
+    }
+}
+
+fn fetch(context: &Context<'_>, file: &Signed, kind: FileKind) -> Result<PathBuf, String> {
+    let Some(statement) = file.verified(kind, &keys::trusted()) else {
+        // Not with the key: it would be the key of whatever has written the rollout.
+        return Err(format!(
+            "{file} has no signature of a key in {}; `k3s-server upgrade trust` on the server that \
+             has the file prints what to run here",
+            keys::TRUSTED
+        ));
+    };
+    (context.progress)(&format!("fetches {file}"));
+    let fetched = block_on(files::obtain(context.env, file, statement)).flatten();
+    fetched.map_err(|error| format!("{file} cannot be fetched: {error}"))
+}

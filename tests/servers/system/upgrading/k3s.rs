@@ -1,0 +1,75 @@
+//! `upgrade --k3s` from a mirror: steps that are refused, and releases that never become ready.
+
+use k3s_server::installer::release::Architecture;
+
+use super::repository::Repository;
+use crate::system::host::{Host, until};
+use crate::system::k3s::{K3S, property};
+use crate::system::rollouts::{TURN, cluster, follow, patience, succeeds};
+
+const FIRST: &str = "v1.36.3+k3s1";
+pub const PATCH: &str = "v1.36.4+k3s1";
+const MINOR: &str = "v1.37.0+k3s1";
+
+/// A release of the stand-in.
+pub fn program(version: &str, gets_ready: bool) -> String {
+    let start = if gets_ready { "/usr/local/bin/k3s-stand-in \"$@\"" } else { "sleep infinity" };
+    format!(
+        "#!/bin/sh\ncase $1 in\n--version) exec echo 'k3s version {version} (0)' ;;\n\
+         server | agent) echo {version} >/run/started; exec {start} ;;\nesac\n"
+    )
+}
+
+/// Of the program in place.
+fn in_place(host: &Host) -> String {
+    host.shell("k3s --version | cut -d' ' -f3").trim().to_owned()
+}
+
+/// Of the program that was started last, which has to be the one in place.
+pub fn version(host: &Host) -> String {
+    assert_eq!(host.shell("cat /run/started").trim(), in_place(host));
+    in_place(host)
+}
+
+#[test]
+fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
+    let Some(lab) = cluster(1, 1) else { return };
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let repository = Repository::of(&lab.hosts);
+    for host in &lab.hosts {
+        host.write(
+            "/etc/k3s/config.yaml.d/mirror.yaml",
+            format!("k3s-mirror: {}\n", repository.url),
+        );
+    }
+    let fails = |arguments: &[&str], words: &str| {
+        let (code, said) = follow(server, arguments);
+        assert!(code == 1 && said.contains(words), "{said}");
+    };
+    fails(&["upgrade", "--k3s", "v1.38.0+k3s1"], "it skips no minor version");
+    assert_eq!(server.shell("find /var/lib/k3s-server -name 'pre-upgrade*'"), "");
+
+    repository.release(PATCH, &program(PATCH, true));
+    repository.put(&format!("{PATCH}/{}", Architecture::own().unwrap().file), "#!/bin/sh\n");
+    fails(&["upgrade", "--k3s", PATCH], "has the SHA-256");
+
+    repository.release(PATCH, &program(PATCH, false));
+    patience(server, TURN, 3);
+    fails(&["rollout", "resume"], "pi-1: k3s.service has not become ready");
+    assert_eq!([server, worker].map(in_place), [FIRST; 2]);
+    until("the former K3s runs", || property(server, K3S, "ActiveState") == "active");
+
+    repository.release(PATCH, &program(PATCH, true));
+    patience(server, TURN, 600);
+    succeeds(server, &["rollout", "resume"]);
+    assert_eq!([server, worker].map(version), [PATCH; 2]);
+    server.shell("test ! -e /usr/local/bin/.k3s.former");
+
+    repository.release(MINOR, &program(MINOR, false));
+    patience(server, TURN, 3);
+    fails(&["upgrade", "--k3s", MINOR], &format!("K3s {MINOR} stays, because {PATCH} may not"));
+    assert_eq!([server, worker].map(in_place), [MINOR, PATCH]);
+    succeeds(server, &["rollout", "cancel"]);
+    succeeds(server, &["k3s", "install", "--file", "/usr/local/bin/.k3s.former", "--replace"]);
+    assert_eq!(in_place(server), PATCH);
+}

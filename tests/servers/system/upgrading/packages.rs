@@ -1,0 +1,174 @@
+//! `upgrade` with the hosts' real apt and dpkg: from a repository, from a file, and by itself.
+
+use k3s_server::versions::{FORMAT_HOLD_KEY, PRETEND};
+
+use super::k3s::{PATCH, program, version};
+use super::repository::{Repository, checksum, package};
+use crate::system::host::{Host, UNIT, until};
+use crate::system::rollouts::{all_well, cluster, follow, status, succeeds};
+use crate::system::story::CONFIG;
+
+/// Version and state of the package `app`.
+fn installed(host: &Host) -> String {
+    host.command(&["dpkg-query", "-Wf", "${Version} ${db:Status-Status}", "app"]).1
+}
+
+fn install_first(hosts: &[Host]) {
+    for host in hosts {
+        host.write("/root/first.deb", package("app", 1, &[]));
+        host.run(&["dpkg", "--install", "/root/first.deb"]);
+    }
+}
+
+/// Lines for a maintainer script: it waits for the test, which tells it the status to end with.
+const ASKS: &str = "touch /run/asks; until [ -s /run/answer ]; do sleep 0.2; done
+    answer=$(cat /run/answer); rm /run/asks /run/answer; exit $answer";
+
+/// The one host whose dpkg waits for the test.
+fn asking(hosts: &[Host]) -> usize {
+    let mut found = Vec::new();
+    until("dpkg is at work", || {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        let asks = |at: &usize| hosts[*at].command(&["test", "-e", "/run/asks"]).0 == 0;
+        found = (0..hosts.len()).filter(asks).collect();
+        !found.is_empty()
+    });
+    assert_eq!(found.len(), 1, "one board at a time");
+    found[0]
+}
+
+fn answer(host: &Host, status: u8) {
+    host.write("/run/answer", status.to_string());
+    until("the script ends", || host.command(&["test", "-e", "/run/answer"]).0 != 0);
+}
+
+fn has_next_format(hosts: &[Host]) -> bool {
+    hosts.iter().any(|host| {
+        host.shell("journalctl --sync; journalctl -o cat -u k3s-server").contains("in format 2")
+    })
+}
+
+#[test]
+fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_format_rises() {
+    let Some(mut lab) = cluster(3, 0) else { return };
+    let repository = Repository::of(&lab.hosts);
+    install_first(&lab.hosts);
+    // As our own package would with a release that has a new format.
+    let restarts = format!(
+        "echo {PRETEND}=next >/etc/default/k3s-server; systemctl try-restart {UNIT}\n{ASKS}"
+    );
+    repository.publish("app", 2, &[("postinst", &restarts)]);
+
+    let said = succeeds(&lab.hosts[0], &["upgrade", "--no-wait"]);
+    assert!(said.contains("Snapshot pre-upgrade-pi-1-"), "{said}");
+    let mut last = 0;
+    for status in [0, 0, 1] {
+        last = asking(&lab.hosts);
+        answer(&lab.hosts[last], status);
+    }
+    let other = (last + 1) % 3;
+    let (code, said) = follow(&lab.hosts[other], &["rollout", "status", "--watch"]);
+    assert!(code == 1 && said.contains("error processing package app"), "{said}");
+    assert_eq!(installed(&lab.hosts[last]), "2 half-configured");
+    assert_eq!(installed(&lab.hosts[other]), "2 installed");
+
+    // The next version is mended. The power fails while it is unpacked.
+    let cut_once = format!("[ ! -e /cut ] || exit 0; touch /cut; {ASKS}");
+    let scripts = [("preinst", cut_once.as_str()), ("postinst", "touch /run/reboot-required")];
+    repository.publish("app", 3, &scripts);
+    succeeds(&lab.hosts[other], &["rollout", "resume", "--no-wait"]);
+    assert_eq!(asking(&lab.hosts), last);
+    answer(&lab.hosts[last], 1);
+    until("dpkg unpacks", || lab.hosts[last].command(&["test", "-e", "/cut"]).0 == 0);
+    let host = &mut lab.hosts[last];
+    host.power_cut();
+    host.switch_on();
+    host.goes_down();
+    assert_eq!(lab.hosts[other].value(&format!("/drained/pi-{}", last + 1)), "yes");
+    lab.hosts.swap(last, 0);
+    assert!(!has_next_format(&lab.hosts[1..]), "all servers have read it for a long time");
+
+    lab.hosts[0].switch_on();
+    lab.hosts[0].booted();
+    succeeds(&lab.hosts[1], &["rollout", "status", "--watch"]);
+    assert_eq!(installed(&lab.hosts[0]), "3 installed");
+    assert_eq!(lab.hosts[0].shell("dpkg --audit"), "");
+    until("the format rises", || has_next_format(&lab.hosts));
+    assert_eq!(lab.hosts[1].value(FORMAT_HOLD_KEY), "");
+}
+
+#[test]
+fn file_reaches_only_boards_where_root_has_trusted_the_key() {
+    let Some(lab) = cluster(2, 1) else { return };
+    let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
+    install_first(&lab.hosts);
+    let next = package("app", 2, &[]);
+    second.write("/root/next.deb", &next);
+    second.write("/root/older.deb", package("app", 0, &[]));
+    let refused = |arguments: &[&str], words: &str| {
+        let (code, said) = follow(second, &[&["upgrade", "--deb"], arguments].concat());
+        assert!(code == 1 && said.contains(words), "{said}");
+        said
+    };
+    refused(&["/etc/hostname"], "/etc/hostname: it is no Debian package");
+    refused(&["/root/older.deb"], "a newer version is installed");
+    refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], "has the SHA-256");
+    let said = refused(&["/root/next.deb"], "are not trusted on pi-1");
+    assert_eq!(second.shell("ls -A /var/lib/k3s-server-upgrade/files"), "");
+    assert!(status(second)["rollout"].is_null());
+    let as_daemon = "runuser -u k3s-server -- cat /var/lib/k3s-server-upgrade/key";
+    assert!(second.command(&["sh", "-c", as_daemon]).1.contains("Permission denied"));
+
+    let told = said.split_once("run this once as root on every other board, workers too: ");
+    let trust = told.unwrap().1.trim();
+    first.shell(&format!("{trust}; {trust}"));
+    let (code, said) =
+        follow(second, &["upgrade", "--deb", "/root/next.deb", "--sha256", &checksum(&next)]);
+    assert!(code == 1 && said.contains("pi-3: app 2 has no signature of a key in"), "{said}");
+    assert!(said.contains("`k3s-server upgrade trust` on the server that has the file prints"));
+    assert_eq!([first, second].map(installed), ["2 installed"; 2]);
+    assert_eq!(installed(worker), "1 installed");
+
+    assert!(succeeds(second, &["upgrade", "trust"]).contains(trust));
+    worker.shell(trust);
+    succeeds(first, &["rollout", "resume"]);
+    assert_eq!(installed(worker), "2 installed");
+
+    second.write("/root/k3s", program(PATCH, true));
+    succeeds(second, &["upgrade", "--k3s", "/root/k3s"]);
+    for host in &lab.hosts {
+        assert_eq!(version(host), PATCH);
+        assert_eq!(host.shell("ls -A /var/lib/k3s-server-upgrade/files | wc -l"), "1\n");
+    }
+}
+
+#[test]
+fn window_brings_updates_and_a_patch_release_of_k3s_once() {
+    let Some(lab) = cluster(1, 0) else { return };
+    let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
+    install_first(&lab.hosts);
+    repository.publish("app", 2, &[]);
+    for name in ["unused", "linux-image-1.1.0-1", "linux-image-1.2.0-1", "linux-image-1.3.0-1"] {
+        host.write("/root/unused.deb", package(name, 1, &[]));
+        host.shell(&format!("dpkg --install /root/unused.deb; apt-mark auto {name}"));
+    }
+    repository.release(PATCH, &program(PATCH, true));
+    repository.put("channels/v1.36", format!("{PATCH}\n"));
+    let (opened, mirror) = (host.shell("date -ud '1 hour ago' '+%a %R'"), &repository.url);
+    let keys = format!("auto-upgrade: {} UTC\nk3s-mirror: {mirror}\n", opened.trim());
+    host.write(CONFIG, host.shell(&format!("cat {CONFIG}")) + &keys);
+    host.write("/etc/default/k3s-server", "K3S_SERVER_TEST_CLOCK_SETTLE=0\n");
+
+    host.run(&["systemctl", "restart", UNIT]);
+
+    until("the upgrade begins", || status(host)["rollout"]["name"] == "auto-upgrade");
+    succeeds(host, &["rollout", "status", "--watch"]);
+    assert_eq!((installed(host).as_str(), version(host).as_str()), ("2 installed", PATCH));
+    host.shell("cd /opt; ls unused linux-image-1.3.0-1; test ! -e linux-image-1.1.0-1");
+
+    // The window is still open. A second upgrade would be in the way of this rollout, or follow it.
+    host.run(&["systemctl", "restart", UNIT]);
+    all_well(host, 1);
+    succeeds(host, &["restart"]);
+    assert_eq!(host.journal().matches("upgrading to apt's updates").count(), 1);
+}
