@@ -120,11 +120,22 @@ impl<'a> Root<'a> {
         let new = |order| Unfinished { order, boot: boot(), performed: None, failed: None };
         let job = unfinished.or(order.map(new));
         if let Some(job) = &job {
-            self.keep(UNFINISHED, job)?;
+            if let Err(error) = self.keep(UNFINISHED, job) {
+                return self.refuse(job.order.id, &error);
+            }
             self.show_begun(job)?;
         }
         self.files.remove_order()?;
         self.go_on(job)
+    }
+
+    /// A full card stops the rollout at once, and with its reason.
+    fn refuse(&self, id: u64, error: &io::Error) -> io::Result<()> {
+        let why = format!("{DIRECTORY}: {error}");
+        tracing::error!("failed: {why}");
+        let job = JobState { id, doing: String::new(), outcome: Some(Outcome::Failed(why)) };
+        self.files.show(&RootState { facts: self.facts(), job: Some(job) })?;
+        self.files.remove_order()
     }
 
     fn go_on(&self, job: Option<Unfinished>) -> io::Result<()> {

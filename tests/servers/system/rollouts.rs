@@ -183,7 +183,7 @@ fn certificate(host: &Host, path: &str, days: u32) -> String {
 }
 
 #[test]
-fn single_server_renews_its_certificates_by_itself_and_finishes_its_own_reboot() {
+fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a_reboot() {
     let Some(mut lab) = cluster(1, 0) else { return };
     let host = &mut lab.hosts[0];
     certificate(host, "/var/lib/rancher/k3s/agent/client-kubelet.crt", 89);
@@ -196,6 +196,23 @@ fn single_server_renews_its_certificates_by_itself_and_finishes_its_own_reboot()
     let after = status(host);
     assert_eq!(after["rollout"]["name"], "certificates");
     assert_eq!(after["boards"][0]["certificates_end"], renewed);
+
+    host.write("/never-ready", "");
+    succeeds(host, &["restart", "--no-wait"]);
+    until("K3s hangs", || host.command(&["pgrep", "-fx", "sleep infinity"]).0 == 0);
+    host.shell("rm /never-ready");
+    host.power_cut();
+    host.switch_on();
+    host.booted();
+    k3s::ready(host, K3S);
+    assert!(succeeds(host, &["rollout", "status", "--watch"]).contains("restart: 1 of 1 done"));
+
+    // A job that root cannot put on the card does not begin.
+    host.shell("mount --bind -o ro /var/lib/k3s-server-turn /var/lib/k3s-server-turn");
+    let (code, said) = follow(host, &["restart"]);
+    assert!(code == 1 && said.contains("pi-1: /var/lib/k3s-server-turn: Read-only"), "{said}");
+    host.shell("umount /var/lib/k3s-server-turn");
+    succeeds(host, &["rollout", "cancel"]);
 
     // A cordon of the owner stays.
     host.put("/node/pi-1", r#"{"spec":{"unschedulable":true}}"#);

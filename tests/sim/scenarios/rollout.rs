@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k3s_server::boards::{self, K3sHealth, K3sState, record};
+use k3s_server::raft::Role;
 use k3s_server::rollout::turns::{self, Wish};
 use k3s_server::rollout::{
     Action, Facts, JobState, Local, Mailbox, Order, Outcome, Plan, Rollout, RootState, Scope,
@@ -54,6 +55,8 @@ struct Model {
     /// The boards that have done all of their step in this rollout.
     finished: BTreeSet<String>,
     jobs_fail: bool,
+    /// No fault is left that could keep a leader from handing over.
+    is_calm: bool,
 }
 
 #[derive(Clone)]
@@ -106,6 +109,13 @@ impl Model {
             if other.down.is_some_and(|(since, _)| is_known(since)) {
                 return Some(format!("{} is down", other.name));
             }
+        }
+        let leads = self.boards[at]
+            .machine
+            .live()
+            .is_some_and(|live| live.node.status().role == Role::Leader);
+        if leads && self.is_calm && 1 < self.boards.len() {
+            return Some("it leads".to_owned());
         }
         self.cut_since.is_some_and(is_known).then(|| "a link is cut".to_owned())
     }
@@ -219,6 +229,7 @@ impl Scene {
             cordoned: BTreeSet::new(),
             finished: BTreeSet::new(),
             jobs_fail: true,
+            is_calm: false,
         })));
         let mut tasks = JoinSet::new();
         for at in 0..number(servers)? {
@@ -235,7 +246,10 @@ impl Scene {
         self.among_trouble(&model).await?;
         self.in_peace(&model).await?;
         tasks.abort_all();
-        self.end().await
+        // Not `end`: its check wants each value written once, and a resume repeats one.
+        let equal = self.cluster.wait(OVER_WITHIN, || self.cluster.converged()).await;
+        self.cluster.compare_states();
+        equal.map(drop).ok_or_else(|| format!("not equal: {:?}", self.cluster.statuses()))
     }
 
     async fn among_trouble(&self, model: &Shared) -> Result<(), String> {
@@ -291,7 +305,7 @@ impl Scene {
             let found = self.steer(model, Some(Wish::Resume), first_over.is_none()).await?;
             match found.filter(Rollout::is_over) {
                 Some(over) if first_over.is_none_or(|id| id == over.id) => {
-                    first_over = Some(over.id);
+                    (first_over, model.lock().is_calm) = (Some(over.id), over.state == State::Done);
                     self.steer(model, None, true).await?;
                 }
                 Some(over) if over.state == State::Done => return Ok(()),
