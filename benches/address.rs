@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use system::client::{Client, DROP_ALL, SIGNAL_UNIT, cluster, serves};
 use system::lab::Lab;
 
-const ROUNDS: u32 = 3;
+const ROUNDS: u32 = 2;
 
 /// What happens to a host, or undoes that.
 type Act = fn(&mut Lab, usize);

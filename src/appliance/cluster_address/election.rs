@@ -313,8 +313,9 @@ impl Election {
         self.standing.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
-    fn hears(&self, now: Instant, view: &View) -> bool {
-        !view.is_alone() || is_within(now, self.heard, SILENCE)
+    /// Whether a report arrives, or any ARP packet has within this time.
+    fn hears(&self, now: Instant, view: &View, time: Duration) -> bool {
+        !view.is_alone() || is_within(now, self.heard, time)
     }
 
     fn reason_to_give_up(&mut self, now: Instant, view: &View) -> Option<Reason> {
@@ -358,7 +359,8 @@ impl Election {
             SILENCE
         };
         let is_free = self.claims.is_empty() && probing <= now.duration_since(since);
-        if is_free && self.hears(now, view) && !self.is_outbid(now) {
+        // The holder's last probe may be younger than its last claim, and proves nothing.
+        if is_free && self.hears(now, view, REPEAT) && !self.is_outbid(now) {
             Role::Holder(now)
         } else {
             Role::Candidate(since)
@@ -374,7 +376,7 @@ impl Election {
                 vec![(Request::Demand, pace(since, TICK))]
             }
             Role::Candidate(since) => vec![(Request::Probe, pace(since, TICK))],
-            Role::Holder(_) if !self.hears(now, view) => vec![],
+            Role::Holder(_) if !self.hears(now, view, SILENCE) => vec![],
             Role::Holder(since) => vec![
                 (
                     Request::Announcement,

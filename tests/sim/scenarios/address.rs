@@ -276,7 +276,7 @@ impl Lan {
 pub(super) fn single_faults(world: &World) -> Result<(), String> {
     for (count, moment) in [3, 5].into_iter().flat_map(|count| (0..8).map(move |at| (count, at))) {
         let mut lan = Lan::new(count, world.random());
-        for (fault, seconds) in FAULTS.into_iter().zip([4., 4., 4., 8., 0.5, 0.5, 8., 7., 4., 4.]) {
+        for (fault, seconds) in FAULTS.into_iter().zip([4., 4., 6., 8., 0.5, 0.5, 8., 7., 4., 4.]) {
             let holder = lan.settle()?;
             let other = (holder + 1) % count;
             lan.set(other, Some(fault));
