@@ -1,5 +1,5 @@
-//! Reads and changes Leases, Nodes and Pods as Kubernetes stores them: protobuf, whose field numbers
-//! never change.
+//! Reads and changes Leases, Nodes and Pods as Kubernetes stores them: protobuf, whose field
+//! numbers never change.
 //!
 //! # Invariants
 //!
