@@ -48,6 +48,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(3_600);
 /// Damaged places that are named one by one; a card that is dying has thousands.
 const NAMED_MAX: usize = 16;
 
+/// With their number, this takes the place of the time on record after a check that found damage.
+/// The next start shows it until it has checked again, which it does without waiting for a week.
+const DAMAGED: &str = "damaged=";
+
 /// What is read at once.
 const STEP_BYTES: u64 = SCRUB_BLOCKS as u64 * limits::WAL_BLOCK_BYTES;
 
@@ -183,6 +187,9 @@ pub async fn run(scrubber: Scrubber) {
     if let Last::At(at) = last {
         scrubber.progress.last.store(stamp::seconds(at), Ordering::Relaxed);
     }
+    let line = stamp::read_line(&scrubber.env, &record(&scrubber.path)).unwrap_or_default();
+    let damaged = line.strip_prefix(DAMAGED).and_then(|count| count.parse().ok());
+    scrubber.progress.damaged.store(damaged.unwrap_or(0), Ordering::Relaxed);
     let mut schedule = Schedule { started: clock.now(), last, timings: scrubber.timings };
     while !scrubber.store.is_closed() {
         let wait = schedule.wait(clock.now(), clock.wall());
@@ -292,7 +299,14 @@ impl Scrubber {
             log_bytes / 1024
         );
         self.damaged.send_replace(damaged);
-        if let Err(error) = stamp::write(&self.env, &record(&self.path), wall).await {
+        let written = match damaged {
+            0 => stamp::write(&self.env, &record(&self.path), wall).await,
+            _ => {
+                stamp::write_line(&self.env, &record(&self.path), &format!("{DAMAGED}{damaged}"))
+                    .await
+            }
+        };
+        if let Err(error) = written {
             // Then the next start scrubs once more than it must.
             tracing::warn!(%error, "cannot write down when the card was checked");
         }
@@ -430,6 +444,11 @@ mod tests {
         ] {
             assert!(page.contains(&line), "no `{line}` in\n{page}");
         }
+
+        let progress = Arc::<Progress>::default();
+        let restarted = run(Scrubber { progress: Arc::clone(&progress), ..scrubber });
+        assert!(tokio::time::timeout(Duration::from_secs(1), restarted).await.is_err());
+        assert_eq!(progress.damaged(), 2, "a restart mends nothing");
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,26 +13,34 @@ pub fn seconds(wall: SystemTime) -> u64 {
 
 /// What was written last; nothing if that cannot be understood.
 pub fn read(env: &Env, path: &Path) -> io::Result<Option<SystemTime>> {
+    let seconds = read_line(env, path)?.parse().ok();
+    Ok(seconds.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))))
+}
+
+/// The file's one short line; empty without a file.
+pub(super) fn read_line(env: &Env, path: &Path) -> io::Result<String> {
     if !env.disk.exists(path)? {
-        return Ok(None);
+        return Ok(String::new());
     }
     let file = env.disk.open(path, Open::Read)?;
-    // A number of seconds and a line feed.
     let mut text = vec![0; usize::try_from(file.len()?.min(64)).unwrap_or(64)];
     file.read_at(&mut text, 0)?;
-    let text = String::from_utf8_lossy(&text);
-    let seconds = text.trim().parse().ok();
-    Ok(seconds.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))))
+    Ok(String::from_utf8_lossy(&text).trim().to_owned())
 }
 
 /// Durable when it returns.
 pub async fn write(env: &Env, path: &Path, wall: SystemTime) -> io::Result<()> {
+    write_line(env, path, &seconds(wall).to_string()).await
+}
+
+/// The same with another line than a time.
+pub(super) async fn write_line(env: &Env, path: &Path, line: &str) -> io::Result<()> {
     let new = path.with_extension("tmp");
     if env.disk.exists(&new)? {
         env.disk.remove(&new)?;
     }
     let file = env.disk.open(&new, Open::Create)?;
-    file.write_at(format!("{}\n", seconds(wall)).as_bytes(), 0)?;
+    file.write_at(format!("{line}\n").as_bytes(), 0)?;
     file.sync().await?;
     env.disk.rename(&new, path)?;
     env.disk.sync_dir(path.parent().unwrap_or(path))
