@@ -30,9 +30,9 @@ use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
 use k3s_server_base::systemd::phase::Report;
-use k3s_server_cluster::listen::{Caps, ListenError, Listeners, Security};
+use k3s_server_cluster::listen::{Caps, Inherited, ListenError, Listeners, Presence, Security};
 use k3s_server_cluster::peers::Peers;
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, Listen};
 
 /// A part of the page that comes and goes with its node.
 struct Slot<T>(Arc<Mutex<Option<T>>>);
@@ -157,7 +157,12 @@ impl MetricsServer {
             // Its port is free when it is gone.
             drop(former.serving.await);
         }
-        let listeners = Listeners::bind(&addresses, Security::PlainReadOnly, "metrics and health")?;
+        // A node's address may come after the start, and the page must not hold up the datastore.
+        let is_written = config.metrics_listen == Listen::At(addresses.clone());
+        let presence = if is_written { Presence::Now } else { Presence::Later };
+        let (none, security) = (Inherited::default(), Security::PlainReadOnly);
+        let listeners =
+            Listeners::bind_at(&addresses, &none, presence, security, "metrics and health")?;
         let incoming = listeners.accept(Caps::OBSERVERS, self.metrics.connections.clone());
         let (name, phase) = (config.node_name.clone(), self.phase.clone());
         let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));
