@@ -102,7 +102,10 @@ fn copy(Facts { copies, .. }: &Facts, overview: &Overview) -> Option<Finding> {
     let [server] = backup.servers.as_slice() else { return None };
     let (severity, remedy) = if copies.are_taken && 1 < overview.boards.len() {
         let remedy = "give the other servers room for it, on their cards and in `backup-copies`";
-        (Severity::Warning, remedy)
+        // Without another server there is no copy to expect, and their absence is the alarm.
+        let has_others =
+            overview.boards.iter().any(|board| board.name != *server && board.answers());
+        (if has_others { Severity::Warning } else { Severity::Notice }, remedy)
     } else if copies.go_elsewhere {
         return None;
     } else {

@@ -11,13 +11,16 @@ use super::sections::Counters;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
+/// Bytes count from so long after a start. A first one fills 100 MiB, which is no day's pace.
+const SETTLED_MILLIS: u64 = 120_000;
+
 /// Minutes that a graph spans, and minutes in each of its bars. A young history gets a short one.
 const SCALES: [(u64, u64); 3] = [(60, 1), (6 * 60, 5), (DAY_MINUTES, 15)];
 
 /// What a card did in some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The time that was measured; 0 where the board was not heard.
+    /// The time in which bytes were counted; 0 where the board was not heard, or had just started.
     pub millis: u64,
     /// Fsyncs of the log.
     pub fsyncs: u64,
@@ -42,6 +45,9 @@ impl Usage {
                 .map_or(0, |(now, before)| now.saturating_sub(before)),
             ..Self::default()
         };
+        if before.millis < SETTLED_MILLIS {
+            usage = Self { fsync_micros: usage.fsync_micros, ..Self::default() };
+        }
         for (bucket, (before, now)) in before.fsyncs.iter().zip(&now.fsyncs).enumerate() {
             if before < now {
                 usage.fsyncs = usage.fsyncs.saturating_add(now - before);
@@ -177,6 +183,7 @@ mod tests {
         let graph = history.graph(7);
         let fsyncs: Vec<u64> = graph.bars[52..].iter().map(|bar| bar.fsyncs).collect();
         assert_eq!((graph.hours, fsyncs), (1, vec![0, 60, 0, 0, 0, 0, 60, 0]));
+        assert_eq!(Usage::sum(&graph.bars).millis, 60_000, "a start's bytes are no pace");
         assert_eq!(Usage::sum(&history.graph(2 * DAY_MINUTES).bars), Usage::default());
     }
 }

@@ -13,7 +13,6 @@ pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Grap
     let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
     let vitals = board.vitals.as_ref();
-    let graph = graph.filter(|graph| 0 < Usage::sum(&graph.bars).millis);
     html! {
         article class={ "panel board " (tone) } {
             header {
@@ -32,8 +31,6 @@ pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Grap
             @if let Some(graph) = graph {
                 (graph::fsyncs(graph))
                 (graph::bytes(graph, vitals.is_none_or(|vitals| vitals.counters.card_bytes.is_some())))
-            } @else if vitals.is_some() {
-                p.note { "The graphs of the card begin within a minute." }
             }
             @if let Some(vitals) = vitals {
                 p.quiet.last {

@@ -67,7 +67,7 @@ pub(super) fn fsyncs(graph: &Graph) -> Markup {
                     span.key.light { "slowest " b { (micros(all.slowest_micros)) } }
                 }
             }
-            (drawing(graph, "10 s, logarithmic", &of(|bar| bar.slowest_micros), &of(Usage::average_micros)))
+            (drawing(graph, "up to 10 s, logarithmic", &of(|bar| bar.slowest_micros), &of(Usage::average_micros)))
         }
     }
 }
@@ -84,10 +84,14 @@ pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
         figure {
             figcaption {
                 span.what { "Written a day, at this pace" }
-                span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
-                @if has_rest { span.key.light { "the rest " b { (size(all.rest_a_day())) } } }
+                @if all.millis == 0 {
+                    span { "counted from the third minute on" }
+                } @else {
+                    span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
+                    @if has_rest { span.key.light { "the rest " b { (size(all.rest_a_day())) } } }
+                }
             }
-            (drawing(graph, &size(top), &of(total), &of(Usage::datastore_a_day)))
+            (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(Usage::datastore_a_day)))
         }
     }
 }

@@ -55,7 +55,7 @@ fn hostile_text_stays_text_everywhere() {
     let monitor = Monitor::new("pi-1", Arc::new(ManualClock::new()));
     let phase = Report { detail: hostile.to_owned(), ..Report::default() };
     let starting = super::view::page("pi-1", &monitor.snapshot(), &phase).into_string();
-    assert!(starting.contains("<h1>pi-1 does not take part yet.</h1>"), "{starting}");
+    assert!(starting.contains("<span>pi-1 does not take part yet.</span></h1>"), "{starting}");
     assert!(starting.contains(escaped) && !starting.contains("<script"), "{starting}");
 }
 

@@ -81,7 +81,11 @@ pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &Report) -> Markup {
             body {
                 header class={ "answer " (tone.0) } {
                     (tone.sign())
-                    div { h1 { (headline) } p { (below) } }
+                    div {
+                        // A narrow screen breaks the line between the sentences.
+                        h1 { @for part in headline.split_inclusive(". ") { span { (part) } } }
+                        p { (below) }
+                    }
                 }
                 main {
                     @if let Some(overview) = overview { (cluster(overview, snapshot)) }

@@ -44,7 +44,11 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     let [first, second, third] = &mut cluster.machines[..] else { unreachable!() };
     let k3s = K3sPort::open(second.address);
     for machine in [&*first, second, third] {
-        shows(machine, "/", &["1 board may fail.</h1>", "3 of 3 servers answer", "<dd>ready"]);
+        shows(
+            machine,
+            "/",
+            &["1 board may fail.</span></h1>", "3 of 3 servers answer", "<dd>ready"],
+        );
         let ready = "k3s_server_board_k3s_ready{board=\"pi-2\"} 1";
         shows(machine, "/metrics", &["k3s_server_boards_may_fail 1", ready]);
     }
@@ -64,7 +68,7 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     shows(
         first,
         "/",
-        &["No board may fail.</h1>", sentence, "<code>k3s-server member remove pi-3"],
+        &["No board may fail.</span></h1>", sentence, "<code>k3s-server member remove pi-3"],
     );
     let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
     shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
@@ -81,14 +85,18 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
             first.kill();
             first.start();
         }
-        shows(first, "/", &["<h1>There is no quorum.", "1 of 3 servers answers", sentence]);
+        shows(first, "/", &["<h1><span>There is no quorum.", "1 of 3 servers answers", sentence]);
         let gauge = r#"k3s_server_condition{id="no-quorum",board="",severity="critical"} 1"#;
         shows(first, "/metrics", &[gauge, "k3s_server_boards_may_fail 0"]);
     }
 
     second.start();
     third.start();
-    shows(first, "/", &["1 board may fail.</h1>", "The quorum is back", "pi-3 answers again"]);
+    shows(
+        first,
+        "/",
+        &["1 board may fail.</span></h1>", "The quorum is back", "pi-3 answers again"],
+    );
     until("it is over", || !first.get("/metrics").contains("server-away"));
 }
 
