@@ -5,17 +5,48 @@ use std::io::{self, Write};
 use serde_json::{Value as Json, json};
 
 use super::table;
-use k3s_server_appliance::conditions::words::{size, span, to_the_minute};
-use k3s_server_appliance::conditions::{BoardState, Condition, Overview};
+use k3s_server_appliance::conditions::words::{one_line, size, span, to_the_minute};
+use k3s_server_appliance::conditions::{BoardState, Condition, Overview, Shared};
+use k3s_server_appliance::nodes::volumes::{self, Volume};
+use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
 
 /// The answer comes last: that is what a terminal shows of a long output.
-pub(super) fn print(overview: &Overview, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn print(
+    overview: &Overview,
+    volumes: &[Volume],
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let rows: Vec<_> = overview.boards.iter().map(row).collect();
     writeln!(out)?;
     table::draw(["BOARD", "ANSWERS", "K3S", "TEMPERATURE", "FREE"], &rows, out)?;
+    for (name, text) in shared(&overview.shared) {
+        writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
+    }
+    for (node, list) in volumes::by_node(volumes) {
+        let text = format!("on {}, without a copy: {list}", one_line(&node));
+        writeln!(out, "{}", hanging("volumes: ", &text))?;
+    }
     writeln!(out, "{}", overview.headline())?;
     overview.conditions.iter().try_for_each(|one| condition(one, out))
+}
+
+fn shared(shared: &Shared) -> Vec<(&'static str, String)> {
+    let worker = |(name, answers): &(String, bool)| {
+        if *answers { name.clone() } else { format!("{name} (does not answer)") }
+    };
+    let workers: Vec<String> = shared.workers.iter().map(worker).collect();
+    let first = shared.certificates.iter().min_by_key(|(_, end)| **end);
+    let lines = [
+        ("workers", (!workers.is_empty()).then(|| workers.join(", "))),
+        ("address", shared.address.as_ref().map(|address| one_line(&address.to_string()))),
+        ("rollout", shared.rollout_summary()),
+        (
+            "certificates",
+            first.map(|(name, end)| format!("K3s' first ends on {}, on {name}", day(*end))),
+        ),
+    ];
+    lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
 
 fn row(board: &BoardState) -> [String; 5] {
@@ -38,7 +69,8 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
 }
 
-pub(super) fn as_json(overview: &Overview) -> Json {
+pub(super) fn as_json(overview: &Overview, volumes: &[Volume]) -> Json {
+    let shared = &overview.shared;
     let board = |board: &BoardState| {
         let vitals = board.vitals.as_ref();
         json!({
@@ -52,6 +84,7 @@ pub(super) fn as_json(overview: &Overview) -> Json {
             "release": vitals.map(|vitals| &vitals.release),
             "temperature_celsius": vitals.and_then(|vitals| vitals.celsius),
             "free_bytes": vitals.and_then(|vitals| vitals.free_bytes),
+            "certificates_end": shared.certificates.get(&board.name),
         })
     };
     json!({
@@ -60,6 +93,22 @@ pub(super) fn as_json(overview: &Overview) -> Json {
         "boards_may_fail": overview.may_fail,
         "conditions": overview.conditions,
         "boards": overview.boards.iter().map(board).collect::<Vec<_>>(),
+        "workers": shared.workers.iter().map(|(name, answers)| json!({
+            "name": name, "answers": answers, "certificates_end": shared.certificates.get(name),
+        })).collect::<Vec<_>>(),
+        "address": shared.address.as_ref().map(|seen| json!({
+            "address": seen.address,
+            "holder": seen.holder,
+            "conflict": seen.conflict.map(|mac| mac.to_string()),
+        })),
+        "rollout": shared.rollout.as_ref().map(|rollout| json!({
+            "name": rollout.name,
+            "state": shared.rollout_state(),
+            "turn": rollout.turn(),
+            "done": rollout.done,
+            "steps": rollout.steps.len(),
+        })),
+        "volumes": volumes,
     })
 }
 
@@ -95,7 +144,9 @@ mod tests {
             ..Overview::default()
         };
         let mut out = Vec::new();
-        print(&overview, &mut out).unwrap();
+        let [node, claim, name, size, path] =
+            ["pi-1", "apps/db", "pv", "2Gi", "/d"].map(String::from);
+        print(&overview, &[Volume { node, claim, name, size, path }], &mut out).unwrap();
         expect![[r#"
 
             +-------+--------------------+-------+-------------+----------+
@@ -105,6 +156,7 @@ mod tests {
             | pi-2  | not for 10 minutes | -     | -           | -        |
             | pi-3  | yes                | -     | -           | -        |
             +-------+--------------------+-------+-------------+----------+
+            volumes: on pi-1, without a copy: apps/db (2Gi)
             The cluster works, and needs attention. No board may fail.
             WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00
                      UTC)

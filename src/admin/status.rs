@@ -22,6 +22,7 @@ use k3s_server_appliance::dbus::units::{self, UnitState};
 use k3s_server_appliance::k3s::program;
 use k3s_server_appliance::k3s::units::WORKER;
 use k3s_server_appliance::k3s::worker::is_worker;
+use k3s_server_appliance::nodes::volumes::{self, Volume};
 use k3s_server_appliance::supply::{self, Supply};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware::{self, Board, Card, Mount, THROTTLING_CELSIUS, Weight};
@@ -43,6 +44,8 @@ struct Page {
     server: Result<(ServerStatus, Option<Roll>), String>,
     /// All boards; `None` if the server does not answer, or is of an older release.
     overview: Option<Overview>,
+    /// Those that live on one card.
+    volumes: Vec<Volume>,
     /// Whether there is a configuration file.
     configured: bool,
     /// What it said last of its start.
@@ -148,7 +151,9 @@ impl Page {
             }),
         };
         let reports = if server.is_ok() { boards::ask(connection).await.ok() } else { None };
+        let volumes = if reports.is_some() { volumes::ask(connection).await.ok() } else { None };
         Self {
+            volumes: volumes.unwrap_or_default(),
             worker_of,
             server,
             overview: reports.filter(|all| !all.is_empty()).map(|all| Overview::of(&all)),
@@ -197,7 +202,7 @@ impl Page {
             }
         }
         if let Some(cluster) = &self.overview {
-            overview::print(cluster, out)?;
+            overview::print(cluster, &self.volumes, out)?;
         }
         write!(out, "{}", advice(&self.board))
     }
@@ -316,7 +321,7 @@ impl Page {
             "serves": self.serves(),
             "worker_of": self.worker_of,
             "server": server,
-            "cluster": self.overview.as_ref().map(overview::as_json),
+            "cluster": self.overview.as_ref().map(|all| overview::as_json(all, &self.volumes)),
             "phase": self.report,
             "unit": self.unit.as_ref().map(|unit| json!({
                 "active": unit.active, "sub": unit.sub, "result": unit.result,
@@ -657,6 +662,7 @@ mod tests {
             worker_of: None,
             server,
             overview: None,
+            volumes: Vec::new(),
             configured: true,
             report: Some(Report {
                 phase: k3s_server_base::systemd::Phase::Failed,

@@ -428,6 +428,8 @@ pub const PROPERTIES: &[(&str, &str)] = &[
         "Conditions",
         "What is wrong, the most urgent first: id, board (empty: the cluster), severity (notice, warning, critical), start in seconds since 1970, sentence, remedy.",
     ),
+    ("AddressHolder", "The server that holds the cluster's address; empty: none does."),
+    ("Rollout", "How far the rollout is, in one line; empty: there is none."),
     ("Version", "The release."),
     ("CommittedIndex", "The last log entry that is known to be on a majority."),
     ("AppliedIndex", "The last log entry that is in the store."),

@@ -88,7 +88,7 @@ pub(super) async fn begin(
 ) -> Result<ControlFlow<Next, (Running, Unsettled)>, RunError> {
     let ProcessContext { env, notifier, shutdown, phases, dbus_state, metrics_server, .. } =
         context;
-    metrics_server.open(config).await?;
+    metrics_server.open(config, context.cluster_address.watch()).await?;
     let (readiness, [settled, serving_latch]) =
         Readiness::new(*notifier, ["membership", "client port"]);
     let (stop_serving, stopping) = watch::channel(false);

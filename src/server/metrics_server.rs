@@ -11,7 +11,7 @@
 //! the phase of the start.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prometheus_client::collector::Collector;
@@ -141,7 +141,11 @@ impl MetricsServer {
     }
 
     /// Takes the port that the configuration names, unless this process has it already.
-    pub(super) async fn open(&self, config: &Config) -> Result<(), ListenError> {
+    pub(super) async fn open(
+        &self,
+        config: &Config,
+        cluster_address: watch::Receiver<Option<IpAddr>>,
+    ) -> Result<(), ListenError> {
         // What the start before this one waited for is past.
         self.monitor.clear();
         let mut addresses = config.metrics_listen.addresses(&config.node_ips);
@@ -163,6 +167,14 @@ impl MetricsServer {
         let (none, security) = (Inherited::default(), Security::PlainReadOnly);
         let listeners =
             Listeners::bind_at(&addresses, &none, presence, security, "metrics and health")?;
+        // A socket for all addresses has the cluster's too.
+        let is_left_out = !covers(&addresses, Ipv4Addr::UNSPECIFIED.into());
+        let listeners = match addresses.first() {
+            Some(first) if config.boolean("status-page") && is_left_out => {
+                listeners.also_at(cluster_address, first.port())
+            }
+            Some(_) | None => listeners,
+        };
         let incoming = listeners.accept(Caps::OBSERVERS, self.metrics.connections.clone());
         let (name, phase) = (config.node_name.clone(), self.phase.clone());
         let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));

@@ -228,6 +228,8 @@ const QUIET: &[&str] = &[
     "k3s_server_backup_overdue_seconds",
     "k3s_server_backups",
     "k3s_server_backups_failed",
+    "k3s_server_board_certificates_end_timestamp_seconds",
+    "k3s_server_board_holds_address",
     "k3s_server_board_k3s_ready",
     "k3s_server_board_temperature_celsius",
     "k3s_server_boards_may_fail",

@@ -91,6 +91,8 @@ kinds! {
     RolloutStopped = "rollout-stopped",
     /// Another device answers for the cluster's address.
     AddressConflict = "address-conflict",
+    /// A server cannot hold the cluster's address, or none holds it.
+    AddressUnusable = "address-unusable",
     /// A board's clock is unset, or far from those of the others.
     ClockWrong = "clock-wrong",
 }

@@ -8,6 +8,7 @@ use super::condition::{Condition, Kind, Severity};
 use super::history::{History, Usage};
 use super::sections::{Counters, Vitals};
 use crate::boards::Board;
+use crate::rollout::{Action, Rollout, Stage, State, Step};
 
 /// The time in the tests.
 pub(crate) const WALL: i64 = 1_800_000_000;
@@ -58,4 +59,22 @@ pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
     history
         .record(0, &Counters { fsyncs: seen.buckets, fsync_micros: seen.sum, ..counters(1, 60) });
     Usage::sum(&history.graph(0).bars)
+}
+
+/// A reboot of three boards, at the second one.
+pub(crate) fn rollout(state: State) -> Rollout {
+    let step = |number| Step { board: format!("pi-{number}"), action: Action::Reboot };
+    Rollout {
+        id: 1,
+        name: "reboot".to_owned(),
+        history: 0,
+        state,
+        steps: (1..=3).map(step).collect(),
+        done: 1,
+        stage: Stage::Rebooting,
+        job: None,
+        errand: None,
+        cordoned: None,
+        last_job: 1,
+    }
 }

@@ -19,7 +19,8 @@ impl Collector for Monitor {
         let Some(overview) = self.overview() else { return Ok(()) };
         let mut page = Page::new(encoder);
         conditions(&mut page, &overview)?;
-        boards(&mut page, &overview)
+        boards(&mut page, &overview)?;
+        shared(&mut page, &overview)
     }
 }
 
@@ -82,4 +83,24 @@ fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
         page.gauges_by(name, help, &rows(known))?;
     }
     Ok(())
+}
+
+fn shared(page: &mut Page<'_>, Overview { boards, shared, .. }: &Overview) -> fmt::Result {
+    page.gauges_by(
+        "k3s_server_board_certificates_end_timestamp_seconds",
+        "When K3s' first certificate on the server or worker ends, in seconds since 1970",
+        &rows(shared.certificates.clone().into_iter()),
+    )?;
+    let holds = |board: &BoardState| u64::from(shared.holder() == Some(&board.name));
+    let servers = boards.iter().filter(|_| shared.address.is_some());
+    page.gauges_by(
+        "k3s_server_board_holds_address",
+        "Whether the server holds the cluster's address, if there is one. 1 is yes, 0 is no",
+        &rows(servers.map(|board| (board.name.clone(), holds(board)))),
+    )?;
+    let is_now = |state| (state, u64::from(state == shared.rollout_state()));
+    page.labelled(
+        ("k3s_server_rollout", "1 for the state that rollouts are in", "state"),
+        &["idle", "running", "stopped"].map(is_now),
+    )
 }

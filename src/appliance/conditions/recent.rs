@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use super::condition::{Condition, Kind, Severity};
 use super::overview::{BoardState, Overview};
-use super::words::size;
+use super::shared::Shared;
+use super::words::{one_line, size};
 
 /// Something that happened while this server ran.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +28,7 @@ pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<Eve
         began.map(|new| Event { at, severity: Some(new.severity), sentence: new.sentence.clone() });
     let ended = before.conditions.iter().filter_map(|old| end(old, now));
     let others = boards(before, now).into_iter().chain(backup(before, now));
+    let others = others.chain(shared(&before.shared, &now.shared));
     ended.chain(others).map(plain).chain(began).collect()
 }
 
@@ -63,6 +65,18 @@ fn boards(before: &Overview, now: &Overview) -> Vec<String> {
         }
     }
     said
+}
+
+fn shared(before: &Shared, now: &Shared) -> Vec<String> {
+    let holder = now.holder().filter(|new| before.holder() != Some(new));
+    let turn = now.turn().filter(|new| before.turn() != Some(new));
+    let ended = before.rollout.as_ref().filter(|_| now.rollout.is_none());
+    let said = [
+        holder.map(|holder| format!("{holder} has taken the cluster's address")),
+        turn.and_then(|_| now.rollout_summary()).map(|summary| format!("Rollout {summary}")),
+        ended.map(|rollout| format!("The rollout \"{}\" is over", rollout.name)),
+    ];
+    said.iter().flatten().map(|sentence| one_line(sentence)).collect()
 }
 
 fn backup(before: &Overview, now: &Overview) -> Option<String> {

@@ -1,18 +1,191 @@
-//! What the reports say of the cluster's address, of a rollout and of K3s' certificates.
+//! What the reports say of the cluster's address, of a rollout and of K3s' certificates, and what
+//! is wrong with these.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k3s_server_base::events::EventId;
+
+use super::condition::{Kind, Severity};
+use super::tracker::Finding;
+use super::words::one_line;
 use crate::boards::Board;
+use crate::cluster_address;
+use crate::rollout::certificates::{day, is_overdue};
+use crate::rollout::{Rollout, STOPPED_REMEDY, State, View};
+
+/// A certificate that ends within so many seconds is critical.
+const LAST_WEEK: i64 = 7 * 86_400;
+
+/// A board that boots has no link and no unit for a while.
+const OBSTACLE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shared {}
+pub struct Shared {
+    /// The cluster's address, if it has one.
+    pub address: Option<cluster_address::Overview>,
+    /// The rollout, unless it is over.
+    pub rollout: Option<Rollout>,
+    /// Each worker, and whether it answers.
+    pub workers: Vec<(String, bool)>,
+    /// When K3s' first certificate ends on each server and worker that answers.
+    pub certificates: BTreeMap<String, i64>,
+    /// When the first of K3s' CAs ends.
+    pub authority_end: Option<i64>,
+}
 
 impl Shared {
-    pub(super) const fn of(_reports: &[Board]) -> Self {
-        Self {}
+    pub(super) fn of(reports: &[Board]) -> Self {
+        let View { boards, rollout, .. } = View::of(reports);
+        let facts =
+            || boards.iter().filter_map(|one| Some((&one.name, &one.state.as_ref()?.facts)));
+        let ends =
+            facts().filter_map(|(name, facts)| Some((one_line(name), facts.certificates_end?)));
+        let workers = boards.iter().filter(|board| board.is_worker);
+        Self {
+            address: cluster_address::Overview::of(reports),
+            rollout,
+            workers: workers.map(|one| (one_line(&one.name), one.state.is_some())).collect(),
+            certificates: ends.collect(),
+            authority_end: facts().filter_map(|(_, facts)| facts.authority_end).min(),
+        }
     }
 
     /// The board that has its turn in a rollout.
-    pub const fn turn(&self) -> Option<&str> {
-        None
+    pub fn turn(&self) -> Option<&str> {
+        self.rollout.as_ref()?.turn()
+    }
+
+    /// The server that holds the address.
+    pub fn holder(&self) -> Option<&str> {
+        self.address.as_ref()?.holder.as_deref()
+    }
+
+    /// `idle`, `running` or `stopped`. One that its owner has paused counts as running.
+    pub fn rollout_state(&self) -> &'static str {
+        match self.rollout.as_ref().map(|rollout| &rollout.state) {
+            None | Some(State::Done | State::Cancelled(_)) => "idle",
+            Some(State::Running | State::Paused) => "running",
+            Some(State::Stopped(_)) => "stopped",
+        }
+    }
+
+    /// The rollout in one line.
+    pub fn rollout_summary(&self) -> Option<String> {
+        self.rollout.as_ref().map(|rollout| one_line(&rollout.summary()))
+    }
+
+    /// What is wrong. `ends` are the last known [`Self::certificates`]: silence renews none.
+    pub(super) fn judge(&self, ends: &BTreeMap<String, i64>, wall: i64) -> Vec<Finding> {
+        let mut found = Vec::new();
+        if let Some(Rollout { name, state: State::Stopped(why), .. }) = &self.rollout {
+            let sentence = one_line(&format!("The rollout \"{name}\" has stopped: {why}"));
+            found.push(Finding::new(Kind::RolloutStopped, sentence, STOPPED_REMEDY));
+        }
+        found.extend(self.address.iter().flat_map(address));
+        for (name, end) in ends {
+            let remedy = "run `k3s-server restart`: K3s renews them when it starts";
+            let finding = ending(&format!("K3s' certificates on {name}"), *end, wall, remedy);
+            found.extend(finding.map(|one| Finding { board: Some(name.clone()), ..one }));
+        }
+        let remedy = "replace them with `k3s certificate rotate-ca`, as K3s' manual describes";
+        found.extend(self.authority_end.and_then(|end| ending("K3s' CAs", end, wall, remedy)));
+        found
+    }
+}
+
+fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
+    is_overdue(end, wall).then(|| {
+        let ends = if end <= wall { "ended" } else { "end" };
+        let is_close = end.saturating_sub(wall) < LAST_WEEK;
+        Finding::new(Kind::CertificateEnding, format!("{what} {ends} on {}", day(end)), remedy)
+            .with(if is_close { Severity::Critical } else { Severity::Warning })
+    })
+}
+
+fn address(seen: &cluster_address::Overview) -> Vec<Finding> {
+    let address = seen.address;
+    let conflict = seen.conflict.map(|mac| {
+        let sentence = format!("The device {mac} answers for the cluster's address {address}");
+        let remedy = EventId::ClusterAddressConflict.remedy().unwrap_or_default();
+        Finding::new(Kind::AddressConflict, sentence, remedy).with(Severity::Critical)
+    });
+    let obstacles = seen.obstacles.iter().map(|(name, obstacle)| {
+        let sentence = format!("{name} cannot hold the cluster's address: {address} {obstacle}");
+        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.remedy());
+        Finding { board: Some(one_line(name)), patience: OBSTACLE_PATIENCE, ..finding }
+    });
+    let is_unexplained =
+        seen.holder.is_none() && seen.conflict.is_none() && seen.obstacles.is_empty();
+    let unheld = is_unexplained.then(|| {
+        let sentence = format!("No server holds the cluster's address {address}");
+        let remedy = "`journalctl -u k3s-server` on the servers shows why none takes it";
+        Finding {
+            patience: OBSTACLE_PATIENCE,
+            ..Finding::new(Kind::AddressUnusable, sentence, remedy)
+        }
+    });
+    conflict.into_iter().chain(unheld).chain(obstacles).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_address::Standing;
+    use crate::cluster_address::protocol::{Mac, Obstacle};
+    use crate::conditions::examples::{WALL, board, rollout};
+    use crate::rollout::Report;
+
+    fn found(boards: &[Board]) -> Vec<String> {
+        let shared = Shared::of(boards);
+        let found = shared.judge(&shared.certificates, WALL);
+        found.iter().map(|one| format!("{}: {}", one.severity.word(), one.sentence)).collect()
+    }
+
+    #[test]
+    fn certificates_are_named_when_their_renewal_is_overdue() {
+        let ending = |number, days: i64| {
+            let mut report = Report::default();
+            report.board.facts.certificates_end = Some(WALL + days * 86_400);
+            board(number).with(&report)
+        };
+        assert_eq!(
+            found(&[ending(1, 85), ending(2, 79), ending(3, 6), ending(4, -1)]),
+            [
+                "warning: K3s' certificates on pi-2 end on 2027-04-04",
+                "critical: K3s' certificates on pi-3 end on 2027-01-21",
+                "critical: K3s' certificates on pi-4 ended on 2027-01-14",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_rollout_that_stops_is_a_condition_and_excuses_no_board() {
+        let with =
+            |state| [board(1).with(&Report { rollout: Some(rollout(state)), ..Report::default() })];
+        let (running, stopped) = (with(State::Running), with(State::Stopped("late".to_owned())));
+        assert!(found(&running).is_empty());
+        assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
+        let [running, stopped] = [running, stopped].map(|boards| Shared::of(&boards));
+        assert_eq!((running.turn(), running.rollout_state()), (Some("pi-2"), "running"));
+        assert_eq!((stopped.turn(), stopped.rollout_state()), (None, "stopped"));
+    }
+
+    #[test]
+    fn a_conflict_that_one_server_hears_is_the_clusters() {
+        let quiet = || Standing { address: Some([10, 0, 0, 50].into()), ..Standing::default() };
+        let boards = [
+            board(1)
+                .with(&Standing { obstacle: Some(Obstacle::NoArp("wg0".to_owned())), ..quiet() }),
+            board(2).with(&Standing { conflict: Some(Mac([2, 0, 0, 0, 0, 9])), ..quiet() }),
+        ];
+        assert_eq!(
+            found(&boards),
+            [
+                "critical: The device 02:00:00:00:00:09 answers for the cluster's address 10.0.0.50",
+                "warning: pi-1 cannot hold the cluster's address: 10.0.0.50 is in the network of wg0, which has no ARP",
+            ]
+        );
     }
 }

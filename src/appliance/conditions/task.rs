@@ -1,6 +1,6 @@
 //! The loop that looks at this board and the cluster once a second, and publishes what it finds.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use k3s_server_settings::config::keys::KEYS;
 
 use super::cluster::{self, Copies};
 use super::monitor::Monitor;
-use super::overview::{AWAY_AFTER, Overview};
+use super::overview::{AWAY_AFTER, BoardState, Overview};
 use super::own;
 use super::sections::Verdict;
 use super::sensors::Sensors;
@@ -67,6 +67,7 @@ pub async fn run(watched: Watched, monitor: Monitor) {
         sensors,
         measured: None,
         restarts: Restarts::default(),
+        certificates: BTreeMap::new(),
         own: Tracker::default(),
         cluster: Tracker::default(),
     };
@@ -133,6 +134,8 @@ struct Looker {
     measured: Option<Instant>,
     facts: own::Facts,
     restarts: Restarts,
+    /// The last that each board has said of their end.
+    certificates: BTreeMap<String, i64>,
     own: Tracker,
     cluster: Tracker,
 }
@@ -166,10 +169,12 @@ impl Looker {
             },
         };
         let (found, wall) = (own::judge(&self.facts, &self.own, now), self.facts.wall);
+        let mut of_all = cluster::judge(&facts, &overview, now);
+        of_all.extend(overview.shared.judge(&self.certificates, wall));
         let verdict = Verdict {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(found, now, wall),
-            cluster: self.cluster.update(cluster::judge(&facts, &overview, now), now, wall),
+            cluster: self.cluster.update(of_all, now, wall),
         };
         if boards.own::<Verdict>().as_ref() == Some(&verdict) {
             self.monitor.show(overview);
@@ -203,6 +208,13 @@ impl Looker {
         let k3s = boards.own::<K3sHealth>();
         facts.k3s = k3s.map(|k3s| k3s.state);
         facts.k3s_restarts = self.restarts.lately(k3s.map(|k3s| k3s.restarts), now);
+        let Overview { boards: servers, shared, .. } = overview;
+        self.certificates.retain(|name, _| {
+            let has_k3s = |board: &BoardState| board.k3s_word() != Some("absent");
+            servers.iter().any(|board| board.name == *name && has_k3s(board))
+                || shared.workers.iter().any(|(worker, _)| worker == name)
+        });
+        self.certificates.extend(shared.certificates.clone());
         let broken = node.broken_links().into_iter().find(|broken| broken.last_seen.is_none());
         facts.link = broken.map(|broken| (broken.link.sentence(&status), broken.link.remedy()));
     }

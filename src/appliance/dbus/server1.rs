@@ -85,6 +85,10 @@ pub struct Reading {
     pub boards_may_fail: u32,
     /// What is wrong, the most urgent first.
     pub conditions: Vec<ConditionRow>,
+    /// The server that holds the cluster's address; empty: none does.
+    pub address_holder: String,
+    /// The rollout in one line; empty: there is none.
+    pub rollout: String,
 }
 
 /// The server behind the object.
@@ -238,6 +242,16 @@ impl Server1 {
         self.0.reading().conditions
     }
 
+    #[zbus(property)]
+    fn address_holder(&self) -> String {
+        self.0.reading().address_holder
+    }
+
+    #[zbus(property)]
+    fn rollout(&self) -> String {
+        self.0.reading().rollout
+    }
+
     #[zbus(property(emits_changed_signal = "const"))]
     fn version(&self) -> String {
         env!("CARGO_PKG_VERSION").to_owned()
@@ -329,6 +343,8 @@ async fn say_changes(
         headline => headline_changed,
         boards_may_fail => boards_may_fail_changed,
         conditions => conditions_changed,
+        address_holder => address_holder_changed,
+        rollout => rollout_changed,
     }
     Ok(())
 }

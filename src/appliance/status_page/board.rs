@@ -4,7 +4,8 @@ use maud::{Markup, html};
 
 use super::graph;
 use crate::conditions::words::{size, span};
-use crate::conditions::{BoardState, Graph, Overview, Usage, Vitals};
+use crate::conditions::{BoardState, Graph, Overview, Vitals};
+use crate::rollout::certificates::day;
 
 /// Stands for a value that the board does not tell.
 const UNKNOWN: &str = "–";
@@ -17,6 +18,7 @@ pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Grap
         article class={ "panel board " (tone) } {
             header {
                 h3 { (board.name) }
+                @if overview.shared.holder() == Some(&board.name) { span.role { "address" } }
                 span class={ "role " (board.role()) } { (board.role()) }
             }
             p.quiet {
@@ -36,6 +38,9 @@ pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Grap
                 p.quiet.last {
                     @if let Some(card) = &vitals.card { (card) " · " }
                     "k3s-server " (vitals.release)
+                    @if let Some(end) = overview.shared.certificates.get(&board.name) {
+                        br; "K3s' certificates until " (day(*end))
+                    }
                 }
             }
         }

@@ -8,9 +8,10 @@ use k3s_server_base::testkit::ManualClock;
 
 use super::view::page;
 use crate::boards::Board;
-use crate::conditions::examples::{board, condition, counters};
+use crate::conditions::examples::{board, condition, counters, rollout};
 use crate::conditions::words::one_line;
 use crate::conditions::{Backup, Kind, Monitor, Overview, Severity, Vitals};
+use crate::rollout::State;
 
 /// Seven boards that say `text` wherever they can, after a day with all that can be wrong.
 fn worst_page(text: &str) -> String {
@@ -32,6 +33,9 @@ fn worst_page(text: &str) -> String {
             board.with(&vitals)
         };
         let mut overview = Overview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
+        let mut stopped = rollout(State::Stopped(said()));
+        (stopped.name, stopped.steps[1].board) = (said(), said());
+        (overview.shared.rollout, overview.shared.workers) = (Some(stopped), vec![(said(), true)]);
         for number in 0..50 {
             let name = format!("{step}-{number}");
             let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, 0);

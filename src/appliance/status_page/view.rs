@@ -6,7 +6,9 @@ use k3s_server_base::systemd::phase::Report;
 
 use super::board::board;
 use crate::conditions::words::{one_line, size, span, to_the_minute};
-use crate::conditions::{Condition, Overview, Severity, Snapshot};
+use crate::conditions::{Condition, Overview, Severity, Shared, Snapshot};
+use crate::rollout::Rollout;
+use crate::rollout::certificates::day;
 
 const STYLE: &str = include_str!("style.css");
 
@@ -110,6 +112,7 @@ fn summary(overview: &Overview) -> String {
     }];
     let leader = overview.boards.iter().find(|board| board.is_leader);
     parts.extend(leader.map(|leader| format!("{} leads", leader.name)));
+    parts.extend(overview.shared.address.iter().map(|address| format!("address {address}")));
     parts.join(" · ")
 }
 
@@ -135,6 +138,12 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
         }
         div.columns {
             div {
+                @if let Some(rollout) = &overview.shared.rollout {
+                    section { h2 { "Rollout" } div.panel { (turns(rollout)) } }
+                }
+                @if !overview.shared.workers.is_empty() {
+                    section { h2 { "Workers" } div.panel { (workers(&overview.shared)) } }
+                }
                 section { h2 { "Backups" } div.panel { (backups(overview, snapshot.wall)) } }
             }
             (events(snapshot))
@@ -168,6 +177,32 @@ fn condition(condition: &Condition, wall: i64) -> Markup {
                 p.quiet {
                     span.severity { (condition.severity.word()) }
                     " · began " (ago(condition.since, wall)) " · " (condition.id)
+                }
+            }
+        }
+    }
+}
+
+fn turns(rollout: &Rollout) -> Markup {
+    html! {
+        p.sentence { (one_line(&rollout.summary())) }
+        progress max=(rollout.steps.len()) value=(rollout.done) {}
+        @if let Some(next) = rollout.steps.get(rollout.done + usize::from(rollout.turn().is_some())) {
+            p.quiet { "Next: " (one_line(&next.board)) }
+        }
+    }
+}
+
+fn workers(shared: &Shared) -> Markup {
+    html! {
+        dl.rows {
+            @for (name, answers) in &shared.workers {
+                dt { (name) }
+                dd {
+                    @if *answers { "answers" } @else { b { "does not answer" } }
+                    @if let Some(end) = shared.certificates.get(name) {
+                        ", certificates until " (day(*end))
+                    }
                 }
             }
         }

@@ -182,6 +182,8 @@ impl Server for DbusState {
         if let Some(overview) = self.monitor.overview() {
             reading.headline = overview.headline();
             reading.boards_may_fail = overview.may_fail.try_into().unwrap_or(u32::MAX);
+            overview.shared.holder().unwrap_or_default().clone_into(&mut reading.address_holder);
+            reading.rollout = overview.shared.rollout_summary().unwrap_or_default();
             reading.conditions = overview.conditions.iter().map(condition_row).collect();
         }
         let Some(node) = self.node() else { return reading };

@@ -34,5 +34,6 @@ mod rebooting;
 mod reconfiguring;
 mod remedies;
 mod rollouts;
+mod status_page;
 mod upgrading;
 mod watchdog;

@@ -1,0 +1,59 @@
+//! What only a whole host can show on the status page: the cluster's address, a rollout, and K3s'
+//! certificates.
+
+use serde_json::Value;
+
+use crate::system::client::ADDRESS;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::rollouts::{all_well, cluster, status};
+use crate::system::story::CONFIG;
+
+/// Waits until a page at the cluster's address has all these texts.
+fn shows(host: &Host, path: &str, texts: &[&str]) {
+    let get = format!(
+        "exec 3<>/dev/tcp/{ADDRESS}/2381 && printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3"
+    );
+    until(&format!("{path} has {texts:?}"), || {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        let (_, page) = host.command(&["timeout", "10", "bash", "-c", &get]);
+        texts.iter().all(|text| page.contains(text))
+    });
+}
+
+#[test]
+fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed() {
+    let Some(lab) = cluster(1, 0) else { return };
+    let host = &lab.hosts[0];
+    host.shell(&format!("echo 'status-page: true' >>{CONFIG}; systemctl restart {UNIT}"));
+    all_well(host, 1);
+    host.run(&["k3s-server", "address", "set", ADDRESS]);
+    shows(host, "/", &["10.88.0.50, held by pi-1"]);
+    until("no rollout runs", || status(host)["rollout"]["state"] != "running");
+
+    // K3s' stand-in renews nothing, and the daemon has the dates read when it starts.
+    host.shell(&format!(
+        "mkdir -p /var/lib/rancher/k3s/agent; openssl req -x509 -newkey ec -nodes -subj /CN=kubelet \
+         -pkeyopt ec_paramgen_curve:P-256 -keyout /dev/null -days 60 2>/dev/null \
+         -out /var/lib/rancher/k3s/agent/client-kubelet.crt; systemctl restart {UNIT}"
+    ));
+
+    shows(host, "/", &["certificates on pi-1 end on", "certificates: 0 of 1 done, stopped"]);
+    let gauges = [
+        r#"k3s_server_condition{id="certificate-ending",board="pi-1",severity="warning"} 1"#,
+        r#"k3s_server_condition{id="rollout-stopped",board="",severity="warning"} 1"#,
+        r#"k3s_server_rollout{state="stopped"} 1"#,
+        r#"k3s_server_board_holds_address{board="pi-1"} 1"#,
+        r#"k3s_server_board_certificates_end_timestamp_seconds{board="pi-1"} "#,
+    ];
+    shows(host, "/metrics", &gauges);
+    until("status and D-Bus say the same", || {
+        let (_, json) = host.command(&["k3s-server", "status", "-o", "json"]);
+        let all = &serde_json::from_str::<Value>(&json).unwrap_or_default()["cluster"];
+        let object = ["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];
+        let ask = [&["busctl", "get-property"], &object[..], &["AddressHolder", "Rollout"]];
+        let (_, bus) = host.command(&ask.concat());
+        (all["well"] == false && all["address"]["holder"] == "pi-1")
+            && all["rollout"]["state"] == "stopped"
+            && bus.contains("s \"pi-1\"\ns \"certificates: 0 of 1 done, stopped")
+    });
+}
