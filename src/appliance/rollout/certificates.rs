@@ -43,12 +43,10 @@ pub const fn is_overdue(end: i64, now: i64) -> bool {
     ends_within(end, now, 80 * DAY)
 }
 
-/// Whether the board of this name restarts K3s without a turn: a neighbour that stays off, or a
-/// rollout that stays stopped, must not end the cluster. The boards' certificates end at about the
-/// same time, so each name has its own moment within two days.
-pub fn is_urgent(end: i64, now: i64, name: &str) -> bool {
-    let offset = i64::from(crc32c::crc32c(name.as_bytes())) % (2 * DAY);
-    ends_within(end, now, 14 * DAY + offset)
+/// Whether the board restarts K3s without a turn if it gets none: a neighbour that stays off, or a
+/// rollout that stays stopped, must not end the cluster.
+pub(super) const fn is_urgent(end: i64, now: i64) -> bool {
+    ends_within(end, now, 14 * DAY)
 }
 
 /// A day as people read it.
@@ -108,8 +106,7 @@ mod tests {
     #[test]
     fn renewal_is_due_then_overdue_then_urgent_but_never_on_an_unset_clock() {
         let now = RELEASED + DAY;
-        let state =
-            |end, now| (is_due(end, now), is_overdue(end, now), is_urgent(end, now, "pi-1"));
+        let state = |end, now| (is_due(end, now), is_overdue(end, now), is_urgent(end, now));
         for (days, expected) in [
             (91, (false, false, false)),
             (89, (true, false, false)),

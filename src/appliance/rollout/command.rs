@@ -91,7 +91,13 @@ pub async fn follow(
     };
     loop {
         match look(connection).await {
-            Ok((Some(rollout), view)) if rollout.id == id => {
+            Ok((Some(mut rollout), view)) if rollout.id == id => {
+                // This server may not have heard of a resume yet.
+                if !rollout.goes_on()
+                    && let Ok(found) = record::get_through::<Rollout>(connection).await
+                {
+                    rollout = found.value.filter(|newer| newer.id == id).unwrap_or(rollout);
+                }
                 match &rollout.state {
                     State::Stopped(why) => return Err(RolloutError::Stopped(why.clone())),
                     State::Cancelled(why) => return Err(RolloutError::Cancelled(why.clone())),

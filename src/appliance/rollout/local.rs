@@ -18,6 +18,10 @@ use k3s_server_settings::config::Config;
 /// Between two looks at the certificates, and between two attempts to renew them.
 pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// What a rollout gets to renew certificates that are about to end. Each board adds up to as much
+/// again, by its name, so that they do not restart together.
+const ALONE_AFTER_SECONDS: u32 = 60 * 60;
+
 /// See the module documentation.
 pub struct Local {
     env: Env,
@@ -25,13 +29,14 @@ pub struct Local {
     renews: bool,
     /// When root was last asked for its facts, and whether K3s was ready since.
     looked: Option<(Instant, bool)>,
-    renewed_alone: Option<Instant>,
+    /// When K3s is restarted without a turn, unless its certificates are renewed before.
+    renews_alone: Option<Instant>,
 }
 
 impl Local {
     /// `renews`: whether the owner lets K3s' certificates be renewed.
     pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
-        Self { env: env.clone(), mailbox, renews, looked: None, renewed_alone: None }
+        Self { env: env.clone(), mailbox, renews, looked: None, renews_alone: None }
     }
 
     /// For the daemon of this host.
@@ -71,15 +76,67 @@ impl Local {
     /// Restarts K3s without a turn, in the last days of its certificates. The datastore stays up.
     pub(super) fn renew_if_urgent(&mut self, name: &str, state: &BoardState) {
         let (now, today) = (self.env.clock.now(), certificate_time(self.env.clock.wall()));
-        let is_urgent = |end| certificates::is_urgent(end, today, name);
-        if state.wants_renewal
-            && state.working().is_none()
-            && state.facts.certificates_end.is_some_and(is_urgent)
-            && self.renewed_alone.is_none_or(|at| DAILY <= now.saturating_duration_since(at))
-        {
-            self.renewed_alone = Some(now);
+        if !state.facts.certificates_end.is_some_and(|end| certificates::is_urgent(end, today)) {
+            self.renews_alone = None;
+            return;
+        }
+        let seconds = ALONE_AFTER_SECONDS + crc32c::crc32c(name.as_bytes()) % ALONE_AFTER_SECONDS;
+        let at = *self.renews_alone.get_or_insert(now + Duration::from_secs(seconds.into()));
+        if at <= now && state.wants_renewal && state.working().is_none() {
+            self.renews_alone = Some(now + DAILY);
             let task = Task::Act(Action::RenewCertificates);
             self.order(&Order { id: self.env.entropy.next_u64(), task, token: None });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::time::SystemTime;
+
+    use super::super::job::Facts;
+    use super::*;
+    use k3s_server_base::env::host;
+    use k3s_server_base::testkit::ManualClock;
+    use k3s_server_cluster::pki::validity::RELEASED;
+
+    /// Its certificates end in a week. Counts the orders.
+    struct Ending(AtomicU32);
+
+    impl Mailbox for Ending {
+        fn state(&self) -> Option<RootState> {
+            let certificates_end = Some(RELEASED + 7 * 86_400);
+            Some(RootState { facts: Facts { certificates_end, ..Facts::default() }, job: None })
+        }
+
+        fn order(&self, _order: &Order) -> std::io::Result<()> {
+            self.0.fetch_add(1, Relaxed);
+            Ok(())
+        }
+
+        fn ask_facts(&self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn board_without_a_turn_renews_alone_after_an_hour_or_two_and_then_daily() {
+        for (renews, is_set, expected) in
+            [(true, true, [0, 1, 1, 2]), (false, true, [0; 4]), (true, false, [0; 4])]
+        {
+            let (clock, root) = (Arc::new(ManualClock::new()), Arc::new(Ending(0.into())));
+            let wall = if is_set { RELEASED.unsigned_abs() + 1 } else { 0 };
+            clock.set_wall(SystemTime::UNIX_EPOCH + Duration::from_secs(wall));
+            let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..host::env() };
+            let mut local = Local::new(&env, Arc::<Ending>::clone(&root), renews);
+            let orders = [0, 2, 12, 12].map(|hours| {
+                clock.advance(Duration::from_secs(hours * 3_600));
+                let state = local.state(K3sState::Ready);
+                local.renew_if_urgent("pi-1", &state);
+                root.0.load(Relaxed)
+            });
+            assert_eq!(orders, expected);
         }
     }
 }

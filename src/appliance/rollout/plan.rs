@@ -43,7 +43,7 @@ pub enum Scope {
     Servers,
     /// Workers.
     Workers,
-    /// The first server, which is the same one in every pass.
+    /// A server that is well, and the same one in every pass.
     OneServer,
     /// By name.
     Boards(Vec<String>),
@@ -101,6 +101,9 @@ pub struct Rollout {
     pub history: u32,
     /// Whether it goes on.
     pub state: State,
+    /// The servers that it counts on. One that is no longer a member stops it once.
+    #[serde(default)]
+    pub servers: Vec<String>,
     /// All turns.
     pub steps: Vec<Step>,
     /// How many of them have ended.

@@ -40,11 +40,13 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// So many polls in a row must find the same runs active: a K3s may end right after its start.
-const STEADY_POLLS: usize = 5;
+/// The unit's variable that says how many seconds K3s must have been ready. It tells systemd so
+/// before its kubelet and its network have started, and those may still end it.
+const STEADY: &str = "STEADY_SECONDS";
 
-/// Kubernetes may be electing its leaders.
-const ERRAND_TRIES: u32 = 6;
+/// Kubernetes may be electing its leaders. Well below the time after which the leader gives the
+/// errand to another server: a drain after that one's uncordon would stay.
+const ERRAND_RETRIES: Duration = Duration::from_secs(20);
 const ERRAND_PAUSE: Duration = Duration::from_secs(5);
 
 /// Of a reason. It goes into the record and into every report.
@@ -263,13 +265,14 @@ impl<'a> Root<'a> {
         node: &NodeName,
     ) -> Result<(), String> {
         let kubectl = Kubectl::of(self.config);
-        for _ in 1..ERRAND_TRIES {
-            if errand(&kubectl, node).is_ok() {
-                return Ok(());
+        let deadline = self.env.clock.now() + ERRAND_RETRIES;
+        loop {
+            let Err(error) = errand(&kubectl, node) else { return Ok(()) };
+            if deadline <= self.env.clock.now() {
+                return Err(error.to_string());
             }
             std::thread::sleep(Timings::of_process().pause(ERRAND_PAUSE));
         }
-        errand(&kubectl, node).map_err(|error| error.to_string())
     }
 
     /// `None` on a board without K3s, or where its owner has masked it.
@@ -282,33 +285,40 @@ impl<'a> Root<'a> {
     /// Both units tell systemd when they are ready.
     fn wait_until_ready(&self) -> Result<(), String> {
         let timings = Timings::of_process();
-        let deadline = self.env.clock.now() + timings.turn_patience;
+        let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
+        let steady = Duration::from_secs(seconds.unwrap_or_default());
+        let began = self.env.clock.now();
         let units: Vec<&str> = [units::STORE].into_iter().chain(self.k3s_unit()).collect();
-        let (mut steady, mut before, mut awaited) = (0, Vec::new(), "");
+        let mut shown = String::new();
         loop {
-            let runs: Vec<_> = units.iter().map(|unit| active_run(unit)).collect();
-            let missing = runs.iter().position(Option::is_none).map(|at| units[at]);
-            steady = if missing.is_none() && runs == before { steady + 1 } else { 0 };
-            if STEADY_POLLS <= steady {
+            let mut ages = units.iter().map(|unit| (unit, ready_for(unit)));
+            let Some((unit, age)) = ages.find(|(_, age)| age.is_none_or(|age| age < steady)) else {
                 return Ok(());
+            };
+            let (doing, verb, limit) = match age {
+                None => (format!("waits for {unit}"), "become", timings.turn_patience),
+                Some(_) => (format!("watches {unit}"), "stayed", timings.turn_patience + steady),
+            };
+            if began + limit <= self.env.clock.now() {
+                return Err(format!("{unit} has not {verb} ready in {} s", limit.as_secs()));
             }
-            if let Some(unit) = missing.filter(|unit| *unit != awaited) {
-                self.progress(&format!("waits for {unit}"));
-                awaited = unit;
+            if doing != shown {
+                self.progress(&doing);
+                shown = doing;
             }
-            if steady == 0 && deadline <= self.env.clock.now() && !awaited.is_empty() {
-                let seconds = timings.turn_patience.as_secs();
-                return Err(format!("{awaited} has not become ready in {seconds} s"));
-            }
-            before = runs;
             std::thread::sleep(timings.pause(POLL));
         }
     }
 }
 
-/// The id of a unit's run, if it is active and no restart waits.
-fn active_run(unit: &str) -> Option<String> {
-    let is_active =
-        property("Job", unit).ok()?.is_empty() && property("ActiveState", unit).ok()? == "active";
-    property("InvocationID", unit).ok().filter(|_| is_active)
+/// How long a unit has been active; `None` if it is not, or a restart waits.
+fn ready_for(unit: &str) -> Option<Duration> {
+    let of = |name| property(name, unit).ok();
+    if !of("Job")?.is_empty() || of("ActiveState")? != "active" {
+        return None;
+    }
+    let since = Duration::from_micros(of("ActiveEnterTimestampMonotonic")?.parse().ok()?);
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+    Some(uptime.saturating_sub(since))
 }

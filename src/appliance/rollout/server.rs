@@ -136,7 +136,8 @@ impl Server {
             self.take(rounds, job).await;
             return Ok(());
         }
-        if !report.is_leaving {
+        let mut states = view.boards.iter().filter_map(|board| board.state.as_ref());
+        if states.all(|state| state.working().is_none()) {
             rounds.local.renew_if_urgent(name, &report.board);
         }
         match rollout {

@@ -38,8 +38,11 @@ pub fn begin(
 ) -> Result<Rollout, RolloutError> {
     let history = admits(before, view)?;
     let mut boards: Vec<&Seen> = view.boards.iter().collect();
-    // So leadership has to move only once.
-    boards.sort_by_key(|board| (board.is_worker, board.leads));
+    // A board that is not well holds up all turns but its own. With the leader last, leadership
+    // has to move only once.
+    boards.sort_by_key(|board| (board.is_worker, board.unwell().is_none(), board.leads));
+    let servers = || boards.iter().filter(|board| !board.is_worker);
+    let one = servers().min_by_key(|board| board.unwell().is_some()).map(|board| &board.name);
     let mut steps = Vec::new();
     for pass in &plan.passes {
         if let Scope::Boards(names) = &pass.on
@@ -49,21 +52,22 @@ pub fn begin(
             let (name, known) = (name.clone(), known.join(", "));
             return Err(RolloutError::Unknown { kind: "board", name, known });
         }
-        let chosen = boards.iter().enumerate().filter(|(at, board)| match &pass.on {
+        let chosen = boards.iter().filter(|board| match &pass.on {
             Scope::All => true,
             Scope::Servers => !board.is_worker,
             Scope::Workers => board.is_worker,
-            Scope::OneServer => *at == 0,
+            Scope::OneServer => Some(&board.name) == one,
             Scope::Boards(names) => names.contains(&board.name),
         });
         let step = |board: &Seen| Step { board: board.name.clone(), action: pass.action.clone() };
-        steps.extend(chosen.map(|(_, board)| step(board)));
+        steps.extend(chosen.copied().map(step));
     }
     Ok(Rollout {
         id,
         name: plan.name.clone(),
         history,
         state: if steps.is_empty() { State::Done } else { State::Running },
+        servers: servers().map(|board| board.name.clone()).collect(),
         steps,
         done: 0,
         stage: Stage::Waiting,
@@ -194,6 +198,7 @@ pub fn step(rollout: &Rollout, view: &View, waited: Waited, patience: Duration) 
     }
     follow_errand(&mut next, view, waited, patience);
     follow_job(&mut next, view);
+    miss_servers(&mut next, view);
     if next == *rollout {
         stop_if_overdue(&mut next, view, waited, patience);
     }
@@ -212,6 +217,14 @@ fn new_job(rollout: &mut Rollout, board: &str, task: Task) -> Option<Job> {
 fn stop(rollout: &mut Rollout, why: String) {
     if rollout.goes_on() {
         rollout.state = State::Stopped(why);
+    }
+}
+
+/// A server with a damaged card leaves the members by itself, and the rest only looks complete.
+fn miss_servers(rollout: &mut Rollout, view: &View) {
+    while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
+        let name = rollout.servers.remove(at);
+        stop(rollout, format!("{name} is no longer a member"));
     }
 }
 
@@ -293,6 +306,19 @@ fn end_step(rollout: &mut Rollout) {
     }
 }
 
+/// An operator has removed the board, or resumed without it. What it was to do for the whole
+/// cluster, another server does.
+fn pass_over(rollout: &mut Rollout, view: &View) {
+    let heir = view.boards.iter().find(|board| !board.is_worker);
+    match (&mut rollout.steps[rollout.done], heir) {
+        (Step { board, action: Action::SecretsEncrypt(_) }, Some(heir)) => {
+            board.clone_from(&heir.name);
+            (rollout.stage, rollout.job) = (Stage::Waiting, None);
+        }
+        _ => end_step(rollout),
+    }
+}
+
 /// A server that can talk to Kubernetes; if possible, not the one that has the turn.
 fn errand_runner<'v>(rollout: &Rollout, view: &'v View) -> Option<&'v str> {
     let is_able = |board: &&Seen| {
@@ -308,8 +334,7 @@ fn advance(rollout: &mut Rollout, view: &View) {
     if rollout.errand.is_some() {
         return;
     }
-    // An operator has removed it.
-    let Some(board) = view.board(&name) else { return end_step(rollout) };
+    let Some(board) = view.board(&name) else { return pass_over(rollout, view) };
     let is_safe = view.unwell(Some(&name)).is_none();
     let runner = errand_runner(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();

@@ -103,10 +103,14 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
     let scopes = [Scope::OneServer, Scope::All, Scope::Servers, Scope::Workers, named];
     let plan = Plan { name: "test".into(), passes: scopes.map(pass).into() };
 
-    let steps = begin(None, &boards(), &plan, 7).unwrap().steps;
+    let order = |view: &View| -> String {
+        begin(None, view, &plan, 7).unwrap().steps.into_iter().map(|step| step.board).collect()
+    };
 
-    let order: String = steps.into_iter().map(|step| step.board).collect();
-    assert_eq!(order, ["b", "bcaw", "bca", "w", "cw"].concat());
+    assert_eq!(order(&boards()), ["b", "bcaw", "bca", "w", "cw"].concat());
+    let mut view = boards();
+    view.boards[2].state.as_mut().unwrap().k3s = K3sState::Down;
+    assert_eq!(order(&view), ["b", "cbaw", "cba", "w", "cw"].concat(), "its turn may cure c");
 }
 
 #[test]
@@ -176,6 +180,8 @@ fn board_that_stays_off_stops_the_rollout_keeps_its_turn_and_is_uncordoned() {
 
     scene.view.boards.retain(|board| board.name != "b");
     scene.settle();
+    assert_eq!((scene.stopped(), scene.due()), ("b is no longer a member", None));
+    scene.wish(Wish::Resume);
     assert_eq!(scene.succeed(), "a drains c", "after `member remove`");
 }
 

@@ -106,6 +106,10 @@ fn shorten_waits(package: &Path) {
     fs::create_dir_all(&dropins).unwrap();
     let text = format!("[Service]\nEnvironment={SMALL}=1\nRestartSec=1\n");
     fs::write(dropins.join("00-small.conf"), text).unwrap();
+    let dropins = package.join("usr/lib/systemd/system/k3s-server-turn.service.d");
+    fs::create_dir_all(&dropins).unwrap();
+    let text = format!("[Service]\nEnvironment={SMALL}=1 STEADY_SECONDS=1\n");
+    fs::write(dropins.join("00-small.conf"), text).unwrap();
 }
 
 fn hold(log: &Path) -> Process {

@@ -59,7 +59,9 @@ pub fn cluster(servers: usize, workers: usize) -> Option<Lab> {
 
 /// From the unit's next start on.
 pub fn patience(host: &Host, unit: &str, seconds: u32) {
-    let text = format!("[Service]\nEnvironment={SMALL}=1 K3S_SERVER_TEST_TURN={seconds}\n");
+    let text = format!(
+        "[Service]\nEnvironment={SMALL}=1 STEADY_SECONDS=1 K3S_SERVER_TEST_TURN={seconds}\n"
+    );
     host.write(&format!("/etc/systemd/system/{unit}.d/patience.conf"), text);
     host.run(&["systemctl", "daemon-reload"]);
 }
@@ -152,8 +154,9 @@ fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
     until("the rollout stops", || status(other)["rollout"]["state"] == "stopped");
 
     assert_eq!(asked.value("/drained/pi-2"), "yes");
-    until("the node is uncordoned", || status(asked)["rollout"]["cordoned"].is_null());
-    assert!(asked.value("/node/pi-2").contains("unschedulable") && !is_cordoned(asked, "pi-2"));
+    until("the node is uncordoned", || {
+        asked.etcdctl(&["get", "/node/pi-2"]).1.contains("\"unschedulable\":null")
+    });
     let said = succeeds(other, &["rollout", "status"]);
     assert!(said.contains("0 of 1 done, stopped: pi-2 does not answer"), "{said}");
     until("the journal says so", || other.journal().contains("stopped: pi-2 does not answer"));
