@@ -74,7 +74,10 @@ fn remove_old_kernels(progress: &dyn Fn(&str)) {
     let said = String::from_utf8_lossy(&simulated.stdout);
     let unused = said.lines().filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
     let is_kernel = |name: &&str| KERNEL_PARTS.iter().any(|part| name.starts_with(part));
-    let kernels: Vec<&str> = unused.filter(is_kernel).collect();
+    // apt's own protection is a file in /etc, which may be gone.
+    let running = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let kernels = unused.filter(is_kernel).filter(|name| !name.contains(running.trim()));
+    let kernels: Vec<&str> = kernels.collect();
     if !kernels.is_empty()
         && let Err(why) = run(removing().arg("remove").args(kernels), progress)
     {

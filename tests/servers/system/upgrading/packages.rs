@@ -148,8 +148,9 @@ fn window_brings_updates_and_a_patch_release_of_k3s_once() {
     let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
     install_first(&lab.hosts);
     repository.publish("app", 2, &[]);
-    for name in ["unused", "linux-image-1.1.0-1", "linux-image-1.2.0-1", "linux-image-1.3.0-1"] {
-        host.write("/root/unused.deb", package(name, 1, &[]));
+    let names = ["unused", "linux-image-1.1.0-1", "linux-image-1.2.0-1", "linux-image-1.3.0-1"];
+    for (version, name) in (1..).zip(names) {
+        host.write("/root/unused.deb", package(name, version, &[]));
         host.shell(&format!("dpkg --install /root/unused.deb; apt-mark auto {name}"));
     }
     repository.release(PATCH, &program(PATCH, true));

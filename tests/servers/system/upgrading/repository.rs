@@ -79,7 +79,7 @@ impl Repository {
         });
         let url = format!("http://{}", address.recv().unwrap());
         for host in hosts {
-            host.shell("rm -rf /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/*");
+            host.shell("rm -rf /etc/apt/sources.list.d/*");
             host.write("/etc/apt/apt.conf", "Acquire::http::Pipeline-Depth 0;\n");
             host.write("/etc/apt/sources.list", format!("deb [trusted=yes] {url}/ ./\n"));
         }
