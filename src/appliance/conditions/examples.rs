@@ -76,5 +76,6 @@ pub(crate) fn rollout(state: State) -> Rollout {
         errand: None,
         cordoned: None,
         last_job: 1,
+        servers: Vec::new(),
     }
 }
