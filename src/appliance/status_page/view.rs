@@ -16,7 +16,7 @@ const STYLE: &str = include_str!("style.css");
 const REFRESH_SECONDS: u32 = 10;
 
 /// Conditions that are shown, which bounds the page's size.
-const CONDITIONS_MAX: usize = 16;
+const CONDITIONS_MAX: usize = 10;
 
 /// How the page looks as a whole: a class, the strokes of its sign, and the colour of its icon.
 #[derive(Clone, Copy)]
