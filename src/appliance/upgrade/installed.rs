@@ -41,7 +41,9 @@ impl Installed {
         };
         let look = || Self { k3s: k3s::version_of(PROGRAM), keys: keys::trusted() };
         let mut known = [None, None];
-        boards.publish(&Self::default());
+        if stamp(PROGRAM).is_none() {
+            boards.publish(&Self::default());
+        }
         loop {
             let stamps = [PROGRAM, keys::TRUSTED].map(stamp);
             if stamps != known

@@ -124,6 +124,9 @@ impl Schedule {
             announce!(EventId::AutoUpgradeSkipped, "the window has closed, and {why}");
         }
         let Some(opened) = due(&self.window, now, claimed) else { return Ok(None) };
+        if self.boards.own::<Installed>().is_none() {
+            return Ok(Some("K3s has not told its release".to_owned()));
+        }
         let refusal = turns::admits(last.as_ref(), &view).err().map(|why| why.to_string());
         if let Some(why) = refusal.or_else(|| view.unwell(None)) {
             return Ok(Some(why));

@@ -122,8 +122,12 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
     let told = said.split_once("run this once as root on every other board, workers too: ");
     let trust = told.unwrap().1.trim();
     first.shell(&format!("{trust}; {trust}"));
-    let (code, said) =
-        follow(second, &["upgrade", "--deb", "/root/next.deb", "--sha256", &checksum(&next)]);
+    let (mut code, mut said) = (0, String::new());
+    until("pi-1 reports the key", || {
+        (code, said) =
+            follow(second, &["upgrade", "--deb", "/root/next.deb", "--sha256", &checksum(&next)]);
+        !said.contains("are not trusted on")
+    });
     assert!(code == 1 && said.contains("pi-3: app 2 has no signature of a key in"), "{said}");
     assert!(said.contains("`k3s-server upgrade trust` on the server that has the file prints"));
     assert_eq!([first, second].map(installed), ["2 installed"; 2]);
