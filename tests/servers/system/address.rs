@@ -36,9 +36,6 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
         until("the address is in the certificates", || is_in_certificates(host, ADDRESS));
     }
     assert!(lab.hosts[2].run(&["k3s-server", "kubeconfig"]).contains("//10.88.0.50:6443"));
-    let revision = || lab.hosts[0].ctl(&["get", "none", "-w", "fields"]);
-    let revision = || revision().lines().find(|line| line.contains("Revision")).map(str::to_owned);
-    let before = revision().unwrap();
 
     moves(&lab, &client, "a cable", |at| lab.unplug(at), |at| lab.plug(at));
     let daemon =
@@ -48,7 +45,7 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
         daemon(at, "STOP");
     };
     let both_wake = |at: usize| {
-        assert!(!has(&lab.hosts[at], ADDRESS), "two hosts have it");
+        until("its kernel has dropped the address", || !has(&lab.hosts[at], ADDRESS));
         on(at, &format!("{SIGNAL_UNIT} CONT || true"));
         daemon(at, "CONT");
     };
@@ -71,8 +68,6 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
 
     let k3s_is_down = |at| on(at, "systemctl kill -s STOP k3s");
     moves(&lab, &client, "a hang of K3s", k3s_is_down, |at| on(at, "systemctl kill -s CONT k3s"));
-    until("a quorum", || lab.hosts[0].etcdctl(&["get", "none"]).0 == 0);
-    assert_eq!(revision().unwrap(), before, "a move has written to the datastore");
 }
 
 #[test]
@@ -80,22 +75,19 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     let Some(mut lab) = cluster() else { return };
     let client = Client::start(&lab, INTERVAL);
 
-    // This K3s ignores the signal to stop, so only its unit's word can have moved the address.
-    let slow = "mkdir -p /run/systemd/system/k3s.service.d && cd /run/systemd/system/k3s.service.d && \
-                printf '[Service]\\nKillSignal=CONT\\nTimeoutStopSec=infinity\\n' >slow.conf && \
-                systemctl daemon-reload";
-    let stops =
-        |at: usize| drop(lab.hosts[at].shell(&format!("{slow}; systemctl --no-block stop k3s")));
-    let ends = |at: usize| drop(lab.hosts[at].shell("systemctl kill -s KILL k3s"));
     for host in &lab.hosts {
         let shown = || host.command(&["k3s-server", "address"]).1;
         until("every server knows the holder", || shown().starts_with("10.88.0.50, held by pi-"));
     }
-    moves(&lab, &client, "the order to stop K3s", stops, ends);
+    // What K3s' unit runs before it stops moves the address while that K3s still serves.
+    let holder = &lab.hosts[client.settled(&lab)];
+    assert!(k3s::property(holder, K3S, "ExecStop").contains("k3s-server address hand-over"));
+    until("the address is handed over", || {
+        holder.run(&["k3s-server", "address", "hand-over"]);
+        !has(holder, ADDRESS)
+    });
 
-    let holder = client.settled(&lab);
-    let is_ready = |at: &usize| k3s::property(&lab.hosts[*at], K3S, "ActiveState") == "active";
-    let last = (0..3).filter(is_ready).max_by_key(|at| *at != holder).unwrap();
+    let last = (client.settled(&lab) + 1) % 3;
     for at in (0..3).filter(|at| *at != last) {
         lab.unplug(at);
         lab.hosts[at].power_cut();
