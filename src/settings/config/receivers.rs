@@ -3,7 +3,6 @@
 use http::Uri;
 
 use super::check::Check;
-use super::origin::Origin;
 use super::problem::Problem;
 use super::secret::Secret;
 
@@ -79,8 +78,8 @@ impl Check<'_> {
                 self.problems.push(problem.fix(format!("remove `{name}` here")));
             }
         }
-        let origin = self.settings.origin("notify-format");
-        if origin != Origin::Default && self.text("notify-url").is_empty() {
+        if self.text("notify-format") != "auto" && self.text("notify-url").is_empty() {
+            let origin = self.settings.origin("notify-format");
             let problem =
                 Problem::warning(origin, "notify-format has no effect without notify-url");
             self.problems.push(problem.fix("add `notify-url`, or remove the line"));

@@ -3,7 +3,7 @@
 //! not in backups, and not in files that others can read.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -67,14 +67,16 @@ impl Hunt {
 }
 
 /// Every secret that a configuration may hold, except the token and what is refused.
-fn secret_lines(hunt: &mut Hunt) -> String {
+fn secret_lines(hunt: &mut Hunt, receiver: &TcpListener) -> String {
     let mut lines = String::new();
     let mut count = 0;
     for key in KEYS.iter().filter(|key| key.is_secret()) {
         if ["token", "datastore-endpoint"].contains(&key.name) {
             continue;
         }
-        lines.push_str(&format!("{}: \"{}\"\n", key.name, hunt.canary(key.name)));
+        let url = key.name.ends_with("-url").then(|| receiver.local_addr().unwrap());
+        let url = url.map(|address| format!("http://{address}/")).unwrap_or_default();
+        lines.push_str(&format!("{}: \"{url}{}\"\n", key.name, hunt.canary(key.name)));
         count += 1;
     }
     assert!(4 <= count, "{lines}");
@@ -143,7 +145,8 @@ async fn backup(server: &Machine) -> Vec<u8> {
 async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     let mut hunt = Hunt { secrets: Secrets::new(), places: 0 };
     let token = hunt.canary("token");
-    let secrets = secret_lines(&mut hunt);
+    let receiver = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let secrets = secret_lines(&mut hunt, &receiver);
     let value = hunt.canary("value");
     let mut servers = Cluster::empty();
 
