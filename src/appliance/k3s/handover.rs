@@ -246,7 +246,7 @@ impl Handover<'_> {
     }
 
     /// Whether K3s runs without the cluster address in its certificate, and was not told of it
-    /// either. All K3s servers share that certificate, so the first restart spares the others theirs.
+    /// either. All K3s servers share that certificate, so one restart is enough for all.
     fn lacks_cluster_address(&self, written: &str) -> bool {
         let Some(address) = self.cluster_address else { return false };
         let certificate = server_file(&self.config.data_dir, "tls/dynamic-cert.json");
