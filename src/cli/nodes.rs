@@ -12,6 +12,7 @@ use super::Failure;
 use super::options::with_keys;
 use crate::admin::flags;
 use crate::server;
+use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::k3s::kubectl::Kubectl;
 use k3s_server_appliance::k3s::owner_file::problems_of;
@@ -48,7 +49,7 @@ pub(super) fn parser() -> clap::Command {
             Arg::new("host")
                 .long("host")
                 .value_name("NAME")
-                .help("Name or address by which the board reaches the cluster [default: a server's address]"),
+                .help("Name or address by which the board reaches the cluster [default: the cluster address, else a server's]"),
         )
         .arg(
             Arg::new("worker")
@@ -91,11 +92,14 @@ pub(super) fn new_board(
     Ok(out.write_all(file.as_bytes())?)
 }
 
-/// This server's, unless the new card is for this very board.
+/// The cluster address, else this server's, unless the new card is for this very board.
 fn server_url(config: &Config, order: &Order) -> Result<String, Failure> {
     let is_own =
         order.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
-    let found = if is_own {
+    let shared = client::block_on(setting::ask(config))?.ok().flatten();
+    let found = if let Some(address) = shared {
+        Some(address.to_string())
+    } else if is_own {
         let seen = k3s_server_cluster::join::flags::seen(&host::env(), &config.db_dir);
         let others = seen.ok().flatten().unwrap_or_default().client_urls;
         others.iter().find_map(|url| Some(ServerUrl::parse(url).ok()?.host().to_owned()))

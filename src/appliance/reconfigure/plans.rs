@@ -45,3 +45,25 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags) -> Plan {
 pub fn of_token() -> Plan {
     Plan::one("token rotate", Action::ApplyToken, Scope::All)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+
+    #[test]
+    fn new_cipher_gets_a_key_only_where_secrets_are_encrypted() {
+        let actions = |on| {
+            let mut wanted = ClusterFlags::default();
+            wanted.set(Flag::SecretsEncryption, Value::Switch(on), UNIX_EPOCH, "pi-1");
+            let passes = of_flag(Flag::SecretsEncryptionProvider, &wanted).passes;
+            passes.into_iter().map(|pass| pass.action).collect::<Vec<_>>()
+        };
+        let [key, check] =
+            [EncryptStep::RotateKeys, EncryptStep::Encrypt].map(Action::SecretsEncrypt);
+
+        assert_eq!(actions(false), [Action::ApplyFlags]);
+        assert_eq!(actions(true), [Action::ApplyFlags, key, Action::RestartK3s, check]);
+    }
+}

@@ -11,28 +11,40 @@ fn set(host: &Host, flag: &str, value: &str) -> (i32, String) {
     host.command(&["timeout", "300", "k3s-server", "flags", "set", flag, value])
 }
 
+fn rolls(host: &Host, flag: &str, value: &str) {
+    let (status, said) = set(host, flag, value);
+    assert_eq!(status, 0, "{said}");
+}
+
 #[test]
-fn flag_and_encryption_reach_every_file_and_k3s_in_its_own_order() {
-    let Some(lab) = cluster(2, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n") else {
+fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_change() {
+    let Some(lab) = cluster(1, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n") else {
         return;
     };
-    let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
-    first.put(SECRET, "plain");
-    let rolls = |host, flag, value| {
-        let (status, said) = set(host, flag, value);
-        assert_eq!(status, 0, "{said}");
-    };
+    let host = &lab.hosts[0];
+    host.shell("mkdir /etc/k3s/config.yaml.new");
+    let (status, said) = set(host, "disable", "traefik");
+    assert!(status == 1 && said.contains("disable cannot be written"), "{said}");
+    let (status, said) = set(host, "disable", "coredns");
+    assert!(status == 1 && said.contains("another rollout is not over"), "{said}");
+    host.shell("rmdir /etc/k3s/config.yaml.new; k3s-server rollout cancel");
 
-    rolls(second, "disable", "traefik");
-    for host in &lab.hosts {
-        let file = host.run(&["cat", CONFIG]);
-        assert!(file.ends_with("# mine\ndisable: [traefik]\ndebug: false\n"), "{file}");
-        host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
-    }
+    rolls(host, "disable", "traefik");
+
+    let file = host.run(&["cat", CONFIG]);
+    assert!(file.ends_with("# mine\ndisable: [traefik]\ndebug: false\n"), "{file}");
+    host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
     for (value, why) in [("traefik", "already"), ("treafik", "unknown component")] {
-        let (status, said) = set(first, "disable", value);
+        let (status, said) = set(host, "disable", value);
         assert!(status == 1 && said.contains(why), "{said}");
     }
+}
+
+#[test]
+fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
+    let Some(lab) = cluster(2, 0, "") else { return };
+    let first = &lab.hosts[0];
+    first.put(SECRET, "plain");
 
     rolls(first, "secrets-encryption", "true");
     assert_eq!(first.value(SECRET), "k8s:enc:aescbc:v1:");
