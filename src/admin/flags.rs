@@ -202,18 +202,19 @@ async fn roll_out(
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let (env, known) = (host::env(), ask(channel.clone()).await?);
+    let view = command::view(connection).await?;
     let plan = match change(&known.record, name, value, env.clock.wall(), &known.name) {
         Ok(Changed { flag, record: wanted, .. }) => {
             if !plans::records_itself(flag) {
                 record(channel, name, value, out).await?;
             }
-            plans::of_flag(flag, &wanted)
+            plans::of_flag(flag, &wanted, &view)
         }
         Err(ChangeRefused::Same { flag, value })
             if is_unfinished(connection, &known.record, flag).await? =>
         {
             writeln!(out, "{flag} of the cluster is {value}, but not on every board yet")?;
-            plans::of_flag(flag, &known.record)
+            plans::of_flag(flag, &known.record, &view)
         }
         Err(refused) => return Err(AdminError::Refused(refused.to_string())),
     };

@@ -1,6 +1,6 @@
 //! Decides which passes a rollout makes for a changed flag or token.
 
-use crate::rollout::{Action, EncryptStep, Pass, Plan, Scope};
+use crate::rollout::{Action, EncryptStep, Pass, Plan, Scope, View};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, Value};
 
 /// What a command says before it follows its rollout.
@@ -22,13 +22,17 @@ pub fn name(flag: Flag) -> String {
 }
 
 /// For a flag that has its new value in `wanted`.
-pub fn of_flag(flag: Flag, wanted: &ClusterFlags) -> Plan {
+pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &View) -> Plan {
     use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
     let once = |step| Pass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
     let restart = |on| Pass { action: Action::RestartK3s, on };
     let apply = Pass { action: Action::ApplyFlags, on: Scope::Servers };
-    // The other servers get the new key at their start.
-    let new_key = [once(RotateKeys), restart(Scope::Servers), once(Encrypt)];
+    // The other servers get a new key at their start, and read no Secret until then. So the one
+    // that makes it restarts last, as the leader does in every pass.
+    let servers = view.boards.iter().filter(|board| !board.is_worker);
+    let last = servers.max_by_key(|board| board.leads);
+    let on = last.map_or(Scope::OneServer, |board| Scope::Boards(vec![board.name.clone()]));
+    let new_key = [Pass { on, ..once(RotateKeys) }, restart(Scope::Servers), once(Encrypt)];
     let is_provider = flag == Flag::SecretsEncryptionProvider;
     let passes = match (records_itself(flag), is_provider, encrypts(wanted)) {
         (true, _, true) => [once(Enable), apply].into_iter().chain(new_key).collect(),
@@ -57,7 +61,7 @@ mod tests {
         let actions = |on| {
             let mut wanted = ClusterFlags::default();
             wanted.set(Flag::SecretsEncryption, Value::Switch(on), UNIX_EPOCH, "pi-1");
-            let passes = of_flag(Flag::SecretsEncryptionProvider, &wanted).passes;
+            let passes = of_flag(Flag::SecretsEncryptionProvider, &wanted, &View::default()).passes;
             passes.into_iter().map(|pass| pass.action).collect::<Vec<_>>()
         };
         let [key, check] =
