@@ -47,7 +47,7 @@ const CLOCKS_DIFFER: u64 = 120;
 /// The others' reports may be old when this process has stood still.
 const CLOCK_PATIENCE: Duration = Duration::from_secs(30);
 
-const K3S_REMEDY: &str = "`journalctl -u k3s -e` on that board shows why";
+const K3S_REMEDY: &str = "run `journalctl -u k3s -e` on that board, which shows why";
 
 /// What is known of this board at one look.
 #[derive(Clone, Debug, Default)]

@@ -354,7 +354,7 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("free space on that card: `k3s crictl", "a K3s with images"),
     ("free space on the full cards; for a quota", "nothing: the journal's remedy says the same"),
     ("make a backup with `k3s-server etcd-snapshot save`, then", "a worn card"),
-    ("`journalctl -u k3s -e` on that board", "a K3s that fails"),
+    ("run `journalctl -u k3s -e` on that board", "a K3s that fails"),
     ("run `k3s-server restart`: K3s renews", "a K3s that has run for most of a year"),
     ("`journalctl -u k3s-server` on the servers shows why", "servers that hear nothing"),
     ("replace them with `k3s certificate rotate-ca`", "a K3s of ten years"),
