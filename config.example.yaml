@@ -42,11 +42,31 @@
 # Default: port 2381 on loopback; on every node-ip too with etcd-expose-metrics.
 #metrics-listen: []
 
+# Open port 2381 to the network, with the status page, metrics and health: on every node-ip and at the cluster's address.
+#status-page: false
+
+# When this server begins an upgrade of all boards, with apt's updates and K3s' patch releases, such as "Sun 03:00".
+# Default: never.
+#auto-upgrade:
+
+# Server from which this board downloads K3s in an upgrade; it has VERSION/FILE.
+# Default: K3s' own releases.
+#k3s-mirror:
+
 # Room in MiB for copies of the other servers' backups on this one's card; 0 keeps none.
 #backup-copies: 512
 
 # Serve the etcd client API without TLS, on loopback addresses only; for tests and demonstrations.
 #insecure-http: false
+
+# Where to send a message when the cluster needs its owner, and when that is over: ntfy, Gotify, Home Assistant, or any receiver of JSON.
+#notify-url:
+
+# Form of those messages; auto: ntfy if the host in notify-url has ntfy in its name, else json.
+#notify-format: auto
+
+# Called every minute while all is well, for a service that tells when the calls end.
+#heartbeat-url:
 
 # ===== Cluster =====
 
@@ -79,6 +99,12 @@
 
 # Be a worker of the cluster that server names: run pods, hold no datastore.
 #agent: false
+
+# Free IPv4 address in the servers' network that one living server holds; the cluster remembers it.
+#cluster-address:
+
+# Restart K3s on this board, in its turn, when its certificates have less than 90 days left.
+#renew-certificates: true
 
 # Drop all other servers from the cluster and go on alone with this one's data.
 # Environment: K3S_CLUSTER_RESET.
