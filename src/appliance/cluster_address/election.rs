@@ -27,6 +27,10 @@ use k3s_server_base::types::NodeId;
 /// Reports and announcements come each second. After this long without one their sender is gone.
 pub const SILENCE: Duration = Duration::from_millis(2500);
 
+/// A server takes the address only if it has heard something within this time. One that has gone
+/// deaf misses the holder 1.5 s later at the earliest, when its other reports still count.
+const FRESH: Duration = Duration::from_millis(1250);
+
 /// How long the holder with the lower MAC waits for the other one to give up.
 pub const CONTEST: Duration = Duration::from_secs(2);
 
@@ -188,6 +192,8 @@ pub struct Election {
     released: Option<Instant>,
     demanded: Option<Instant>,
     heard: Option<Instant>,
+    /// When it last heard nothing. Probes from before that prove nothing.
+    deaf: Option<Instant>,
     sent: BTreeMap<Request, Instant>,
 }
 
@@ -210,6 +216,7 @@ impl Election {
             released: None,
             demanded: None,
             heard: None,
+            deaf: None,
             sent: BTreeMap::new(),
         }
     }
@@ -237,6 +244,9 @@ impl Election {
             Some(_) => view.fitness.min(Fitness::Alive),
         };
         self.review_claims(now, view);
+        if !self.hears(now, view, FRESH) {
+            self.deaf = Some(now);
+        }
         if !self.is_holder() {
             self.role = self.stand(now, view);
         } else if let Some(reason) = self.reason_to_give_up(now, view) {
@@ -313,9 +323,10 @@ impl Election {
         self.standing.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
-    /// Whether a report arrives, or any ARP packet has within this time.
+    /// Whether a report or any ARP packet has arrived within this time.
     fn hears(&self, now: Instant, view: &View, time: Duration) -> bool {
-        !view.is_alone() || is_within(now, self.heard, time)
+        let has_report = view.others.iter().any(|other| other.silent_for < time);
+        view.others.is_empty() || has_report || is_within(now, self.heard, time)
     }
 
     fn reason_to_give_up(&mut self, now: Instant, view: &View) -> Option<Reason> {
@@ -359,8 +370,7 @@ impl Election {
             SILENCE
         };
         let is_free = self.claims.is_empty() && probing <= now.duration_since(since);
-        // The holder's last probe may be younger than its last claim, and proves nothing.
-        if is_free && self.hears(now, view, REPEAT) && !self.is_outbid(now) {
+        if is_free && !is_within(now, self.deaf, REPEAT) && !self.is_outbid(now) {
             Role::Holder(now)
         } else {
             Role::Candidate(since)
