@@ -129,7 +129,7 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
     lan.isolate(1);
     until("the lease is released", || !has(first, LEASE, "pi-2_a"));
     until("the Node is marked", || has(first, "/registry/minions/pi-2", "Unknown"));
-    assert!(has(first, "/registry/pods/default/on-pi-2", "False"));
+    until("its pod is marked", || has(first, "/registry/pods/default/on-pi-2", "False"));
     assert!(has(first, "/registry/pods/default/on-pi-3", "True"));
 
     lan.heal();
