@@ -196,9 +196,8 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     host.run(&["systemctl", "restart", UNIT]);
 
     until("the renewal has ended", || status(host)["rollout"]["state"] == "done");
-    let after = status(host);
-    assert_eq!(after["rollout"]["name"], "certificates");
-    assert_eq!(after["boards"][0]["certificates_end"], renewed);
+    until("the new date is shown", || status(host)["boards"][0]["certificates_end"] == renewed);
+    assert_eq!(status(host)["rollout"]["name"], "certificates");
 
     host.write("/never-ready", "");
     succeeds(host, &["restart", "--no-wait"]);
