@@ -194,6 +194,8 @@ const DECODERS: &[(&str, Decode)] = &[
     ("IntroduceRequest", only::<node::IntroduceRequest>),
     ("BeginRequest", only::<node::BeginRequest>),
     ("FinishRequest", only::<node::FinishRequest>),
+    ("VisitRequest", only::<node::VisitRequest>),
+    ("ReadUpgradeFile", only::<node::ReadUpgradeFile>),
     ("FlagsRequest", only::<node::FlagsRequest>),
     ("ServerStatusRequest", only::<node::ServerStatusRequest>),
     ("ChangeFlagRequest", only::<node::ChangeFlagRequest>),
