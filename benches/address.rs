@@ -68,12 +68,6 @@ const CASES: &[(&str, bool, Act, Act)] = &[
     ("daemon is killed", false, |lab, at| daemon(lab, at, "KILL"), |_, _| ()),
     ("daemon hangs", false, |lab, at| daemon(lab, at, "STOP"), |lab, at| daemon(lab, at, "CONT")),
     (
-        "network unit hangs",
-        false,
-        |lab, at| on(lab, at, &format!("{SIGNAL_UNIT} STOP")),
-        |lab, at| on(lab, at, &format!("{SIGNAL_UNIT} CONT")),
-    ),
-    (
         "daemon and unit hang",
         false,
         |lab, at| {
