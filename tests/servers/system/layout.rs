@@ -1,6 +1,7 @@
 //! The files of the package, laid out as the package would: what `Cargo.toml` lists for cargo-deb is the only list.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -49,14 +50,16 @@ fn sources(pattern: &str) -> Vec<PathBuf> {
     entries.map(|entry| entry.unwrap().path()).filter(matches).collect()
 }
 
-/// Puts a file into place. The program is 90 MB, so it is linked if that can be.
+/// Puts a file into place, but never over another: that may be a link to the source, which a copy
+/// would empty. A program is 90 MB, so it is linked if that can be.
 pub fn install(from: &Path, to: &Path, mode: u32) {
     fs::create_dir_all(to.parent().unwrap()).unwrap();
-    let linked = mode == 0o755 && fs::hard_link(from, to).is_ok();
-    if !linked {
-        fs::copy(from, to).unwrap_or_else(|error| panic!("{}: {error}", from.display()));
-        fs::set_permissions(to, PermissionsExt::from_mode(mode)).unwrap();
+    if mode == 0o755 && fs::hard_link(from, to).is_ok() {
+        return;
     }
+    let copy = || io::copy(&mut File::open(from)?, &mut File::create_new(to)?);
+    copy().unwrap_or_else(|error| panic!("{} to {}: {error}", from.display(), to.display()));
+    fs::set_permissions(to, PermissionsExt::from_mode(mode)).unwrap();
 }
 
 /// Lays the package out below a directory, with the program that was built for this test. What is made only while
