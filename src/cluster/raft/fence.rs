@@ -7,6 +7,8 @@
 //! # Invariants
 //!
 //! - A node that has applied the key enforces it: before its own client or watcher hears of it.
+//! - A new leader appends no write of Kubernetes before it has applied the entries of its
+//!   predecessors, among which a fence may be. None could be committed sooner.
 //! - Only Kubernetes' writes are held back. The member's datastore takes part as ever.
 
 use std::collections::BTreeSet;
@@ -14,10 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::{AppliedBatch, Follow};
+use super::{AppliedBatch, Follow, Node, Role, Status};
 use k3s_server_base::proto::mvccpb::event::EventType;
-use k3s_server_base::types::{NodeId, Revision};
-use k3s_server_store::command::Command;
+use k3s_server_base::types::{LogIndex, NodeId, Revision, Term};
+use k3s_server_store::command::{Command, Encoded};
 use k3s_server_store::mvcc::{KeyRange, Store, StoreError, View as _};
 
 const PREFIX: &str = "/k3s-server/fence/";
@@ -36,9 +38,30 @@ fn member_of(key: &[u8]) -> Option<NodeId> {
 }
 
 /// An API server writes nothing without comparing the object's revision.
-pub(super) fn is_of_kubernetes(command: &Command) -> bool {
-    let Command::Txn(txn) = command else { return false };
+pub(super) fn is_of_kubernetes(encoded: &Encoded) -> bool {
+    let Ok(Command::Txn(txn)) = encoded.decode() else { return false };
     txn.compare.iter().any(|compare| compare.key.starts_with(b"/registry/"))
+}
+
+impl Node {
+    /// Whether a command of this member must stay out of this node's log.
+    pub(super) async fn fences_off(&self, member: NodeId, encoded: &Encoded) -> bool {
+        let status = self.status();
+        if status.role != Role::Leader {
+            return is_of_kubernetes(encoded);
+        }
+        let inherited = self.fences().inherited(&status);
+        let is_behind = *self.counters().applied.borrow() < inherited;
+        if !(is_behind || self.is_fenced(member)) || !is_of_kubernetes(encoded) {
+            return false;
+        }
+        let mut changes = self.watch_status();
+        tokio::select! {
+            biased;
+            _ = changes.wait_for(|now| (now.role, now.term) != (status.role, status.term)) => true,
+            applied = self.wait_applied(inherited) => applied.is_err() || self.is_fenced(member),
+        }
+    }
 }
 
 /// The fenced members, in memory: a look into the store for every write would cost a commit.
@@ -46,11 +69,21 @@ pub(super) fn is_of_kubernetes(command: &Command) -> bool {
 pub(super) struct Fences {
     store: Store,
     fenced: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// The end of the log when this node was first seen to lead in a term.
+    inherited: Arc<Mutex<Option<(Term, LogIndex)>>>,
 }
 
 impl Fences {
     pub(super) fn of(store: &Store) -> Result<Self, StoreError> {
-        Ok(Self { store: store.clone(), fenced: Arc::new(Mutex::new(stored(store)?)) })
+        let fenced = Arc::new(Mutex::new(stored(store)?));
+        Ok(Self { store: store.clone(), fenced, inherited: Arc::default() })
+    }
+
+    /// An index that no entry of an earlier leader lies beyond.
+    fn inherited(&self, leader: &Status) -> LogIndex {
+        let mut known = self.inherited.lock().unwrap_or_else(PoisonError::into_inner);
+        known.take_if(|(term, _)| *term != leader.term);
+        known.get_or_insert((leader.term, leader.last_index)).1
     }
 
     pub(super) fn has(&self, member: NodeId) -> bool {

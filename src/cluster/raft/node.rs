@@ -435,6 +435,10 @@ impl Node {
         self.shared.transport.is_off(member).await
     }
 
+    pub(super) fn fences(&self) -> &Fences {
+        &self.shared.fences
+    }
+
     pub(super) fn deliveries(&self) -> &Deliveries {
         &self.shared.deliveries
     }

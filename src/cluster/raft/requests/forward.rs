@@ -271,8 +271,7 @@ impl Node {
 
     /// Whether this node's own fence keeps a command out of the log.
     fn holds_back(&self, encoded: &Encoded) -> bool {
-        self.is_fenced(self.id())
-            && encoded.decode().is_ok_and(|command| fence::is_of_kubernetes(&command))
+        self.is_fenced(self.id()) && fence::is_of_kubernetes(encoded)
     }
 
     /// `entered` is true while the command may be in a log.
@@ -287,10 +286,12 @@ impl Node {
                 None => Attempt::NotEntered(None),
                 Some(leader) => {
                     entered.store(true, Relaxed);
-                    if leader.id == self.id() {
-                        self.offer(&encoded, None).await
-                    } else {
+                    if leader.id != self.id() {
                         judge(self.relay().carry(&leader, encoded.bytes().clone()).await)
+                    } else if self.fences_off(self.id(), &encoded).await {
+                        Attempt::NotEntered(None)
+                    } else {
+                        self.offer(&encoded, None).await
                     }
                 }
             };

@@ -27,7 +27,7 @@ use super::outcome;
 use super::relay::MESSAGE_BYTES;
 use crate::raft::transport::{BoxStream, CallError, MESSAGE_BYTES_MAX, Refused};
 use crate::raft::types::{Told, Waiter, Written};
-use crate::raft::{Node, ProposeError, fence};
+use crate::raft::{Node, ProposeError};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
@@ -103,8 +103,10 @@ impl Relayed {
         self.node.askers().note(self.from);
         let mut turned_away = Vec::new();
         for wire::Proposal { number, command } in proposals {
-            match self.admit(command) {
-                Ok((encoded, inside)) => {
+            let (encoded, node) = (Encoded::from_log(command), &self.node);
+            let is_fenced = node.fences_off(self.from, &encoded).await;
+            match if is_fenced { Err(ProposeError::NoLeader) } else { self.admit(&encoded) } {
+                Ok(inside) => {
                     self.owed.push(inside);
                     let waiter = Waiter::numbered(number, self.tell.clone());
                     // An openraft that has stopped drops the waiter, which tells.
@@ -118,16 +120,12 @@ impl Relayed {
 
     /// What cannot be read here would stop every member once it stood in the log: its caller may
     /// look for another leader.
-    fn admit(&self, command: Bytes) -> Result<(Encoded, OwnedRwLockReadGuard<()>), ProposeError> {
+    fn admit(&self, encoded: &Encoded) -> Result<OwnedRwLockReadGuard<()>, ProposeError> {
         self.node.check_backlog()?;
         let inside = Arc::clone(self.node.offers()).try_read_owned();
         let inside = inside.map_err(|_closed| ProposeError::NoLeader)?;
-        let encoded = Encoded::from_log(command);
         let fits = encoded.bytes().len() as u64 <= limits::WAL_RECORD_BYTES_MAX;
-        let is_fenced =
-            |command| self.node.is_fenced(self.from) && fence::is_of_kubernetes(&command);
-        let good = fits && encoded.decode().is_ok_and(|command| !is_fenced(command));
-        good.then_some((encoded, inside)).ok_or(ProposeError::NoLeader)
+        (fits && encoded.decode().is_ok()).then_some(inside).ok_or(ProposeError::NoLeader)
     }
 
     async fn reply(&mut self, first: Told<Written>) -> wire::ProposeReply {
