@@ -157,6 +157,8 @@ impl fmt::Display for Reason {
 struct Claim {
     first: Instant,
     last: Instant,
+    /// Since when the device is not known as a server. One that restarts reports no MAC at first.
+    unknown_since: Instant,
 }
 
 impl Claim {
@@ -278,7 +280,8 @@ impl Election {
         (self.link, self.standing.obstacle) = (link.clone().ok(), link.err());
         for mac in heard.claims {
             if self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&mac) {
-                self.claims.entry(mac).or_insert(Claim { first: now, last: now }).last = now;
+                let new = Claim { first: now, last: now, unknown_since: now };
+                self.claims.entry(mac).or_insert(new).last = now;
             }
         }
         self.demanded = heard.demand.then_some(now).or(self.demanded);
@@ -310,12 +313,15 @@ impl Election {
             self.released = Some(now);
         }
         self.claims.retain(|_, claim| is_within(now, Some(claim.last), SILENCE));
-        if self.claims.keys().any(|mac| view.is_server(*mac)) {
-            (self.served, self.released) = (Some(now), None);
+        for (_, claim) in self.claims.iter_mut().filter(|(mac, _)| view.is_server(**mac)) {
+            (self.served, self.released, claim.unknown_since) = (Some(now), None, claim.last);
         }
-        // A server's first claim may overtake its first report.
-        let is_foreign =
-            |(mac, claim): &(&Mac, &Claim)| !view.is_server(**mac) && REPEAT <= claim.length();
+        // A server's first claim may overtake its first report, most of all after a start.
+        let knows_all = view.others.iter().all(|other| other.silent_for < Duration::MAX);
+        let patience = if knows_all { REPEAT } else { 4 * SILENCE };
+        let is_foreign = |(_, claim): &(&Mac, &Claim)| {
+            patience <= claim.last.duration_since(claim.unknown_since)
+        };
         self.standing.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
     }
 
@@ -401,5 +407,30 @@ impl Election {
         wanted.retain(|(request, pause)| !is_within(now, self.sent.get(request).copied(), *pause));
         self.sent.extend(wanted.iter().map(|(request, _)| (*request, now)));
         wanted.into_iter().map(|(request, _)| request).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::protocol::Heard;
+    use super::*;
+
+    const HOLDER: Mac = Mac([2, 0, 0, 0, 0, 2]);
+
+    #[test]
+    fn claim_of_a_server_that_reports_no_mac_any_more_is_a_conflict_only_if_it_goes_on() {
+        let (mut election, start) = (Election::new([10, 0, 0, 50].into()), Instant::now());
+        let mut conflict = |second, macs: &[Mac], claims: &[Mac]| {
+            let now = start + Duration::from_secs(second);
+            let standing = Standing { holds: true, macs: macs.to_vec(), ..Standing::default() };
+            let others = vec![Other { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
+            let heard = Heard { claims: claims.iter().copied().collect(), ..Heard::default() };
+            election.see(now, Ok(Seen { link: Err(Obstacle::Unit(String::new())), heard }));
+            election.step(now, &View { own: NodeId::new(1), fitness: Fitness::Ready, others });
+            election.standing().conflict
+        };
+        assert!((0..5).all(|second| conflict(second, &[HOLDER], &[HOLDER]).is_none()));
+        assert_eq!(conflict(5, &[], &[]), None);
+        assert_eq!(conflict(6, &[], &[HOLDER]), Some(HOLDER));
     }
 }

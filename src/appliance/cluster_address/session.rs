@@ -32,7 +32,9 @@ impl Session {
 
     /// After an error the session is of no further use.
     pub(super) async fn ask(&mut self, order: &Order) -> io::Result<Seen> {
-        let patience = std::mem::replace(&mut self.patience, LEASE);
+        // Only an address that may be held has to be renewed in time.
+        let next = if order.want == Want::Look { START_TIMEOUT } else { LEASE };
+        let patience = std::mem::replace(&mut self.patience, next);
         let asked = async {
             self.stream.write_all((serde_json::to_string(order)? + "\n").as_bytes()).await?;
             let mut answer = String::new();

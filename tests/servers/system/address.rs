@@ -18,6 +18,14 @@ fn is_in_certificates(host: &Host, address: &str) -> bool {
     host.shell(ours).contains(address) && host.shell(told).contains(address)
 }
 
+/// The files of k3s-server with their times, and the number of its lines in the journal.
+fn written(host: &Host) -> String {
+    host.shell(
+        "find /var/lib/k3s-server /etc/rancher -type f -printf '%p %s %T@\\n' | sort; \
+         journalctl --sync; journalctl -qb -u k3s-server -u 'k3s-server-cluster-address@*' | wc -l",
+    )
+}
+
 /// The holder suffers something, another host answers, and after the repair there is one holder.
 fn moves(lab: &Lab, client: &Client, what: &str, suffer: impl Fn(usize), repair: impl Fn(usize)) {
     let holder = client.settled(lab);
@@ -35,7 +43,8 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
     for host in &lab.hosts {
         until("the address is in the certificates", || is_in_certificates(host, ADDRESS));
     }
-    assert!(lab.hosts[2].run(&["k3s-server", "kubeconfig"]).contains("//10.88.0.50:6443"));
+    let kubeconfig = || lab.hosts[2].run(&["k3s-server", "kubeconfig"]);
+    until("a kubeconfig with it", || kubeconfig().contains("//10.88.0.50:6443"));
 
     moves(&lab, &client, "a cable", |at| lab.unplug(at), |at| lab.plug(at));
     let daemon =
@@ -79,6 +88,13 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
         let shown = || host.command(&["k3s-server", "address"]).1;
         until("every server knows the holder", || shown().starts_with("10.88.0.50, held by pi-"));
     }
+    until("holding it writes nothing", || {
+        let all = || lab.hosts.iter().map(written).collect::<Vec<_>>();
+        let before = all();
+        // Longer than the holder rests between two probes.
+        std::thread::sleep(Duration::from_secs(6));
+        before == all() && lab.hosts.iter().any(|host| has(host, ADDRESS))
+    });
     // What K3s' unit runs before it stops moves the address while that K3s still serves.
     let holder = &lab.hosts[client.settled(&lab)];
     assert!(k3s::property(holder, K3S, "ExecStop").contains("k3s-server address hand-over"));
@@ -94,6 +110,8 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     }
     client.answered_by("the last server answers", |host| host == last);
     lab.hosts[last].shell("systemctl kill -s KILL k3s");
+    // Until it has noticed.
+    std::thread::sleep(Duration::from_secs(4));
     until("it holds the address without K3s and quorum", || has(&lab.hosts[last], ADDRESS));
 
     lab.hosts[last].power_cut();
@@ -102,7 +120,7 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     lab.hosts.iter().for_each(serves);
     client.settled(&lab);
 
-    lab.hosts[1].run(&["k3s-server", "address", "remove"]);
+    until("it is removed", || lab.hosts[1].command(&["k3s-server", "address", "remove"]).0 == 0);
     until("no host has it", || !lab.hosts.iter().any(|host| has(host, ADDRESS)));
     until("a kubeconfig with every server", || {
         let file = lab.hosts[1].run(&["k3s-server", "kubeconfig"]);
