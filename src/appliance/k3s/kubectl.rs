@@ -1,4 +1,5 @@
-//! Calls `kubectl` of this server's K3s, as the cluster's administrator. Only root can.
+//! Calls `kubectl` of this board's K3s, as the cluster's administrator or as the kubelet. Only root
+//! can.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -23,6 +24,12 @@ impl Kubectl {
     /// Of the K3s with this data directory.
     pub fn of(config: &Config) -> Self {
         Self { kubeconfig: server_file(&config.data_dir, KUBECONFIG) }
+    }
+
+    /// With the rights of this board's kubelet, which a worker has too. `None` before it has run.
+    pub fn of_kubelet(config: &Config) -> Option<Self> {
+        let kubeconfig = config.data_dir.join("agent/kubelet.kubeconfig");
+        kubeconfig.exists().then_some(Self { kubeconfig })
     }
 
     /// Of the K3s that was handed over to the server behind a connection. `None` where that is
@@ -57,6 +64,13 @@ impl Kubectl {
         let said = String::from_utf8_lossy(&output.stderr);
         let last = said.trim().lines().last().unwrap_or_default();
         Err(io::Error::other(format!("kubectl: {}: {last}", output.status)))
+    }
+
+    /// Whether an API server says that a node is ready.
+    pub fn is_ready(&self, node: &str) -> bool {
+        let status = r#"--output=jsonpath={.status.conditions[?(@.type=="Ready")].status}"#;
+        let said = self.run(&["get", "node", "--request-timeout=10s", status, "--", node]);
+        said.is_ok_and(|said| said.trim() == "True")
     }
 
     /// Cordons a node and evicts its pods. Fails when some are left at the limit, as a disruption

@@ -61,6 +61,9 @@ struct Unfinished {
     performed: Option<Then>,
     /// Why it is being undone.
     failed: Option<String>,
+    /// Its Node was ready before, and so has to be afterwards. One without a pod network never is.
+    #[serde(default)]
+    was_node_ready: bool,
 }
 
 /// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
@@ -119,8 +122,11 @@ impl<'a> Root<'a> {
                 None
             }
         };
-        let new = |order| Unfinished { order, boot: boot(), performed: None, failed: None };
-        let job = unfinished.or(order.map(new));
+        let new = |order: Order| {
+            let was_node_ready = !order.task.is_errand() && self.is_node_ready();
+            Unfinished { order, boot: boot(), performed: None, failed: None, was_node_ready }
+        };
+        let job = unfinished.or_else(|| order.map(new));
         if let Some(job) = &job {
             if let Err(error) = self.keep(UNFINISHED, job) {
                 return self.refuse(job.order.id, &error);
@@ -205,7 +211,7 @@ impl<'a> Root<'a> {
         let done = match job.order.task.clone() {
             Task::Act(action) => return self.act(job, &*(self.work_of)(&action)),
             Task::Reboot if job.boot == boot() => self.reboot(),
-            Task::Reboot => self.wait_until_ready(),
+            Task::Reboot => self.follow(Then::Nothing, job.was_node_ready),
             Task::Drain(node) => self.errand(drain, &node),
             Task::Uncordon(node) => self.errand(uncordon, &node),
         };
@@ -228,14 +234,15 @@ impl<'a> Root<'a> {
         };
         job.performed = Some(then);
         self.keep(UNFINISHED, job)?;
-        let prove = || self.follow(then).and_then(|()| work.check(&context)).err();
+        let with_node = job.was_node_ready;
+        let prove = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
         let Some(why) = job.failed.take().or_else(prove) else {
             return Ok(Ok(if then == Then::Reboot { Outcome::NeedsReboot } else { Outcome::Done }));
         };
         job.failed = Some(why.clone());
         self.keep(UNFINISHED, job)?;
         Ok(Err(match work.undo(&context) {
-            Ok(Then::RestartK3s) => match self.follow(Then::RestartK3s) {
+            Ok(Then::RestartK3s) => match self.follow(Then::RestartK3s, with_node) {
                 Ok(()) => format!("{why}; the change was taken back"),
                 Err(again) => format!("{why}; after taking the change back: {again}"),
             },
@@ -244,12 +251,35 @@ impl<'a> Root<'a> {
         }))
     }
 
-    fn follow(&self, then: Then) -> Result<(), String> {
+    fn follow(&self, then: Then, with_node: bool) -> Result<(), String> {
         if let Some(unit) = self.k3s_unit().filter(|_| then == Then::RestartK3s) {
             // A K3s that never becomes ready would hold a call that waits.
             systemctl(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
-        self.wait_until_ready()
+        self.wait_until_ready()?;
+        if with_node { self.wait_for_node() } else { Ok(()) }
+    }
+
+    fn is_node_ready(&self) -> bool {
+        let node = program::own_node(self.config, &Effective::read(&Places::default()));
+        Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
+    }
+
+    /// K3s outlives a runtime or a pod network that an update has broken.
+    fn wait_for_node(&self) -> Result<(), String> {
+        let (timings, began) = (Timings::of_process(), self.env.clock.now());
+        let mut is_shown = false;
+        while !self.is_node_ready() {
+            if began + timings.turn_patience <= self.env.clock.now() {
+                let seconds = timings.turn_patience.as_secs();
+                return Err(format!("its Node has not become ready in {seconds} s"));
+            }
+            if !std::mem::replace(&mut is_shown, true) {
+                self.progress("waits for its Node");
+            }
+            std::thread::sleep(timings.pause(ERRAND_PAUSE));
+        }
+        Ok(())
     }
 
     /// The shutdown ends this process.

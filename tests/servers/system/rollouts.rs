@@ -16,20 +16,23 @@ use crate::system::story::CONFIG;
 const AGENT: &str = "k3s-agent.service";
 pub const TURN: &str = "k3s-server-turn.service";
 
-/// Stands before the stand-in. `kubectl` keeps a node's cordon in the datastore; a start renews the
-/// certificate, or hangs, if the test has left a file for that.
+/// Stands before the stand-in. `kubectl` keeps a node's cordon in the datastore; the kubelet's
+/// kubeconfig says whether its Node is ready. A start renews the certificate, hangs, or leaves the
+/// Node not ready, if the test has left a file for that.
 const WRAPPER: &str = r#"#!/bin/sh
 ctl() {
     tls=/var/lib/k3s-server/tls
-    etcdctl --cacert=$tls/ca.crt --cert=$tls/client.crt --key=$tls/client.key "$@"
+    etcdctl --command-timeout=30s --cacert=$tls/ca.crt --cert=$tls/client.crt --key=$tls/client.key "$@"
 }
+case $3 in */kubelet.kubeconfig) cat "$3"; exit ;; esac
 case "$1 $4 $5" in
 "kubectl get nodes") printf 'node/a\nnode/b\n' && exit ;;
-"kubectl get node") ctl get --print-value-only "/node/$6" | grep . || echo '{}'; exit ;;
+"kubectl get node") node=$(ctl get --print-value-only "/node/$6") || exit; echo "${node:-"{}"}"; exit ;;
 "kubectl patch node") ctl put "/node/$6" "${8#--patch=}"; exit ;;
 "kubectl drain "*) for node; do :; done; ctl put "/drained/$node" yes; exit ;;
 server* | agent*)
     [ ! -e /never-ready ] || exec sleep infinity
+    [ ! -e /node-fails ] || echo False >/var/lib/rancher/k3s/agent/kubelet.kubeconfig
     [ ! -e /renewed.crt ] || cp /renewed.crt /var/lib/rancher/k3s/agent/client-kubelet.crt ;;
 esac
 exec /usr/local/bin/k3s-stand-in "$@"
@@ -136,6 +139,16 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     succeeds(first, &["rollout", "resume", "--no-wait"]);
     succeeds(second, &["rollout", "status", "--watch"]);
     assert!(times[5] < restart_of(worker, AGENT)[0]);
+
+    // Only a Node that the turn itself has broken stops it.
+    worker.write("/var/lib/rancher/k3s/agent/kubelet.kubeconfig", "True");
+    succeeds(first, &["restart", "pi-3"]);
+    worker.write("/node-fails", "");
+    patience(worker, TURN, 20);
+    let (code, said) = follow(first, &["restart", "pi-3"]);
+    assert!(code == 1 && said.contains("pi-3: its Node has not become ready in 20 s"), "{said}");
+    patience(worker, TURN, 600);
+    succeeds(first, &["rollout", "resume"]);
 }
 
 #[test]
