@@ -151,6 +151,7 @@ pub async fn set(
     connection: &Connection,
     flag: &str,
     value: &str,
+    waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
@@ -161,7 +162,7 @@ pub async fn set(
         found => found?,
     };
     if by_rollout {
-        return roll_out(connection, channel, flag, value, out).await;
+        return roll_out(connection, channel, flag, value, waits, out).await;
     }
     let line = record(channel, flag, value, out).await?;
     if flag == Flag::SecretsEncryption.name() {
@@ -199,12 +200,16 @@ async fn roll_out(
     channel: Channel,
     name: &str,
     value: &str,
+    waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let (env, known) = (host::env(), ask(channel.clone()).await?);
     let view = command::view(connection).await?;
     let plan = match change(&known.record, name, value, env.clock.wall(), &known.name) {
         Ok(Changed { flag, record: wanted, .. }) => {
+            if let Some(why) = plans::obstacle(flag, &wanted, &view) {
+                return Err(AdminError::Refused(why.to_owned()));
+            }
             if !plans::records_itself(flag) {
                 record(channel, name, value, out).await?;
             }
@@ -219,6 +224,9 @@ async fn roll_out(
         Err(refused) => return Err(AdminError::Refused(refused.to_string())),
     };
     let rollout = command::begin(connection, &env, plan).await?;
+    if !waits {
+        return Ok(writeln!(out, "{}", rollout.summary())?);
+    }
     writeln!(out, "{}", plans::GOES_ON)?;
     Ok(command::follow(connection, &env, rollout.id, out).await?)
 }
@@ -231,6 +239,9 @@ async fn is_unfinished(
 ) -> Result<bool, AdminError> {
     let (last, _) = command::look(connection).await?;
     if last.is_some_and(|last| last.name == plans::name(flag) && last.state != State::Done) {
+        return Ok(true);
+    }
+    if plans::records_itself(flag) && reconfigure::has_plain_secrets(connection, record).await {
         return Ok(true);
     }
     for board in boards::ask(connection).await.map_err(RolloutError::from)? {

@@ -50,6 +50,8 @@ pub enum Action {
         flag: String,
         /// As on a command line.
         value: String,
+        /// The command follows its rollout to the end.
+        waits: bool,
     },
     /// Make, list or remove backups.
     Backups(backups::Order),
@@ -162,7 +164,9 @@ pub fn run(
     client::block_on(async {
         match action {
             Action::FlagsShow => flags::show(connection, format, out).await,
-            Action::FlagsSet { flag, value } => flags::set(connection, flag, value, out).await,
+            Action::FlagsSet { flag, value, waits } => {
+                flags::set(connection, flag, value, *waits, out).await
+            }
             Action::Backups(order) => backups::run(connection, order, format, out).await,
             Action::MemberList => members::list(connection, format, out).await,
             Action::MemberRemove { member, yes } => {

@@ -148,7 +148,7 @@ fn flags_command(matches: &ArgMatches) -> Command {
         Some(("show", matches)) => admin(matches, Action::FlagsShow),
         Some(("set", matches)) => {
             let (flag, value) = (word(matches, "flag"), word(matches, "value"));
-            admin(matches, Action::FlagsSet { flag, value })
+            admin(matches, Action::FlagsSet { flag, value, waits: super::rollout::waits(matches) })
         }
         _ => unreachable!("clap asks for a subcommand of flags"),
     }
@@ -485,6 +485,7 @@ fn flags_parser() -> clap::Command {
                         .allow_hyphen_values(true)
                         .help("As on the command line of server; \"\" for the default"),
                 )
+                .arg(super::rollout::no_wait())
                 .after_help(AFTER_HELP),
         )
 }

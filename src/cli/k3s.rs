@@ -46,6 +46,8 @@ pub enum Action {
     Rotate {
         /// Which; a random one if left out.
         file: Option<PathBuf>,
+        /// The command follows its rollout to the end.
+        waits: bool,
     },
     /// Print a kubeconfig for another machine.
     Kubeconfig {
@@ -112,11 +114,13 @@ pub fn rotate_parser() -> clap::Command {
                 .value_parser(clap::value_parser!(PathBuf))
                 .help("File that holds the new token [default: a random one]"),
         )
+        .arg(rollout::no_wait())
 }
 
 /// `token rotate`
 pub fn of_rotate(matches: &ArgMatches) -> (Vec<Given>, Action) {
-    (given(matches), Action::Rotate { file: matches.get_one::<PathBuf>("new-token-file").cloned() })
+    let file = matches.get_one::<PathBuf>("new-token-file").cloned();
+    (given(matches), Action::Rotate { file, waits: rollout::waits(matches) })
 }
 
 /// `k3s …`
@@ -161,7 +165,7 @@ pub fn run(
             let done = done.map_err(|error| Failure::failed(error.to_string()))?;
             Ok(write!(out, "{done}")?)
         }
-        Action::Rotate { file } => rotate(config, &places, file.as_deref(), out),
+        Action::Rotate { file, waits } => rotate(config, &places, file.as_deref(), *waits, out),
         Action::Kubeconfig { host } => kubeconfig::print(config, host.as_deref(), out),
     }
 }
@@ -311,6 +315,7 @@ fn rotate(
     config: &Config,
     places: &Places,
     file: Option<&Path>,
+    waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let read = |path: &Path| {
@@ -349,7 +354,7 @@ fn rotate(
             out,
             "workers without k3s-server need it in their configuration before their next start"
         )?;
-        return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), true, out);
+        return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), waits, out);
     }
     if k3s_too {
         writeln!(

@@ -436,7 +436,7 @@ fn commands_to_a_server_know_the_way_from_the_configuration() {
     expect![[r#"
         FlagsShow Table
           https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
-        FlagsSet { flag: "disable", value: "traefik,-x" } Table
+        FlagsSet { flag: "disable", value: "traefik,-x", waits: true } Table
           https://127.0.0.1:7379 https://[::1]:7379 /other/tls/ca.crt /other/tls/client.crt /other/tls/client.key
         MemberList Json
           https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key

@@ -14,6 +14,9 @@ use k3s_server_cluster::join::flags;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
 
+/// The stage and the hash with which K3s has last finished writing its file of keys.
+pub(super) const STATE: &str = "cred/encryption-state.json";
+
 /// The daemon writes down what it has learnt within seconds.
 const POLLS: u32 = 120;
 const POLL: Duration = Duration::from_millis(500);
@@ -58,7 +61,7 @@ impl Work for Flags {
         let (record, running) = until(|| ask(config))?;
         if encrypts(&record) && !encrypts(&running) {
             // K3s would take the hash of a former time with encryption for that of its keys.
-            drop(fs::remove_file(server_file(&config.data_dir, "cred/encryption-state.json")));
+            drop(fs::remove_file(server_file(&config.data_dir, STATE)));
         }
         let differing = CriticalFlags::of(config).matches(&record).err();
         for one in differing.iter().flat_map(|all| all.iter()) {

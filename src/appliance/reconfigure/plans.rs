@@ -21,6 +21,16 @@ pub fn name(flag: Flag) -> String {
     format!("flags set {flag}")
 }
 
+/// Why a change is refused. K3s deletes the former key when one server has written all Secrets
+/// again, and what the others write with it until their restart could never be read.
+pub fn obstacle(flag: Flag, wanted: &ClusterFlags, view: &View) -> Option<&'static str> {
+    let servers = view.boards.iter().filter(|board| !board.is_worker).count();
+    (flag == Flag::SecretsEncryptionProvider && encrypts(wanted) && 1 < servers).then_some(
+        "with several servers K3s can lose Secrets while their cipher changes, so it changes only \
+         while secrets-encryption is false",
+    )
+}
+
 /// For a flag that has its new value in `wanted`.
 pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &View) -> Plan {
     use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};

@@ -8,11 +8,13 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use serde_json::Value as Json;
+use sha2::{Digest as _, Sha256};
 
-use super::flags::{ask, call, until};
+use super::flags::{STATE, ask, call, until};
 use super::plans::encrypts;
 use crate::k3s::kubectl::Kubectl;
 use crate::k3s::program::PROGRAM;
+use crate::k3s::store::StoreError;
 use crate::k3s::{Places, objects, server_file, units};
 use crate::rollout::{Context, EncryptStep, Then, Work};
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -20,10 +22,16 @@ use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::Connection;
 use k3s_server_settings::config::Config;
-use k3s_server_settings::critical_flags::Flag;
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 
 /// The provider that encrypts nothing.
 const IDENTITY: &str = "identity";
+
+/// K3s' file of keys.
+const KEYS: &str = "cred/encryption-config.json";
+
+/// For how long K3s may go on with a rotation after its command has given up.
+const ROTATION_MINUTES: u32 = 10;
 
 /// A Secret that changes while all are written again needs another round.
 const ROUNDS: u32 = 3;
@@ -39,26 +47,38 @@ impl Work for Secrets {
         let config = context.config;
         let (record, _) = until(|| ask(config))?;
         let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
-        let (is_on, writes) = (encrypts(&record), provider(config));
+        let (is_on, before) = (encrypts(&record), providers(config));
+        let writes = before.first();
+        // The command gives up before K3s does, which goes on to write all Secrets again.
+        let has_begun = |error| if providers(config) == before { Err(error) } else { Ok(()) };
         match self.0 {
-            EncryptStep::Enable if is_on && writes.is_some() => {}
+            // K3s takes no `rotate-keys` after `disable`, and no `enable` before it has a key.
+            EncryptStep::Enable if is_on && before.last().is_some_and(|last| last == IDENTITY) => {}
             EncryptStep::Enable => {
                 enable(config)?;
                 if !is_on {
                     record_flag(config, true)?;
                 }
             }
-            EncryptStep::RotateKeys if writes == wanted => {}
-            EncryptStep::RotateKeys => {
-                // The command gives up before K3s does, and a later step writes what is left.
-                let rotated = k3s(config, "rotate-keys");
-                rotated.or_else(
-                    |error| if provider(config) == wanted { Ok(()) } else { Err(error) },
-                )?;
-            }
+            EncryptStep::RotateKeys if writes == wanted.as_ref() => {}
+            EncryptStep::RotateKeys => k3s(config, "rotate-keys").or_else(|error| {
+                has_begun(error)?;
+                until_rotated(context)
+            })?,
             EncryptStep::Encrypt => rewrite(context, wanted.as_deref())?,
-            EncryptStep::Disable if writes.is_none_or(|name| name == IDENTITY) => {}
-            EncryptStep::Disable => k3s(config, "disable")?,
+            EncryptStep::Disable => match writes.filter(|name| *name != IDENTITY) {
+                None => {}
+                Some(name) if Some(name) == wanted.as_ref() => {
+                    k3s(config, "disable").or_else(has_begun)?;
+                }
+                // K3s would keep the keys of its flag's cipher, and delete those in use.
+                Some(name) => {
+                    return Err(format!(
+                        "Secrets are encrypted with {name}, which is not the cluster's \
+                         secrets-encryption-provider: that change has to be finished first"
+                    ));
+                }
+            },
             EncryptStep::Decrypt => {
                 rewrite(context, None)?;
                 if is_on {
@@ -70,11 +90,25 @@ impl Work for Secrets {
     }
 }
 
-/// The provider with which this K3s writes Secrets, by its file.
-fn provider(config: &Config) -> Option<String> {
-    let bytes = fs::read(server_file(&config.data_dir, "cred/encryption-config.json")).ok()?;
-    let file: Json = serde_json::from_slice(&bytes).ok()?;
-    file["resources"][0]["providers"][0].as_object()?.keys().next().cloned()
+/// The providers in this K3s' file. It writes Secrets with the first.
+fn providers(config: &Config) -> Vec<String> {
+    let bytes = fs::read(server_file(&config.data_dir, KEYS)).unwrap_or_default();
+    let file: Json = serde_json::from_slice(&bytes).unwrap_or_default();
+    let all = file["resources"][0]["providers"].as_array().into_iter().flatten();
+    all.filter_map(|one| one.as_object()?.keys().next().cloned()).collect()
+}
+
+/// A K3s that restarts before the end of a rotation refuses every later one.
+fn until_rotated(context: &Context<'_>) -> Result<(), String> {
+    (context.progress)("waits for K3s, which writes all Secrets again");
+    let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
+    let is_over = || {
+        let hash: String =
+            Sha256::digest(read(KEYS)).iter().map(|byte| format!("{byte:02x}")).collect();
+        let is_over = read(STATE) == format!("reencrypt_finished-{hash}").as_bytes();
+        is_over.then_some(()).ok_or_else(|| "K3s has not finished its rotation of keys".to_owned())
+    };
+    (1..ROTATION_MINUTES).fold(until(is_over), |so_far, _| so_far.or_else(|_| until(is_over)))
 }
 
 fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
@@ -94,7 +128,7 @@ fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
 /// One process of K3s takes `enable` only once, also where this step was cut off after it.
 fn enable(config: &Config) -> Result<(), String> {
     k3s(config, "enable").or_else(|error| {
-        provider(config).ok_or(error)?;
+        providers(config).first().ok_or(error)?;
         units::systemctl(&["restart", units::SERVER]).map_err(|error| error.to_string())?;
         until(|| k3s(config, "enable"))
     })
@@ -117,14 +151,24 @@ fn has_form(value: &[u8], provider: Option<&str>) -> bool {
     }
 }
 
+/// How many Secrets are not stored in this form.
+async fn left(connection: &Connection, provider: Option<&str>) -> Result<usize, StoreError> {
+    let mut left = 0;
+    let see = &mut |one: &KeyValue| left += usize::from(!has_form(&one.value, provider));
+    objects::each(connection, "/registry/secrets/", false, see).await?;
+    Ok(left)
+}
+
+/// Whether a Secret is plain although the record has them encrypted.
+pub async fn has_plain_secrets(connection: &Connection, record: &ClusterFlags) -> bool {
+    let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
+    encrypts(record) && left(connection, wanted.as_deref()).await.is_ok_and(|left| 0 < left)
+}
+
 /// Has the API server write all Secrets again, until the datastore shows each in the wanted form.
 fn rewrite(context: &Context<'_>, provider: Option<&str>) -> Result<(), String> {
     let (connection, kubectl) = (Connection::of(context.config), Kubectl::of(context.config));
-    let count = || {
-        let mut left = 0;
-        let see = &mut |one: &KeyValue| left += usize::from(!has_form(&one.value, provider));
-        call(objects::each(&connection, "/registry/secrets/", false, see)).map(|()| left)
-    };
+    let count = || call(left(&connection, provider));
     let mut said = String::new();
     for _ in 0..ROUNDS {
         let left = until(count)?;

@@ -48,6 +48,10 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
 
     rolls(first, "secrets-encryption", "true");
     assert_eq!(first.value(SECRET), "k8s:enc:aescbc:v1:");
+    let (status, said) = set(first, "secrets-encryption-provider", "secretbox");
+    assert!(status == 1 && said.contains("can lose Secrets"), "{said}");
+    let (status, said) = set(first, "secrets-encryption", "true");
+    assert!(status == 1 && said.contains("already"), "{said}");
     rolls(first, "secrets-encryption", "false");
     assert_eq!(first.value(SECRET), "plain");
     let steps = ["enable", "rotate-keys", "disable"].map(|step| format!("secrets-encrypt {step}"));
@@ -57,6 +61,20 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
         assert!(!said.contains("key of its own") && !said.contains("cannot read"), "{said}");
         assert!(host.run(&["cat", CONFIG]).ends_with("secrets-encryption: false\n"));
     }
+}
+
+#[test]
+fn encryption_that_was_half_switched_off_is_switched_on_again() {
+    let Some(lab) = cluster(1, 0, "") else { return };
+    let host = &lab.hosts[0];
+    host.run(&["k3s-server", "flags", "set", "secrets-encryption", "true", "--no-wait"]);
+    host.run(&["timeout", "300", "k3s-server", "rollout", "status", "--watch"]);
+    host.command(&["k3s", "secrets-encrypt", "disable"]);
+    host.put(SECRET, "plain");
+
+    rolls(host, "secrets-encryption", "true");
+
+    assert_eq!(host.value(SECRET), "k8s:enc:aescbc:v1:");
 }
 
 #[test]
