@@ -32,7 +32,7 @@ struct Assembly;
 impl Programs for Assembly {
     fn server(&self, loaded: Loaded) -> Result<(), Failure> {
         if worker::is_worker(&loaded.config) {
-            return run_worker(&loaded.config);
+            return run_worker(&loaded);
         }
         server::run(&loaded).map_err(|ended| {
             let mut failure = failure(ended.error);
@@ -181,8 +181,8 @@ fn not_imported(error: CommandError) -> Failure {
 }
 
 /// A board that runs pods and holds no datastore.
-fn run_worker(config: &Config) -> Result<(), Failure> {
-    let env = host::env();
+fn run_worker(loaded: &Loaded) -> Result<(), Failure> {
+    let (config, env) = (&loaded.config, host::env());
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
         return Err(Failure::configuration(problem.to_string()));
@@ -190,7 +190,7 @@ fn run_worker(config: &Config) -> Result<(), Failure> {
     // The server that it was until now listened for clients; a worker does not.
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
-    worker::run(config, &*env.clock, rollout::worker::run(config, &env)).map_err(failed)
+    worker::run(loaded, &*env.clock, rollout::worker::run(config, &env)).map_err(failed)
 }
 
 fn failed(error: impl ToString) -> Failure {

@@ -17,7 +17,7 @@ use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_settings::config::{Loaded, Severity};
+use k3s_server_settings::config::Loaded;
 
 /// Runs a server until it is told to stop or cannot go on.
 pub fn run(loaded: &Loaded) -> Result<(), Ended> {
@@ -26,7 +26,7 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     // Dropped last: what is still queued for the journal is written then.
     let logs = logging::init(&Logging { debug: config.debug, filter })
         .map_err(|error| Ended { error: error.into(), told: false })?;
-    announce_warnings(&loaded.problems);
+    logging::announce_warnings(&loaded.problems);
     let ended = run_to_the_end(loaded, inherited, &logs);
     ended.map_err(|error| Ended { told: logs.output == Output::Journal && tell(&error), error })
 }
@@ -85,15 +85,4 @@ async fn serve(
     messages.abort();
     signals.abort();
     ended
-}
-
-/// Says what was wrong with the configuration without being an error.
-fn announce_warnings(problems: &k3s_server_settings::config::Problems) {
-    for problem in problems.iter().filter(|problem| problem.severity == Severity::Warning) {
-        announce!(
-            EventId::ConfigurationWarning,
-            { fields::PATH } = %problem.origin,
-            "{problem}"
-        );
-    }
 }

@@ -16,7 +16,7 @@ use k3s_server_base::systemd::{Notifier, Phase, Phases, Shutdown};
 use super::own_address;
 use crate::supply;
 use crate::telemetry::logging::{self, Logging};
-use k3s_server_settings::config::{Config, Problem};
+use k3s_server_settings::config::{Config, Loaded, Problem};
 
 /// Far below the unit's `WatchdogSec`. There is no work that could hang, so time is all that has to
 /// go on.
@@ -46,15 +46,14 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
 }
 
 /// Waits until it is told to stop, and runs `duties` meanwhile.
-pub fn run(config: &Config, clock: &dyn Clock, duties: impl Future<Output = ()>) -> io::Result<()> {
+pub fn run(loaded: &Loaded, clock: &dyn Clock, duties: impl Future<Output = ()>) -> io::Result<()> {
+    let config = &loaded.config;
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     let text = format!("worker of {}, no datastore here", config.text("server"));
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     let _logs =
         logging::init(&Logging { debug: config.debug, filter }).map_err(io::Error::other)?;
-    if !config.text("auto-upgrade").is_empty() {
-        tracing::warn!("auto-upgrade has no effect on a worker: the servers' window counts");
-    }
+    logging::announce_warnings(&loaded.problems);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let shutdown = Shutdown::new();

@@ -28,8 +28,10 @@ use super::forward::Flush;
 use super::http2;
 use super::journal;
 use super::repeat::Repeats;
+use k3s_server_base::announce;
 use k3s_server_base::env::host;
-use k3s_server_base::events::fields;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_settings::config::{Problems, Severity};
 
 /// Ours from INFO up; of the libraries only what is wrong. openraft warns of every heartbeat that a
 /// dead node does not answer, several times a second for as long as it is dead, and calls it an
@@ -275,6 +277,17 @@ fn printable(text: &str) -> String {
         }
     }
     out
+}
+
+/// Says what was wrong with the configuration without being an error.
+pub fn announce_warnings(problems: &Problems) {
+    for problem in problems.iter().filter(|problem| problem.severity == Severity::Warning) {
+        announce!(
+            EventId::ConfigurationWarning,
+            { fields::PATH } = %problem.origin,
+            "{problem}"
+        );
+    }
 }
 
 #[cfg(test)]

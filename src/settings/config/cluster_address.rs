@@ -35,8 +35,6 @@ impl Check<'_> {
         let address = *self.addresses(KEY).last()?;
         let origin = self.settings.origin(KEY);
         if self.boolean("agent") {
-            let problem = Problem::warning(origin, "cluster-address has no effect on a worker");
-            self.problems.push(problem.fix("remove `cluster-address`"));
             return None;
         }
         match usable_as_cluster_address(address, &self.addresses("node-ip"), network) {

@@ -72,10 +72,6 @@ impl Check<'_> {
                         .expected(format!("a URL such as {example}"))
                         .fix("copy the whole URL from the receiver, and put it in quotes");
                 self.problems.push(problem);
-            } else if !text.is_empty() && self.boolean("agent") {
-                let what = format!("{name} has no effect on a worker: the servers call it");
-                let problem = Problem::warning(self.settings.origin(name), what);
-                self.problems.push(problem.fix(format!("remove `{name}` here")));
             }
         }
         if self.text("notify-format") != "auto" && self.text("notify-url").is_empty() {

@@ -31,6 +31,19 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 /// Most names in this server's certificates, its own included.
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
+/// What k3s-server reads on a worker, beside the keys that `k3s agent` knows.
+const OF_A_WORKER: [&str; 9] = [
+    "agent",
+    "config",
+    "db-dir",
+    "debug",
+    "k3s-mirror",
+    "renew-certificates",
+    "server",
+    "token",
+    "token-file",
+];
+
 /// Checks everything. `None` exactly if there is an error among the problems.
 pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
     let mut check = Check { settings, problems: Problems::default(), wrong: BTreeSet::new() };
@@ -42,6 +55,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     let datastore_arguments = check.datastore(host);
     check.contradictions();
     check.receivers();
+    check.worker_keys();
     let backups = check.backups();
     check.own_address(host);
     check.absent_addresses(host);
@@ -92,6 +106,18 @@ fn passthrough(settings: &Settings) -> Passthrough {
 }
 
 impl Check<'_> {
+    fn worker_keys(&mut self) {
+        if !self.boolean("agent") {
+            return;
+        }
+        let keys = self.settings.set().map(|(key, _)| key);
+        for key in keys.filter(|key| !key.agent && !OF_A_WORKER.contains(&key.name)) {
+            let (name, origin) = (key.name, self.settings.origin(key.name));
+            let what = format!("{name} has no effect on a worker: the servers' setting counts");
+            self.problems.push(Problem::warning(origin, what).fix(format!("remove `{name}` here")));
+        }
+    }
+
     /// Every value against the kind of its key.
     fn each_alone(&mut self) {
         for (key, items) in self.settings.set() {

@@ -16,7 +16,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
         &["notify-format: ntfy\nnotify-url: http://nas/topic\n", "debug: true\n"],
     ),
     (
-        "agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\nnotify-url: http://nas/topic\n",
+        "agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\nnotify-url: http://nas/topic\ndisable: traefik\n",
         &["agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n"],
     ),
     // Lines that are no YAML.
