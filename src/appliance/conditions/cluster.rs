@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status::Outage;
 
 use super::condition::{Kind, Severity};
@@ -13,6 +14,9 @@ use super::words::span;
 
 /// The schedule has waited for so long when a backup is old.
 const BACKUP_LATE: Duration = Duration::from_hours(2);
+
+/// A board that has not come back from its turn by then stops the rollout.
+const REBOOT_MAX: Duration = Duration::from_mins(10);
 
 /// What the owner has chosen for copies of backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,30 +73,42 @@ fn quorum(facts: &Facts, overview: &Overview, now: Instant) -> Option<Finding> {
     let sentence = format!("There is no quorum: writes wait for {}", outage.awaited());
     let finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
     let lasted = now.saturating_duration_since(outage.since);
-    Some(Finding { lasted, ..finding.with(Severity::Critical) })
+    let severity = if is_planned(overview) { Severity::Notice } else { Severity::Critical };
+    Some(Finding { lasted, ..finding.with(severity) })
+}
+
+/// One of two servers reboots in its turn.
+fn is_planned(overview: &Overview) -> bool {
+    let mut voters = overview.boards.iter().filter(|board| board.is_voter);
+    let has_turn = |board: &BoardState| {
+        overview.shared.turn() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
+    };
+    voters.clone().count() == 2 && voters.any(|board| !board.is_own && has_turn(board))
 }
 
 fn alarm(Facts { alarms, .. }: &Facts) -> Option<Finding> {
+    // The journal's advice is for both alarms.
+    let (for_room, for_damage) = EventId::AlarmRaised.remedy()?.split_once("; CORRUPT: ")?;
     let (why, remedy) = if alarms.contains(&AlarmType::Corrupt) {
-        ("the servers' data differs (CORRUPT)", EventId::AlarmRaised.remedy())
+        ("the servers' data differs (CORRUPT)", for_damage.to_owned())
     } else if alarms.contains(&AlarmType::Nospace) {
-        ("its cards or its quota are full (NOSPACE)", None)
+        let for_quota = for_room.trim_start_matches("NOSPACE: ");
+        let remedy = format!("free space on the full cards; for a quota, {for_quota}");
+        ("its cards or its quota are full (NOSPACE)", remedy)
     } else {
         return None;
     };
-    let remedy = remedy.unwrap_or(
-        "free space on the full cards; for a quota, raise `quota-backend-bytes`, then run \
-         `etcdctl alarm disarm`",
-    );
     let sentence = format!("The datastore refuses writes: {why}");
-    Some(Finding::new(Kind::DatastoreAlarm, sentence, remedy).with(Severity::Critical))
+    Some(Finding::new(Kind::DatastoreAlarm, sentence, &remedy).with(Severity::Critical))
 }
 
 fn backup_age(Facts { backup_overdue, .. }: &Facts) -> Option<Finding> {
     (BACKUP_LATE <= *backup_overdue).then(|| {
         let sentence = format!("The scheduled backup is {} late", span(backup_overdue.as_secs()));
         let remedy = EventId::BackupMissing.remedy().unwrap_or_default();
-        Finding::new(Kind::BackupOld, sentence, remedy)
+        // After a power cut the leader makes it at once. The others see it at their next look.
+        let patience = Timings::of_process().backup_settle * 3 / 2;
+        Finding { patience, ..Finding::new(Kind::BackupOld, sentence, remedy) }
     })
 }
 
@@ -119,7 +135,7 @@ fn copy(Facts { copies, .. }: &Facts, overview: &Overview) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::examples::board;
+    use crate::conditions::examples::{board, rollout};
     use crate::conditions::overview::AWAY_AFTER;
     use crate::conditions::sections::Backup;
 
@@ -172,5 +188,27 @@ mod tests {
             });
             assert_eq!(said, Vec::from_iter(expected), "{servers} {holders} {in_s3} {elsewhere}");
         }
+    }
+
+    #[test]
+    fn reboot_of_one_of_two_servers_is_no_alarm_until_it_takes_too_long() {
+        let first = |away_for| {
+            found(2, |_, overview| {
+                overview.shared.rollout = Some(rollout(crate::rollout::State::Running));
+                (overview.boards[1].is_own, overview.boards[1].away_for) = (false, Some(away_for));
+            })
+            .remove(0)
+        };
+        assert_eq!(first(REBOOT_MAX / 2), "notice no-quorum");
+        assert_eq!(first(REBOOT_MAX), "critical no-quorum");
+    }
+
+    #[test]
+    fn each_alarm_of_the_datastore_has_its_own_remedy() {
+        let remedy =
+            |kind| alarm(&Facts { alarms: vec![kind], ..Facts::default() }).unwrap().remedy;
+        assert!(remedy(AlarmType::Corrupt).starts_with("find the member that differs"));
+        let full = remedy(AlarmType::Nospace);
+        assert!(full.contains("for a quota, compact") && !full.contains("CORRUPT"), "{full}");
     }
 }

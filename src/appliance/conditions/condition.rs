@@ -63,6 +63,8 @@ kinds! {
     DatastoreAlarm = "datastore-alarm",
     /// A server does not answer.
     ServerAway = "server-away",
+    /// A worker with k3s-server does not answer.
+    WorkerAway = "worker-away",
     /// The link from one running server to another fails.
     LinkBroken = "link-broken",
     /// A card is nearly full, or full.

@@ -16,7 +16,8 @@ use crate::boards::{Board, K3sHealth, K3sState};
 pub(super) const AWAY_AFTER: Duration = Duration::from_secs(5);
 
 /// What a board's turn in a rollout explains.
-const EXPECTED_IN_A_TURN: [Kind; 3] = [Kind::ServerAway, Kind::K3sNotReady, Kind::LinkBroken];
+const EXPECTED_IN_A_TURN: [Kind; 4] =
+    [Kind::ServerAway, Kind::WorkerAway, Kind::K3sNotReady, Kind::LinkBroken];
 
 /// One server's board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

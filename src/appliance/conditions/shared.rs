@@ -20,6 +20,9 @@ const LAST_WEEK: i64 = 7 * 86_400;
 /// A board that boots has no link and no unit for a while.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(30);
 
+/// Longer than a worker takes to boot after a power cut, or to find another server.
+const WORKER_PATIENCE: Duration = Duration::from_mins(3);
+
 /// See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shared {
@@ -84,6 +87,9 @@ impl Shared {
             found.push(Finding::new(Kind::RolloutStopped, sentence, STOPPED_REMEDY));
         }
         found.extend(self.address.iter().flat_map(address));
+        found.extend(
+            self.workers.iter().filter(|(_, answers)| !answers).map(|(name, _)| away(name)),
+        );
         for (name, end) in ends {
             let remedy = "run `k3s-server restart`: K3s renews them when it starts";
             let finding = ending(&format!("K3s' certificates on {name}"), *end, wall, remedy);
@@ -93,6 +99,16 @@ impl Shared {
         found.extend(self.authority_end.and_then(|end| ending("K3s' CAs", end, wall, remedy)));
         found
     }
+}
+
+fn away(name: &str) -> Finding {
+    let remedy = format!(
+        "check the power and the cable of {name}; if it is gone for good, run `k3s-server rollout \
+         forget {name}`"
+    );
+    let sentence = format!("The worker {name} does not answer");
+    let finding = Finding::new(Kind::WorkerAway, sentence, &remedy);
+    Finding { board: Some(name.to_owned()), patience: WORKER_PATIENCE, ..finding }
 }
 
 fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
@@ -186,6 +202,19 @@ mod tests {
                 "critical: The device 02:00:00:00:00:09 answers for the cluster's address 10.0.0.50",
                 "warning: pi-1 cannot hold the cluster's address: 10.0.0.50 is in the network of wg0, which has no ARP",
             ]
+        );
+    }
+
+    #[test]
+    fn a_worker_is_away_when_no_server_hears_it() {
+        let hearing = |number, state| {
+            let workers = [("pi-4".to_owned(), state)].into();
+            board(number).with(&Report { workers, ..Report::default() })
+        };
+        assert!(found(&[hearing(1, None), hearing(2, Some(<_>::default()))]).is_empty());
+        assert_eq!(
+            found(&[hearing(1, None), hearing(2, None)]),
+            ["warning: The worker pi-4 does not answer"]
         );
     }
 }

@@ -13,6 +13,9 @@ use crate::conditions::{Condition, Kind};
 /// The wait before an end is told doubles with each return of a condition, this often at most.
 const DOUBLINGS_MAX: u32 = 9;
 
+/// A server that has restarted finds trouble with backups again within half an hour.
+const BACKUP_DOUBLINGS: u32 = 6;
+
 /// A condition that returns after so many delays does not flap: six hours.
 const CALM_DELAYS: u32 = 720;
 
@@ -149,7 +152,10 @@ impl Teller {
     }
 
     fn end(&self, absent_for: Duration, told: &Told) -> Option<Told> {
-        let wait = self.delay * (1 << told.flaps.min(DOUBLINGS_MAX));
+        let is_of_backups =
+            told.condition.is(Kind::BackupOld) || told.condition.is(Kind::BackupFailed);
+        let least = if is_of_backups { BACKUP_DOUBLINGS } else { 0 };
+        let wait = self.delay * (1 << told.flaps.clamp(least, DOUBLINGS_MAX));
         let is_due = !told.is_over && wait <= absent_for;
         is_due.then(|| Told { count: told.count + 1, is_over: true, ..told.clone() })
     }
@@ -260,5 +266,13 @@ mod tests {
         second.0.merge(first.0.ledger.clone());
         first.0.merge(second.0.ledger.clone());
         assert_eq!([first.lasts(60, &[]), second.lasts(60, &[])].concat(), NOTHING);
+    }
+
+    #[test]
+    fn trouble_with_backups_that_a_restart_forgets_is_not_over() {
+        let (mut run, late) = (Run::new(), [condition(Kind::BackupOld, Warning)]);
+        assert_eq!(run.lasts(60, &late), ["warning backup-old"]);
+        assert!(run.lasts(25 * 60, &[]).is_empty() && run.lasts(60, &late).is_empty());
+        assert_eq!(run.lasts(35 * 60, &[]), ["end backup-old"]);
     }
 }

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::{Response, StatusCode};
+use percent_encoding::percent_decode_str;
 use thiserror::Error;
 use ureq::tls::{RootCerts, TlsConfig};
-use ureq::{Agent, Body};
+use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Message;
 use k3s_server_settings::config::{Receiver, Secret};
@@ -55,6 +57,9 @@ impl From<ureq::Error> for Undelivered {
 }
 
 fn of_tls(error: &rustls::Error) -> String {
+    if matches!(error, rustls::Error::General(_)) {
+        return "this board has no CAs, which the package ca-certificates brings".to_owned();
+    }
     let is_certificate = matches!(error, rustls::Error::InvalidCertificate(_));
     let why = "its certificate is not valid for its name, by this board's CAs and clock";
     if is_certificate { why } else { "it does not speak TLS" }.to_owned()
@@ -87,7 +92,7 @@ impl Client {
     /// Sends a message.
     pub fn tell(&self, receiver: &Receiver, message: &Message) -> Result<Delivered, Undelivered> {
         let written = message.written(receiver.format);
-        let mut request = self.0.post(receiver.url.expose());
+        let mut request = signed_in(self.0.post(receiver.url.expose()));
         for (name, value) in written.headers {
             request = request.header(name, value);
         }
@@ -96,8 +101,19 @@ impl Client {
 
     /// Calls the heartbeat. Uptime Kuma before 2.0 takes only GET, and all others take it, too.
     pub fn beat(&self, url: &Secret) -> Result<Delivered, Undelivered> {
-        judge(self.0.get(url.expose()).call()?)
+        judge(signed_in(self.0.get(url.expose())).call()?)
     }
+}
+
+/// ureq would send a password as the URL has it, with `%23` for `#`.
+fn signed_in<B>(request: RequestBuilder<B>) -> RequestBuilder<B> {
+    let authority = request.uri_ref().and_then(|url| url.authority());
+    let Some((account, _)) = authority.and_then(|all| all.as_str().rsplit_once('@')) else {
+        return request;
+    };
+    let mut plain: Vec<u8> = percent_decode_str(account).collect();
+    plain.extend((!account.contains(':')).then_some(b':'));
+    request.header(http::header::AUTHORIZATION, format!("Basic {}", BASE64_STANDARD.encode(plain)))
 }
 
 fn judge(mut answer: Response<Body>) -> Result<Delivered, Undelivered> {
@@ -114,4 +130,21 @@ fn judge(mut answer: Response<Body>) -> Result<Delivered, Undelivered> {
     let json: serde_json::Value =
         serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
     Ok(Delivered { by_ntfy: json["event"] == "message" && json["topic"].is_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_is_sent_without_the_escapes_of_its_url() {
+        let sent = |url| {
+            let request = signed_in(Client::default().0.get(url));
+            let value = request.headers_ref()?.get("authorization")?.to_str().ok()?;
+            String::from_utf8(BASE64_STANDARD.decode(value.strip_prefix("Basic ")?).ok()?).ok()
+        };
+        assert_eq!(sent("https://me:a%23b%40@nas/topic").as_deref(), Some("me:a#b@"));
+        assert_eq!(sent("https://:token@nas/topic").as_deref(), Some(":token"));
+        assert_eq!(sent("https://nas/a@b"), None);
+    }
 }

@@ -159,17 +159,23 @@ struct Service {
 
 impl Service {
     async fn send_messages(&self, receiver: Receiver) -> Option<()> {
-        let (client, mut teller) = (Client::default(), Teller::new(self.timings.pause(DELAY)));
+        let mut teller = Teller::new(self.timings.pause(DELAY));
         let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
         let mut uneven = Uneven::default();
         loop {
             let is_own_turn = self.look(&mut teller, failures, &mut uneven);
             let now = self.clock.now();
-            let Some(told) = teller.due(now).filter(|_| is_own_turn && not_before <= now) else {
+            let due = teller.due(now);
+            if due.is_none() {
+                // Another server has delivered it. Old failures must not keep this one from a turn.
+                (failures, retries) = (0, 0);
+            }
+            let Some(told) = due.filter(|_| is_own_turn && not_before <= now) else {
                 self.clock.sleep(LOOK).await;
                 continue;
             };
-            let (client, receiver) = (client.clone(), receiver.clone());
+            // A new client reads the host's CAs again, to which the owner may have added one.
+            let (client, receiver) = (Client::default(), receiver.clone());
             let message = Message::of(&told, &self.name);
             let what = format!("\"{}\" ({})", message.title(), told.condition.id);
             match apart(move || client.tell(&receiver, &message)).await {
@@ -227,7 +233,7 @@ impl Service {
     }
 
     async fn call_heartbeat(&self, url: Secret) -> Option<()> {
-        let (client, mut failures, mut not_before) = (Client::default(), 0, self.clock.now());
+        let (mut client, mut failures, mut not_before) = (Client::default(), 0, self.clock.now());
         loop {
             self.clock.sleep(LOOK).await;
             let View::Boards(boards) = self.outlook.view() else { continue };
@@ -242,6 +248,9 @@ impl Service {
                 continue;
             }
             not_before = self.clock.now() + self.timings.pause(HEARTBEAT);
+            if 0 < failures {
+                client = Client::default();
+            }
             let (client, url) = (client.clone(), url.clone());
             match apart(move || client.beat(&url)).await {
                 Ok(_) => failures = 0,

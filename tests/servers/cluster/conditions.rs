@@ -124,11 +124,11 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
         let written = || {
             let metrics = server.get("/metrics");
             let line = metrics.lines().find(|line| line.starts_with("k3s_server_written_bytes"));
-            line.unwrap().to_owned()
+            line.map(str::to_owned)
         };
         let before = written();
         (0..100).for_each(|_| drop(server.get("/")));
-        before == written()
+        before.is_some() && before == written()
     });
 
     assert!(failed["remedy"].as_str().unwrap().starts_with("remove the cause that is named"));

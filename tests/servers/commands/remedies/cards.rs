@@ -398,6 +398,8 @@ fn quota(book: &Book) {
     let put = || run(&format!("{LARGE} | {etcdctl} put large")).0;
     assert!((0..40).any(|_| !put()), "the quota is never full");
     server.says("NOSPACE: compact and defragment");
+    let has_condition = || server.get("/metrics").contains(r#"id="datastore-alarm""#);
+    crate::support::machine::until("the condition", has_condition);
     book.follow(&server.log(), "NOSPACE: compact and defragment", |_| {
         let status = run(&format!("{etcdctl} endpoint status -w json")).1;
         let (_, revision) = status.split_once("\"revision\":").unwrap();
