@@ -1,9 +1,7 @@
 //! Starts the tasks by which the servers look after the cluster together.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use k3s_server_appliance::boards::{self, Boards, K3sWatch};
@@ -19,19 +17,15 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_settings::config::Config;
 
 /// What these tasks are made of.
-#[allow(dead_code, reason = "each task takes its own part")]
 pub(super) struct Duties<'a> {
     pub(super) config: &'a Config,
     pub(super) node: Node,
     pub(super) boards: Boards,
     pub(super) transport: Arc<dyn Transport>,
-    /// The data directory.
-    pub(super) path: PathBuf,
     /// Of the cluster's token.
     pub(super) password: Current,
     /// Takes what answers workers.
     pub(super) desk: DeskSlot,
-    pub(super) stopping: watch::Receiver<bool>,
 }
 
 impl Duties<'_> {

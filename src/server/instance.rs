@@ -119,7 +119,7 @@ pub(super) async fn begin(
     let resync = resync(env, &live.node, &entered, timings, damaged.subscribe());
     watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
     let mut background = keep_in_touch(config, &live.node, &entered);
-    background.extend(live.duties(config, &entered, &stopping).start());
+    background.extend(live.duties(config, &entered).start());
     background.push(live.list_conditions(config, context, &entered, &scrubbing));
     background.push(tokio::spawn(context.outlook.clone().follow(live.boards.clone())));
     let addresses = entered.member.client_urls.join(", ");
@@ -343,21 +343,14 @@ impl Live {
         RunningNode { node: self.node.clone(), api: api.clone(), boards: self.boards.clone() }
     }
 
-    fn duties<'a>(
-        &self,
-        config: &'a Config,
-        entered: &Entered,
-        stopping: &watch::Receiver<bool>,
-    ) -> Duties<'a> {
+    fn duties<'a>(&self, config: &'a Config, entered: &Entered) -> Duties<'a> {
         Duties {
             config,
             node: self.node.clone(),
             boards: self.boards.clone(),
             transport: Arc::clone(&entered.transport),
-            path: entered.dir.path.clone(),
             password: entered.password.clone(),
             desk: Arc::clone(&entered.desk),
-            stopping: stopping.clone(),
         }
     }
 
