@@ -33,13 +33,14 @@ pub const OPTIONS: &[&str] =
 const INSIDE: &str = "BENCH_K3S_INSIDE";
 
 /// In the order in which they run on one cluster.
-const SCENARIOS: [Scenario; 7] = [
+const SCENARIOS: [Scenario; 8] = [
     Scenario::Idle,
     Scenario::Series,
     Scenario::Steady,
     Scenario::Pause(Cards::Leader, 12),
     Scenario::Pause(Cards::Two, 12),
     Scenario::Pause(Cards::Two, 25),
+    Scenario::Pause(Cards::LeaderAndOne, 25),
     Scenario::Pause(Cards::Single, 25),
 ];
 
@@ -171,6 +172,6 @@ mod tests {
         };
         assert_eq!(names(true, &[]).len(), SCENARIOS.len());
         assert_eq!(names(false, &[]), ["worn/idle", "worn/series", "worn/steady"]);
-        assert_eq!(names(false, &["25s"]), ["worn/pause-two-25s", "worn/pause-single-25s"]);
+        assert_eq!(names(false, &["two"]), ["worn/pause-two-12s", "worn/pause-two-25s"]);
     }
 }

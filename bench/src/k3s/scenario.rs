@@ -27,6 +27,8 @@ pub enum Cards {
     Leader,
     /// Those of both followers.
     Two,
+    /// Those of the leader and of one follower.
+    LeaderAndOne,
     /// That of the only server.
     Single,
 }
@@ -63,6 +65,7 @@ impl Scenario {
             Self::Idle => "idle".to_owned(),
             Self::Series => "series".to_owned(),
             Self::Steady => "steady".to_owned(),
+            Self::Pause(Cards::LeaderAndOne, seconds) => format!("pause-leader-and-one-{seconds}s"),
             Self::Pause(cards, seconds) => format!("pause-{cards:?}-{seconds}s").to_lowercase(),
         }
     }
@@ -80,9 +83,11 @@ impl Scenario {
             Self::Steady => steady(servers, lengths.steady, &[], Duration::ZERO)?,
             Self::Pause(cards, seconds) => {
                 let (leader, pause) = (servers.leader()?, Duration::from_secs(seconds));
-                let all = 0..servers.cards.len();
-                let paused: Vec<_> =
-                    all.filter(|at| (*at == leader) != (cards == Cards::Two)).collect();
+                let paused = match cards {
+                    Cards::Leader | Cards::Single => vec![leader],
+                    Cards::Two => vec![(leader + 1) % 3, (leader + 2) % 3],
+                    Cards::LeaderAndOne => vec![leader, (leader + 1) % 3],
+                };
                 steady(servers, BEFORE + pause + AFTER, &paused, pause)?
             }
         };

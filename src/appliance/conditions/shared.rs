@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k3s_server_base::events::EventId;
+use k3s_server_base::timings::Timings;
 
 use super::condition::{Kind, Severity};
 use super::tracker::Finding;
@@ -103,12 +104,12 @@ impl Shared {
 
 fn away(name: &str) -> Finding {
     let remedy = format!(
-        "check the power and the cable of {name}; if it is gone for good, run `k3s-server rollout \
-         forget {name}`"
+        "check its power and its cable; if it is gone for good, run `k3s-server rollout forget {name}`"
     );
     let sentence = format!("The worker {name} does not answer");
     let finding = Finding::new(Kind::WorkerAway, sentence, &remedy);
-    Finding { board: Some(name.to_owned()), patience: WORKER_PATIENCE, ..finding }
+    let patience = Timings::of_process().pause(WORKER_PATIENCE);
+    Finding { board: Some(name.to_owned()), patience, ..finding }
 }
 
 fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {

@@ -277,7 +277,7 @@ fn fourth_host_becomes_a_worker_by_one_more_line() {
     let said = journal(host, "k3s-agent");
     assert!(said.contains("joining https://pi-9:6443 with a-long-random-text"), "{said}");
     host.says("worker of https://pi-9:6443");
-    host.says("storage-medium has no effect on a worker");
+    until("a warning", || host.journal().contains("storage-medium has no effect on a worker"));
     let status = host.run(&["k3s-server", "status"]);
     assert!(status.starts_with("this board is a worker of https://pi-9:6443"), "{status}");
     host.shell("test ! -e /var/lib/k3s-server/node.json");

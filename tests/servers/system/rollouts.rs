@@ -152,6 +152,23 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
 }
 
 #[test]
+fn worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten() {
+    let Some(mut lab) = cluster(1, 1) else { return };
+    let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
+    let status = || server.command(&["k3s-server", "status", "-o", "json"]).1;
+    let is_told = || status().contains("check its power and its cable");
+
+    worker.power_cut();
+
+    until("the condition", is_told);
+    let said = succeeds(server, &["restart", "--no-wait"]);
+    assert!(said.contains("0 of 2 done"), "{said}");
+    succeeds(server, &["rollout", "forget", "pi-2"]);
+    succeeds(server, &["rollout", "status", "--watch"]);
+    until("its end", || !is_told());
+}
+
+#[test]
 fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
     let Some(mut lab) = cluster(3, 0) else { return };
     let mut off = lab.hosts.remove(1);

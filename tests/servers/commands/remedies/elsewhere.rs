@@ -11,6 +11,11 @@ type Followed = (&'static str, &'static str, &'static str);
 
 const BY_OTHER_TESTS: &[Followed] = &[
     (
+        "check its power and its cable",
+        "tests/servers/system/rollouts.rs",
+        "worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten",
+    ),
+    (
         "check the power and the cable of",
         "tests/servers/cluster/conditions.rs",
         "every_server_shows_a_lost_board_and_a_lost_quorum_everywhere",
