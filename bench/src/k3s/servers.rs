@@ -192,6 +192,8 @@ impl Servers {
         profile: &str,
         count: usize,
     ) -> Result<Self, Box<dyn Error>> {
+        // The switch still knows these addresses by the MACs of the cluster before.
+        run("ip", &["neighbour", "flush", "dev", "br0"])?;
         let mut all = Self { servers: Vec::new(), cards: Vec::new(), exits: 0 };
         for number in 1..=count {
             let card =
