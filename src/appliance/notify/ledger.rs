@@ -13,8 +13,9 @@ use crate::conditions::{Condition, Kind};
 /// The wait before an end is told doubles with each return of a condition, this often at most.
 const DOUBLINGS_MAX: u32 = 9;
 
-/// A server that has restarted finds trouble with backups again within half an hour.
-const BACKUP_DOUBLINGS: u32 = 6;
+/// What a server that has restarted needs minutes to find again, with doublings that outlast it.
+const SLOW_TO_FIND: [(Kind, u32); 3] =
+    [(Kind::BackupOld, 6), (Kind::BackupFailed, 6), (Kind::WorkerAway, 3)];
 
 /// A condition that returns after so many delays does not flap: six hours.
 const CALM_DELAYS: u32 = 720;
@@ -152,9 +153,8 @@ impl Teller {
     }
 
     fn end(&self, absent_for: Duration, told: &Told) -> Option<Told> {
-        let is_of_backups =
-            told.condition.is(Kind::BackupOld) || told.condition.is(Kind::BackupFailed);
-        let least = if is_of_backups { BACKUP_DOUBLINGS } else { 0 };
+        let slow = SLOW_TO_FIND.iter().find(|(kind, _)| told.condition.is(*kind));
+        let least = slow.map_or(0, |(_, doublings)| *doublings);
         let wait = self.delay * (1 << told.flaps.clamp(least, DOUBLINGS_MAX));
         let is_due = !told.is_over && wait <= absent_for;
         is_due.then(|| Told { count: told.count + 1, is_over: true, ..told.clone() })

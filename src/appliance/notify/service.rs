@@ -168,6 +168,7 @@ impl Service {
             let due = teller.due(now);
             if due.is_none() {
                 // Another server has delivered it. Old failures must not keep this one from a turn.
+                not_before = if 0 < failures { now } else { not_before };
                 (failures, retries) = (0, 0);
             }
             let Some(told) = due.filter(|_| is_own_turn && not_before <= now) else {
