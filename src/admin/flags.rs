@@ -10,7 +10,7 @@ use super::table;
 use super::{AdminError, Format, majority};
 use k3s_server_appliance::boards;
 use k3s_server_appliance::k3s::Places;
-use k3s_server_appliance::reconfigure::{self, plans};
+use k3s_server_appliance::reconfigure::{self, Left, plans};
 use k3s_server_appliance::rollout::{RolloutError, State, command};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -205,30 +205,33 @@ async fn roll_out(
 ) -> Result<(), AdminError> {
     let (env, known) = (host::env(), ask(channel.clone()).await?);
     let view = command::view(connection).await?;
-    let plan = match change(&known.record, name, value, env.clock.wall(), &known.name) {
-        Ok(Changed { flag, record: wanted, .. }) => {
-            if let Some(why) = plans::obstacle(flag, &wanted, &view) {
-                return Err(AdminError::Refused(why.to_owned()));
-            }
-            if !plans::records_itself(flag) {
-                record(channel, name, value, out).await?;
-            }
-            plans::of_flag(flag, &wanted, &view)
-        }
+    let (flag, wanted) = match change(&known.record, name, value, env.clock.wall(), &known.name) {
+        Ok(Changed { flag, record: wanted, .. }) => (flag, wanted),
         Err(ChangeRefused::Same { flag, value })
             if is_unfinished(connection, &known.record, flag).await? =>
         {
             writeln!(out, "{flag} of the cluster is {value}, but not on every board yet")?;
-            plans::of_flag(flag, &known.record, &view)
+            (flag, known.record.clone())
         }
         Err(refused) => return Err(AdminError::Refused(refused.to_string())),
     };
+    let plan = plans::of_flag(flag, &wanted, &view);
+    if plans::may_replace_a_key(&plan, &view) && 0 < left(connection, &wanted).await?.encrypted {
+        return Err(AdminError::Refused(plans::LOSES_SECRETS.to_owned()));
+    }
+    if wanted != known.record && !plans::records_itself(flag) {
+        record(channel, name, value, out).await?;
+    }
     let rollout = command::begin(connection, &env, plan).await?;
     if !waits {
         return Ok(writeln!(out, "{}", rollout.summary())?);
     }
     writeln!(out, "{}", plans::GOES_ON)?;
     Ok(command::follow(connection, &env, rollout.id, out).await?)
+}
+
+async fn left(connection: &Connection, record: &ClusterFlags) -> Result<Left, AdminError> {
+    Left::of(connection, record).await.map_err(|error| AdminError::Refused(error.to_string()))
 }
 
 /// Whether a change was cut off or cancelled, or was made before there were rollouts.
@@ -241,7 +244,7 @@ async fn is_unfinished(
     if last.is_some_and(|last| last.name == plans::name(flag) && last.state != State::Done) {
         return Ok(true);
     }
-    if plans::records_itself(flag) && reconfigure::has_plain_secrets(connection, record).await {
+    if plans::records_itself(flag) && 0 < left(connection, record).await?.plain {
         return Ok(true);
     }
     for board in boards::ask(connection).await.map_err(RolloutError::from)? {

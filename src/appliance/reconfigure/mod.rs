@@ -20,6 +20,6 @@ mod token;
 mod way;
 
 pub use flags::Flags;
-pub use secrets::{Secrets, has_plain_secrets};
+pub use secrets::{Left, Secrets};
 pub use token::Token;
 pub use way::is_by_rollout;

@@ -21,14 +21,16 @@ pub fn name(flag: Flag) -> String {
     format!("flags set {flag}")
 }
 
-/// Why a change is refused. K3s deletes the former key when one server has written all Secrets
-/// again, and what the others write with it until their restart could never be read.
-pub fn obstacle(flag: Flag, wanted: &ClusterFlags, view: &View) -> Option<&'static str> {
-    let servers = view.boards.iter().filter(|board| !board.is_worker).count();
-    (flag == Flag::SecretsEncryptionProvider && encrypts(wanted) && 1 < servers).then_some(
-        "with several servers K3s can lose Secrets while their cipher changes, so it changes only \
-         while secrets-encryption is false",
-    )
+/// Why a plan is refused that [`may_replace_a_key`] of Secrets in another cipher.
+pub const LOSES_SECRETS: &str = "with several servers K3s can lose Secrets while their cipher \
+    changes, so it changes only while secrets-encryption is false";
+
+/// K3s deletes the former key when one server has written all Secrets again. What the others write
+/// with it until their restart could never be read.
+pub fn may_replace_a_key(plan: &Plan, view: &View) -> bool {
+    let rotates = |pass: &Pass| pass.action == Action::SecretsEncrypt(EncryptStep::RotateKeys);
+    let servers = view.boards.iter().filter(|board| !board.is_worker);
+    1 < servers.count() && plan.passes.iter().any(rotates)
 }
 
 /// For a flag that has its new value in `wanted`.

@@ -61,10 +61,16 @@ impl Work for Secrets {
                 }
             }
             EncryptStep::RotateKeys if writes == wanted.as_ref() => {}
-            EncryptStep::RotateKeys => k3s(config, "rotate-keys").or_else(|error| {
-                has_begun(error)?;
-                until_rotated(context)
-            })?,
+            EncryptStep::RotateKeys => {
+                if let Err(error) = k3s(config, "rotate-keys") {
+                    has_begun(error.clone())?;
+                    // The other servers need the new key soon, and a later step writes what is left.
+                    let is_timeout = error.to_lowercase().contains("timeout");
+                    if !(is_timeout && has_rotated(context)) {
+                        tracing::warn!("the new key is there, so the rollout goes on: {error}");
+                    }
+                }
+            }
             EncryptStep::Encrypt => rewrite(context, wanted.as_deref())?,
             EncryptStep::Disable => match writes.filter(|name| *name != IDENTITY) {
                 None => {}
@@ -74,8 +80,8 @@ impl Work for Secrets {
                 // K3s would keep the keys of its flag's cipher, and delete those in use.
                 Some(name) => {
                     return Err(format!(
-                        "Secrets are encrypted with {name}, which is not the cluster's \
-                         secrets-encryption-provider: that change has to be finished first"
+                        "Secrets are encrypted with {name}, so secrets-encryption-provider has to \
+                         be {name} first"
                     ));
                 }
             },
@@ -98,17 +104,17 @@ fn providers(config: &Config) -> Vec<String> {
     all.filter_map(|one| one.as_object()?.keys().next().cloned()).collect()
 }
 
-/// A K3s that restarts before the end of a rotation refuses every later one.
-fn until_rotated(context: &Context<'_>) -> Result<(), String> {
+/// Waits for the end of a rotation: a K3s that restarts before it refuses every later one.
+fn has_rotated(context: &Context<'_>) -> bool {
     (context.progress)("waits for K3s, which writes all Secrets again");
     let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
     let is_over = || {
         let hash: String =
             Sha256::digest(read(KEYS)).iter().map(|byte| format!("{byte:02x}")).collect();
         let is_over = read(STATE) == format!("reencrypt_finished-{hash}").as_bytes();
-        is_over.then_some(()).ok_or_else(|| "K3s has not finished its rotation of keys".to_owned())
+        is_over.then_some(()).ok_or_else(String::new)
     };
-    (1..ROTATION_MINUTES).fold(until(is_over), |so_far, _| so_far.or_else(|_| until(is_over)))
+    (0..ROTATION_MINUTES).any(|_| until(is_over).is_ok())
 }
 
 fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
@@ -151,24 +157,38 @@ fn has_form(value: &[u8], provider: Option<&str>) -> bool {
     }
 }
 
-/// How many Secrets are not stored in this form.
-async fn left(connection: &Connection, provider: Option<&str>) -> Result<usize, StoreError> {
-    let mut left = 0;
-    let see = &mut |one: &KeyValue| left += usize::from(!has_form(&one.value, provider));
-    objects::each(connection, "/registry/secrets/", false, see).await?;
-    Ok(left)
+/// How the Secrets are stored that do not have the wanted form.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Left {
+    /// They are not encrypted.
+    pub plain: usize,
+    /// They are, with a cipher that is not wanted.
+    pub encrypted: usize,
 }
 
-/// Whether a Secret is plain although the record has them encrypted.
-pub async fn has_plain_secrets(connection: &Connection, record: &ClusterFlags) -> bool {
-    let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
-    encrypts(record) && left(connection, wanted.as_deref()).await.is_ok_and(|left| 0 < left)
+impl Left {
+    /// By what this record says of Secrets.
+    pub async fn of(connection: &Connection, record: &ClusterFlags) -> Result<Self, StoreError> {
+        let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
+        Self::but(connection, cipher.as_deref().filter(|_| encrypts(record))).await
+    }
+
+    async fn but(connection: &Connection, provider: Option<&str>) -> Result<Self, StoreError> {
+        let mut left = Self::default();
+        let see = &mut |one: &KeyValue| match one {
+            _ if has_form(&one.value, provider) => {}
+            _ if has_form(&one.value, None) => left.plain += 1,
+            _ => left.encrypted += 1,
+        };
+        objects::each(connection, "/registry/secrets/", false, see).await?;
+        Ok(left)
+    }
 }
 
 /// Has the API server write all Secrets again, until the datastore shows each in the wanted form.
 fn rewrite(context: &Context<'_>, provider: Option<&str>) -> Result<(), String> {
     let (connection, kubectl) = (Connection::of(context.config), Kubectl::of(context.config));
-    let count = || call(left(&connection, provider));
+    let count = || call(Left::but(&connection, provider)).map(|left| left.plain + left.encrypted);
     let mut said = String::new();
     for _ in 0..ROUNDS {
         let left = until(count)?;

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready};
+use crate::system::lab::Lab;
+use crate::system::rollouts::{TURN, patience};
 use crate::system::story::{CONFIG, leader_of};
 
 /// What these hosts can run.
@@ -20,15 +22,29 @@ pub fn serves(host: &Host) {
     });
 }
 
-#[test]
-fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
+/// What a kubelet and the K3s beside it make of their Node at each start.
+const REGISTER: &str = r#"#!/bin/sh -e
+node=$(hostname) state=/var/lib/rancher/k3s/server/cred/encryption-state.json
+until k3s kubectl get --raw /readyz; do sleep 1; done
+printf '{"apiVersion":"v1","kind":"Node","metadata":{"name":"%s"}}' "$node" | k3s kubectl apply -f -
+k3s kubectl label --overwrite node "$node" node-role.kubernetes.io/control-plane=true
+[ ! -e $state ] || k3s kubectl annotate --overwrite node "$node" "k3s.io/encryption-config-hash=$(cat $state)"
+ready=$(cat /node-is 2>/dev/null || echo Unknown)
+k3s kubectl patch node "$node" --subresource=status --patch='{"status":{
+    "nodeInfo":{"kubeletVersion":"v1.36.0"},
+    "conditions":[{"type":"Ready","status":"'$ready'","lastHeartbeatTime":"'$(date -u +%FT%TZ)'"}]}}'
+"#;
+
+/// Servers whose K3s serves. `prepare` sees each host before its first start.
+fn cluster(count: usize, prepare: impl Fn(&Host)) -> Option<Lab> {
     let Some(program) = std::env::var_os("K3S") else {
         eprintln!("skipped: no real K3s; K3S=/path/to/k3s names one");
-        return;
+        return None;
     };
-    let Some(lab) = boot_with(3, Path::new(&program)) else { return };
+    let lab = boot_with(count, Path::new(&program))?;
     let join = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
     for (at, host) in lab.hosts.iter().enumerate() {
+        prepare(host);
         let start = if at == 0 { "cluster-init: true\n" } else { &join };
         host.write(CONFIG, format!("{start}{TOKEN}{WITHOUT_KUBELET}"));
         host.run(&["systemctl", "start", "--no-block", UNIT]);
@@ -37,6 +53,45 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
         ready(host, K3S);
         serves(host);
     }
+    Some(lab)
+}
+
+#[test]
+fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() {
+    let with_node = |host: &Host| {
+        host.write("/usr/local/bin/register", REGISTER);
+        host.shell("chmod 755 /usr/local/bin/register");
+        let lines = "[Service]\nEnvironment=NODE_NAME=%H\nExecStartPost=/usr/local/bin/register\n";
+        host.write("/etc/systemd/system/k3s.service.d/node.conf", lines);
+        patience(host, TURN, 600);
+    };
+    let Some(lab) = cluster(2, with_node) else { return };
+    let first = &lab.hosts[0];
+    first.shell("k3s kubectl create secret generic one --from-literal=word=hidden");
+
+    for (flag, value, stored) in [
+        ("secrets-encryption", "true", "k8s:enc:aescbc:"),
+        ("secrets-encryption", "false", "hidden"),
+        ("secrets-encryption-provider", "secretbox", "hidden"),
+        ("secrets-encryption", "true", "k8s:enc:secretbox:"),
+    ] {
+        first.run(&["timeout", "900", "k3s-server", "flags", "set", flag, value]);
+        assert!(first.value("/registry/secrets/default/one").contains(stored), "{flag} {value}");
+        for host in &lab.hosts {
+            let word = "k3s kubectl get secret one -o jsonpath={.data.word} | base64 -d";
+            assert_eq!(host.shell(word), "hidden");
+        }
+    }
+
+    first.shell("echo True >/node-is; register; echo False >/node-is");
+    patience(first, TURN, 120);
+    let (status, said) = first.command(&["timeout", "900", "k3s-server", "restart", "pi-1"]);
+    assert!(status == 1 && said.contains("its Node has not become ready"), "{said}");
+}
+
+#[test]
+fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
+    let Some(lab) = cluster(3, |_| ()) else { return };
 
     let processes = || lab.hosts.iter().map(|host| property(host, K3S, "MainPID"));
     let before: Vec<_> = processes().collect();
