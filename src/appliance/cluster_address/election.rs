@@ -424,7 +424,7 @@ mod tests {
             let now = start + Duration::from_secs(second);
             let standing = Standing { holds: true, macs: macs.to_vec(), ..Standing::default() };
             let others = vec![Other { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
-            let heard = Heard { claims: claims.iter().copied().collect(), ..Heard::default() };
+            let heard = Heard { claims: claims.to_vec(), ..Heard::default() };
             election.see(now, Ok(Seen { link: Err(Obstacle::Unit(String::new())), heard }));
             election.step(now, &View { own: NodeId::new(1), fitness: Fitness::Ready, others });
             election.standing().conflict

@@ -64,7 +64,7 @@ impl Work for Secrets {
             EncryptStep::RotateKeys => {
                 if let Err(error) = k3s(config, "rotate-keys") {
                     has_begun(error.clone())?;
-                    // The other servers need the new key soon, and a later step writes what is left.
+                    // The other servers need the new key soon. A later step writes what is left.
                     let is_timeout = error.to_lowercase().contains("timeout");
                     if !(is_timeout && has_rotated(context)) {
                         tracing::warn!("the new key is there, so the rollout goes on: {error}");
