@@ -123,6 +123,14 @@ impl Host {
     }
 }
 
+impl Drop for Host {
+    /// Sockets that are closing keep its network for minutes, where it would answer ARP for the
+    /// address of the next cluster's server.
+    fn drop(&mut self) {
+        drop(run("ip", &["link", "delete", &format!("v{}", self.holder.0.id())]));
+    }
+}
+
 fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
     let output = command.output()?;
     if !output.status.success() {
