@@ -88,7 +88,7 @@ bench-sd: setup
 		ours=target/$(PROFILE)/k3s-server
 
 # A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
-#   make bench-k3s K3S=/path/to/k3s    everything: about an hour; a second run adds what is missing
+#   make bench-k3s K3S=/path/to/k3s    everything: 35 minutes after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
 bench-k3s: setup
 	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
