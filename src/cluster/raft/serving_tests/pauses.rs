@@ -1,0 +1,130 @@
+//! Cards that pause: who waits, and for how long.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn two_cards_that_hang_make_writes_wait_and_fail_none() {
+    // Wherever in the leader's beat it begins.
+    for phase in [0, 120, 300] {
+        let cluster = Cluster::of(3, 5).await;
+        let leader = cluster.until_leader(|_| true).await;
+        tokio::time::sleep(Duration::from_millis(phase)).await;
+        let term = cluster.boards[&leader].node.status().term;
+        for follower in cluster.others(leader) {
+            cluster.hang(follower, true);
+        }
+        let mut writes = JoinSet::new();
+        for number in 0..30_u64 {
+            let node = cluster.node(1 + number % 3).clone();
+            writes.spawn(async move {
+                let turn = Duration::from_millis(300) * u32::try_from(number).unwrap();
+                tokio::time::sleep(turn).await;
+                node.propose(put(&format!("k{number}"), "v"), deadline(secs(30))).await
+            });
+        }
+        tokio::time::sleep(secs(10)).await;
+        for follower in cluster.others(leader) {
+            cluster.hang(follower, false);
+        }
+        while let Some(done) = writes.join_next().await {
+            done.unwrap().unwrap();
+        }
+        let status = cluster.boards[&leader].node.status();
+        assert_eq!((status.role, status.term), (Role::Leader, term), "{phase} ms: no election");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leaders_card_pauses_and_nobody_notices() {
+    for pause in [7, 12] {
+        let cluster = Cluster::of(3, pause).await;
+        let leader = cluster.until_leader(|_| true).await;
+        let term = cluster.boards[&leader].node.status().term;
+        cluster.hang(leader, true);
+        let gap = longest_gap(&cluster, cluster.others(leader)[0], secs(pause)).await;
+        cluster.hang(leader, false);
+        assert!(gap < Duration::from_millis(150), "{pause} s: {gap:?}");
+        tokio::time::sleep(secs(1)).await;
+        let status = cluster.boards[&leader].node.status();
+        assert_eq!((status.role, status.term), (Role::Leader, term), "no election");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_followers_card_pauses_and_its_clients_do_not_wait_for_it() {
+    let cluster = Cluster::of(3, 5).await;
+    let leader = cluster.until_leader(|_| true).await;
+    let follower = cluster.others(leader)[0];
+    cluster.hang(follower, true);
+    let gap = longest_gap(&cluster, follower, secs(7)).await;
+    cluster.hang(follower, false);
+    assert!(gap < Duration::from_millis(100), "{gap:?}");
+    let node = &cluster.boards[&follower].node;
+    write(node, "a", "1").await;
+    assert_eq!(read(node, "a").await.unwrap().unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_followers_state_waits_for_the_card_and_its_clients_do_not() {
+    let cluster = Cluster::of(3, 5).await;
+    let follower = cluster.others(cluster.until_leader(|_| true).await)[0];
+    let Board { hangs, node } = &cluster.boards[&follower];
+    hangs.send_replace(Some(node.store().path().into()));
+    for _ in 0..limits::STATE_HELD_BYTES_MAX / 100_000 {
+        write(node, "large", &"x".repeat(100_000)).await;
+    }
+    let begin = now();
+    write(node, "a", "1").await;
+    assert!(now() - begin < Duration::from_millis(100));
+    assert_eq!(stored(node, "a"), None, "the state does not wait");
+    cluster.hang(follower, false);
+    assert_eq!(read(node, "a").await.unwrap().unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_patient_write_outlasts_a_pause_of_any_majority_but_not_a_lost_quorum() {
+    for (voters, paused, through) in [(1, &[1][..], 1), (3, &[2, 3], 1), (3, &[1, 2], 3)] {
+        let cluster = Cluster::of(voters, 4).await;
+        let write = |latest| {
+            let (first, latest) = (deadline(secs(15)), deadline(latest));
+            cluster.node(through).propose_until(of_kubernetes(), Class::Urgent, first, latest)
+        };
+        let hang = |hangs| paused.iter().for_each(|number| cluster.hang(id(*number), hangs));
+        hang(true);
+        let pause = async {
+            tokio::time::sleep(limits::CARD_PAUSE_MAX).await;
+            hang(false);
+        };
+        let (patient, usual, ()) =
+            tokio::join!(write(limits::WRITE_WAIT_MAX), write(secs(15)), pause);
+        assert_eq!(
+            (patient.err(), usual.err()),
+            (None, Some(ProposeError::TimedOut)),
+            "{paused:?}"
+        );
+
+        if voters == 3 {
+            cluster.isolate(id(through));
+            cluster.node(through).silence().wait_for(Option::is_some).await.unwrap();
+            let began = now();
+            assert!(write(limits::WRITE_WAIT_MAX).await.is_err());
+            assert!(now() - began < secs(16));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_card_hangs_hands_over() {
+    let cluster = Cluster::of(3, 8).await;
+    let leader = cluster.until_leader(|_| true).await;
+    cluster.hang(leader, true);
+    let through = cluster.others(leader)[0];
+    let gap = longest_gap(&cluster, through, limits::CARD_HUNG_EXIT).await;
+    assert!(gap < secs(1), "{gap:?}");
+    let new = cluster.boards[&through].node.status().leader;
+    assert!(new.is_some_and(|new| new != leader), "{new:?}");
+    cluster.hang(leader, false);
+    let back = &cluster.boards[&leader].node;
+    write(back, "a", "1").await;
+    assert_eq!(read(back, "a").await.unwrap().unwrap(), "1");
+}
