@@ -21,7 +21,7 @@ pub fn name(flag: Flag) -> String {
     format!("flags set {flag}")
 }
 
-/// Why a plan is refused that [`may_replace_a_key`] of Secrets in another cipher.
+/// The refusal where a plan [`may_replace_a_key`] and Secrets are stored in another cipher.
 pub const LOSES_SECRETS: &str = "with several servers K3s can lose Secrets while their cipher \
     changes, so it changes only while secrets-encryption is false";
 

@@ -12,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::flags::{STATE, ask, call, until};
 use super::plans::encrypts;
+use crate::installer::release::Checksum;
 use crate::k3s::kubectl::Kubectl;
 use crate::k3s::program::PROGRAM;
 use crate::k3s::store::StoreError;
@@ -109,8 +110,7 @@ fn has_rotated(context: &Context<'_>) -> bool {
     (context.progress)("waits for K3s, which writes all Secrets again");
     let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
     let is_over = || {
-        let hash: String =
-            Sha256::digest(read(KEYS)).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = String::from(Checksum::from(Sha256::new_with_prefix(read(KEYS))));
         let is_over = read(STATE) == format!("reencrypt_finished-{hash}").as_bytes();
         is_over.then_some(()).ok_or_else(String::new)
     };
