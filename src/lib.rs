@@ -8,6 +8,8 @@ pub use k3s_server_api::*;
 pub use k3s_server_appliance::*;
 pub use k3s_server_base::*;
 pub use k3s_server_cluster::*;
+pub use k3s_server_data::*;
+pub use k3s_server_platform::*;
 pub use k3s_server_settings::*;
 pub use k3s_server_store::*;
 

@@ -165,7 +165,10 @@ impl Programs for Assembly {
 
 /// Why the data of this board's K3s cannot go on under this configuration, and what to do.
 fn objection(config: &Config) -> Option<(String, String)> {
-    k3s::differences::objection(config, &k3s::effective::Effective::read(&Places::default()))
+    k3s::existing::differences::objection(
+        config,
+        &k3s::existing::effective::Effective::read(&Places::default()),
+    )
 }
 
 fn not_imported(error: CommandError) -> Failure {

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::{AdminError, rights};
-use k3s_server_appliance::import::beside;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::{BACKUPS, TOKEN};
 use k3s_server_base::proto::node::FlagsRequest;
@@ -31,6 +30,7 @@ use k3s_server_cluster::recovery::configured_server::Named;
 use k3s_server_cluster::recovery::reset_flag;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::{EstablishError, ObtainError, obtain};
+use k3s_server_data::import::beside;
 use k3s_server_settings::config::{Config, Problem, Problems, Start, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 

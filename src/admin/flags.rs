@@ -9,7 +9,6 @@ use tonic::transport::Channel;
 use super::table;
 use super::{AdminError, Format, majority};
 use k3s_server_appliance::boards;
-use k3s_server_appliance::k3s::Places;
 use k3s_server_appliance::reconfigure::{self, Left, plans};
 use k3s_server_appliance::rollout::{RolloutError, State, command};
 use k3s_server_base::env::host;
@@ -17,6 +16,7 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::Connection;
+use k3s_server_platform::k3s::Places;
 use k3s_server_settings::critical_flags::{
     Change, ChangeRefused, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
 };

@@ -4,13 +4,13 @@
 
 use std::io::{self, Write};
 
-use k3s_server_appliance::k3s::Places;
-use k3s_server_appliance::k3s::kubectl::Kubectl;
-use k3s_server_appliance::k3s::store::Tokens as _;
-use k3s_server_appliance::nodes::departure::{DRAIN_LIMIT, Departure};
-use k3s_server_appliance::nodes::volumes;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
+use k3s_server_platform::k3s::Places;
+use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_platform::k3s::token::store::Tokens as _;
+use k3s_server_platform::nodes::departure::{DRAIN_LIMIT, Departure};
+use k3s_server_platform::nodes::volumes;
 
 /// The Node, where this board can reach it.
 pub(super) struct NodeOfMember(Option<Departure>);

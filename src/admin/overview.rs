@@ -7,9 +7,9 @@ use serde_json::{Value as Json, json};
 use super::table;
 use k3s_server_appliance::conditions::words::{one_line, size, span, to_the_minute};
 use k3s_server_appliance::conditions::{BoardState, Condition, Overview, Shared};
-use k3s_server_appliance::nodes::volumes::{self, Volume};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
+use k3s_server_platform::nodes::volumes::{self, Volume};
 
 /// The answer comes last: that is what a terminal shows of a long output.
 pub(super) fn print(

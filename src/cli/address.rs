@@ -13,10 +13,10 @@ use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::record::{self, RecordError};
 use k3s_server_appliance::cluster_address::setting::Setting;
 use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
-use k3s_server_appliance::k3s::{Places, units};
 use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::phase;
 use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_platform::k3s::{Places, units};
 use k3s_server_settings::config::{Config, Given, usable_as_cluster_address};
 
 /// How often `set` looks for a holder, and the pause in between.

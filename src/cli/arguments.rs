@@ -17,8 +17,8 @@ use super::{
     k3s, k3s_install, nodes, notify, restore, rollout, snapshot, upgrade,
 };
 use crate::admin::{self, Action};
-use k3s_server_appliance::import::{Request, TAKE};
 use k3s_server_base::systemd::{health, phase};
+use k3s_server_data::import::{Request, TAKE};
 use k3s_server_settings::config::Kind;
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::Flag;

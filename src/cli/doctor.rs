@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
-use k3s_server_appliance::doctor::{self, LENGTH_MAX, Verdict};
 use k3s_server_base::env::host;
+use k3s_server_platform::doctor::{self, LENGTH_MAX, Verdict};
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::options::{output, with_keys};

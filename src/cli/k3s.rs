@@ -11,19 +11,19 @@ use super::options::{given, with_keys};
 use super::{Exit, Failure, World, k3s_install, kubeconfig, nodes, rollout};
 use crate::server;
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_appliance::import::Request;
-use k3s_server_appliance::k3s::effective::Effective;
-use k3s_server_appliance::k3s::handover::{Handover, Outcome};
-use k3s_server_appliance::k3s::rotate::{self, RotateError};
-use k3s_server_appliance::k3s::store::Tokens as _;
-use k3s_server_appliance::k3s::{
-    Places, adopt, carry, differences, finalizers, program, settings, terms, units,
-};
-use k3s_server_appliance::nodes::password;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
+use k3s_server_data::import::Request;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::existing::{adopt, carry, differences};
+use k3s_server_platform::k3s::handover::files::{Handover, Outcome};
+use k3s_server_platform::k3s::handover::{finalizers, settings, terms};
+use k3s_server_platform::k3s::token::rotate::{self, RotateError};
+use k3s_server_platform::k3s::token::store::Tokens as _;
+use k3s_server_platform::k3s::{Places, program, units};
+use k3s_server_platform::nodes::password;
 use k3s_server_settings::config::{Config, Given, Loaded};
 
 /// What is asked for.

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
-use k3s_server_appliance::dbus::units::OWN;
-use k3s_server_appliance::installer::release::{Checksum, PINNED, RELEASES, Version};
-use k3s_server_appliance::installer::start::{self, Start};
-use k3s_server_appliance::installer::{self, Change, Request};
-use k3s_server_appliance::k3s::units::WORKER;
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
 use k3s_server_base::systemd::phase::{self, Report};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
+use k3s_server_platform::dbus::units::OWN;
+use k3s_server_platform::installer::release::{Checksum, PINNED, RELEASES, Version};
+use k3s_server_platform::installer::start::{self, Start};
+use k3s_server_platform::installer::{self, Change, Request};
+use k3s_server_platform::k3s::units::WORKER;
 use k3s_server_settings::config::FIRST_STEPS;
 
 use super::Failure;

@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use k3s_server_appliance::k3s::worker::{self, mdns};
-use k3s_server_appliance::k3s::{Places, units};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
+use k3s_server_platform::k3s::worker::{self, mdns};
+use k3s_server_platform::k3s::{Places, units};
 use k3s_server_settings::config::Config;
 
 use super::Failure;

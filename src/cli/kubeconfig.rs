@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use super::Failure;
 use k3s_server_appliance::boards::{self, Board};
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_appliance::k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_platform::k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
 /// For `host` if one is named, else for the cluster address, else for this board and every server.

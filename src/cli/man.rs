@@ -12,7 +12,7 @@ use std::path::Path;
 use clap_mangen::Man;
 
 use super::arguments::parser;
-use k3s_server_appliance::dbus::server1::{NAME, PATH, introspection};
+use k3s_server_platform::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
 use k3s_server_settings::config::{Group, Key, Role};
 

@@ -41,8 +41,6 @@ use std::time::Duration;
 
 use crate::admin::check::Verdict;
 use crate::admin::{self, Action};
-use k3s_server_appliance::import;
-use k3s_server_appliance::k3s::worker;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::systemd::health::Health;
@@ -50,6 +48,8 @@ use k3s_server_base::systemd::{self, Phases};
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::pki::Paths;
+use k3s_server_data::import;
+use k3s_server_platform::k3s::worker;
 use k3s_server_settings::config::{self, Config, Given, Loaded, Request, S3Texts};
 
 pub use k3s_server_base::systemd::Exit;

@@ -13,14 +13,15 @@ use super::options::with_keys;
 use crate::admin::flags;
 use crate::server;
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_appliance::k3s::effective::Effective;
-use k3s_server_appliance::k3s::kubectl::Kubectl;
-use k3s_server_appliance::k3s::owner_file::problems_of;
-use k3s_server_appliance::k3s::{Places, own_address, program, server_file, take, units};
-use k3s_server_appliance::nodes::new_board::NewBoard;
-use k3s_server_appliance::nodes::{address, members, password};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_platform::k3s::owner_file::problems_of;
+use k3s_server_platform::k3s::token::take;
+use k3s_server_platform::k3s::{Places, own_address, program, server_file, units};
+use k3s_server_platform::nodes::new_board::NewBoard;
+use k3s_server_platform::nodes::{address, members, password};
 use k3s_server_settings::config::{self, Config, ServerUrl};
 
 /// How often the node is looked for, and the pause in between.

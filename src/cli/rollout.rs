@@ -8,17 +8,17 @@ use super::options::{formats, on_server, with_keys};
 use super::rollout_work::work_of;
 use super::{Failure, World};
 use crate::admin::table;
-use k3s_server_appliance::k3s::Places;
-use k3s_server_appliance::k3s::effective::Effective;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::root::Root;
 use k3s_server_appliance::rollout::turns::{self, Wish};
 use k3s_server_appliance::rollout::{
     Action, Plan, Rollout, RolloutError, Scope, Seen, State, View, command,
 };
-use k3s_server_appliance::telemetry::logging::{self, Logging};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_platform::k3s::Places;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::Config;
 
 /// What `k3s-server-turn.service` runs.

@@ -9,10 +9,10 @@ use super::metrics_server::MetricsServer;
 use k3s_server_appliance::cluster_address;
 use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::notify::Outlook;
-use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_cluster::listen::Inherited;
+use k3s_server_platform::telemetry::repeat::Repeats;
 use k3s_server_settings::config::Loaded;
 
 /// What every instance of a server shares.

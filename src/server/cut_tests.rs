@@ -24,7 +24,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;
-use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -34,6 +33,7 @@ use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, Watched};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
+use k3s_server_platform::telemetry::repeat::Repeats;
 use k3s_server_settings::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;

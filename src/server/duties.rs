@@ -5,15 +5,15 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 use k3s_server_appliance::boards::{self, Boards, K3sWatch};
-use k3s_server_appliance::failover::Failover;
-use k3s_server_appliance::k3s::program;
-use k3s_server_appliance::nodes;
+use k3s_server_appliance::node_lifecycle::Failover;
 use k3s_server_appliance::rollout::{self, Local, WorkerDesk};
 use k3s_server_appliance::upgrade;
 use k3s_server_cluster::join::visit::DeskSlot;
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::raft::transport::Transport;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_platform::k3s::program;
+use k3s_server_platform::nodes;
 use k3s_server_settings::config::Config;
 
 /// What these tasks are made of.

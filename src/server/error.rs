@@ -6,12 +6,6 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use k3s_server_api::etcd::ServeError;
-use k3s_server_appliance::data_dir::DataDirError;
-use k3s_server_appliance::healing::ending::HealError;
-use k3s_server_appliance::import::ImportError;
-use k3s_server_appliance::import::offer::Refusal;
-use k3s_server_appliance::restore::RestoreError;
-use k3s_server_appliance::telemetry::logging::{self, Logging, LoggingError, Output};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::identity::IdentityError;
@@ -22,6 +16,12 @@ use k3s_server_cluster::raft::reset::ResetError;
 use k3s_server_cluster::raft::{StartError, StopError};
 use k3s_server_cluster::recovery::reset_flag::ResetRefused;
 use k3s_server_cluster::token::{EstablishError, FoundingToken, ObtainError};
+use k3s_server_data::data_dir::DataDirError;
+use k3s_server_data::healing::ending::HealError;
+use k3s_server_data::import::ImportError;
+use k3s_server_data::import::offer::Refusal;
+use k3s_server_data::restore::RestoreError;
+use k3s_server_platform::telemetry::logging::{self, Logging, LoggingError, Output};
 use k3s_server_settings::critical_flags::FlagsError;
 use k3s_server_store::mvcc::StoreError;
 

@@ -23,15 +23,15 @@ use super::wiring::health::Health;
 use super::wiring::metrics::{NodeMetrics, nobody_leads};
 use k3s_server_api::etcd;
 use k3s_server_appliance::conditions::Monitor;
-use k3s_server_appliance::data_dir::scrub::ScrubMetrics;
 use k3s_server_appliance::status_page;
-use k3s_server_appliance::telemetry::http::{self, Version};
 use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
 use k3s_server_base::systemd::phase::Report;
 use k3s_server_cluster::listen::{Caps, Inherited, ListenError, Listeners, Presence, Security};
 use k3s_server_cluster::peers::Peers;
+use k3s_server_data::data_dir::scrub::ScrubMetrics;
+use k3s_server_platform::telemetry::http::{self, Version};
 use k3s_server_settings::config::{Config, Listen};
 
 /// A part of the page that comes and goes with its node.

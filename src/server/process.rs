@@ -7,16 +7,17 @@ use super::context::ProcessContext;
 use super::error::{Ended, RunError, tell};
 use super::restart_loop::RestartLoop;
 use super::upkeep::pulse;
-use k3s_server_appliance::k3s::own_address;
-use k3s_server_appliance::nodes::members;
-use k3s_server_appliance::telemetry::logging::{self, Logging, Logs, Output};
-use k3s_server_appliance::telemetry::repeat::Repeats;
-use k3s_server_appliance::{notify, supply};
+use k3s_server_appliance::notify;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
 use k3s_server_cluster::listen::Inherited;
+use k3s_server_platform::k3s::own_address;
+use k3s_server_platform::nodes::members;
+use k3s_server_platform::supply;
+use k3s_server_platform::telemetry::logging::{self, Logging, Logs, Output};
+use k3s_server_platform::telemetry::repeat::Repeats;
 use k3s_server_settings::config::Loaded;
 
 /// Runs a server until it is told to stop or cannot go on.

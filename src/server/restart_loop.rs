@@ -16,12 +16,12 @@ use super::host::address;
 use super::host::upstream;
 use super::instance::{End, Running, begin, save, stop, wait};
 use super::upkeep::backoff::Backoff;
-use k3s_server_appliance::healing::ending::Next;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{Phase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
+use k3s_server_data::healing::ending::Next;
 use k3s_server_settings::config::Config;
 
 /// How long tasks of the previous instance may take to let go of its ports.

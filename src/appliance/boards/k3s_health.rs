@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::k3s_probe::Probe;
 use super::reports::{Boards, Section};
-use crate::dbus::units::{self, UnitState};
-use crate::dbus::{self, Connection};
+use k3s_server_platform::dbus::units::{self, UnitState};
+use k3s_server_platform::dbus::{self, Connection};
 use k3s_server_settings::config::Config;
 
 /// Between two looks at a K3s that is there.

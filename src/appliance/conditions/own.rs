@@ -11,7 +11,7 @@ use super::sections::Vitals;
 use super::tracker::{Finding, Tracker};
 use super::words::{micros, size, span, to_the_minute};
 use crate::boards::K3sState;
-use crate::supply;
+use k3s_server_platform::supply;
 
 /// A card is nearly full below a tenth of its size, or below this if that is less. The kubelet
 /// evicts pods at a twentieth.

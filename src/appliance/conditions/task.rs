@@ -26,7 +26,7 @@ use super::sensors::Sensors;
 use super::tracker::Tracker;
 use super::words::{one_line, unix};
 use crate::boards::{Board, Boards, K3sHealth};
-use crate::data_dir::scrub::Progress;
+use k3s_server_data::data_dir::scrub::Progress;
 
 const LOOK: Duration = Duration::from_secs(1);
 

@@ -4,13 +4,14 @@ use std::fs;
 use std::time::Duration;
 
 use super::plans::encrypts;
-use crate::k3s::store::StoreError;
-use crate::k3s::{Places, owner_file, server_file, take, units};
 use crate::rollout::{Context, Then, Work};
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::join::flags;
+use k3s_server_platform::k3s::token::store::StoreError;
+use k3s_server_platform::k3s::token::take;
+use k3s_server_platform::k3s::{Places, owner_file, server_file, units};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
 

@@ -12,16 +12,16 @@ use sha2::{Digest as _, Sha256};
 
 use super::flags::{STATE, ask, call, until};
 use super::plans::encrypts;
-use crate::installer::release::Checksum;
-use crate::k3s::kubectl::Kubectl;
-use crate::k3s::program::PROGRAM;
-use crate::k3s::store::StoreError;
-use crate::k3s::{Places, objects, server_file, units};
 use crate::rollout::{Context, EncryptStep, Then, Work};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::Connection;
+use k3s_server_platform::installer::release::Checksum;
+use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_platform::k3s::program::PROGRAM;
+use k3s_server_platform::k3s::token::store::StoreError;
+use k3s_server_platform::k3s::{Places, objects, server_file, units};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::upgrade_plan::Upgrade;
+use super::upgrade::Upgrade;
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::Config;
 

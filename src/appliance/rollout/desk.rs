@@ -12,11 +12,11 @@ use super::plan::Workers;
 use super::server::Server;
 use super::turns;
 use crate::boards::record::{self, Found, RecordError};
-use crate::nodes::password;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::visit::Desk;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_platform::nodes::password;
 
 /// Every server's report names all of them, each second.
 const WORKERS_MAX: usize = 64;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::job::{JobState, Order, RootState};
-use crate::k3s::take::read_below;
 use k3s_server_base::systemd::phase;
+use k3s_server_platform::k3s::token::take::read_below;
 
 /// The daemon's files.
 const ORDER: &str = "order";

@@ -32,6 +32,7 @@ mod plan;
 pub mod root;
 mod server;
 pub mod turns;
+pub mod upgrade;
 mod view;
 pub mod worker;
 

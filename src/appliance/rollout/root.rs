@@ -22,13 +22,14 @@ use super::certificates;
 use super::drain::{drain, uncordon};
 use super::job::{Facts, JobState, Order, Outcome, RootState, Task};
 use super::mailbox::Files;
-use crate::k3s::kubectl::Kubectl;
-use crate::k3s::units::{self, property, systemctl};
-use crate::k3s::{Places, effective::Effective, program};
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_platform::k3s::units::{self, property, systemctl};
+use k3s_server_platform::k3s::{Places, program};
 use k3s_server_settings::config::Config;
 
 /// Root's own, with the job that is under way and the state of the last one.

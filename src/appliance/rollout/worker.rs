@@ -14,13 +14,13 @@ use super::desk::{Answer, Question};
 use super::job::BoardState;
 use super::local::Local;
 use crate::boards::K3sState;
-use crate::dbus::{self, Connection};
-use crate::k3s::{program, units};
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::visit::{Visit, VisitError};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
+use k3s_server_platform::dbus::{self, Connection};
+use k3s_server_platform::k3s::{program, units};
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 
 /// In the data directory.

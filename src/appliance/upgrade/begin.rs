@@ -13,9 +13,9 @@ use k3s_server_cluster::client::Connection;
 use super::installed::{self, Installed};
 use super::{hold, k3s};
 use crate::boards::{self, Board};
-use crate::installer::release::Version;
+use crate::rollout::upgrade::{Key, Upgrade};
 use crate::rollout::{Action, Pass, Plan, RolloutError, Scope, command};
-use crate::upgrade_plan::{Key, Upgrade};
+use k3s_server_platform::installer::release::Version;
 
 /// Begins the names of the backups.
 const BACKUP: &str = "pre-upgrade";
@@ -151,7 +151,7 @@ async fn backups(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::upgrade_plan::KeyPair;
+    use crate::rollout::upgrade::KeyPair;
     use k3s_server_cluster::raft::Member;
 
     fn version(text: &str) -> Option<Version> {

@@ -71,9 +71,9 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::installer::release::PINNED;
+    use crate::rollout::upgrade::{Source, Upgrade};
     use crate::rollout::{Plan, Scope, Seen, View, turns};
-    use crate::upgrade_plan::{Source, Upgrade};
+    use k3s_server_platform::installer::release::PINNED;
 
     #[test]
     fn record_is_the_one_that_the_leader_obeys() {

@@ -11,9 +11,9 @@ use k3s_server_base::env::Clock;
 
 use super::{k3s, keys};
 use crate::boards::{Boards, Section};
-use crate::installer::release::Version;
-use crate::k3s::program::PROGRAM;
-use crate::upgrade_plan::Key;
+use crate::rollout::upgrade::Key;
+use k3s_server_platform::installer::release::Version;
+use k3s_server_platform::k3s::program::PROGRAM;
 
 /// Between two looks at the files.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);

@@ -14,11 +14,11 @@ use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
-use crate::installer::release::{RELEASES, Version};
-use crate::installer::{self, InstallError, Request};
-use crate::k3s::program::{self, PROGRAM};
+use crate::rollout::upgrade::Source;
 use crate::rollout::{Context, Then};
-use crate::upgrade_plan::Source;
+use k3s_server_platform::installer::release::{RELEASES, Version};
+use k3s_server_platform::installer::{self, InstallError, Request};
+use k3s_server_platform::k3s::program::{self, PROGRAM};
 
 /// After a power cut the turn goes on before the board has its network.
 const DOWNLOAD_ATTEMPTS: u32 = 6;

@@ -8,7 +8,7 @@ use std::path::Path;
 use k3s_server_base::env::{Env, small_file};
 
 use super::files;
-use crate::upgrade_plan::{Key, KeyPair};
+use crate::rollout::upgrade::{Key, KeyPair};
 
 /// One key a line. Root writes it; the daemon reads it, so that a command can tell beforehand
 /// which servers would refuse a file.

@@ -21,10 +21,10 @@ use super::begin::{self, BeginError};
 use super::installed::Installed;
 use crate::boards::Boards;
 use crate::boards::record::{self, Record, RecordError};
-use crate::installer::newest_patch;
-use crate::installer::release::CHANNELS;
+use crate::rollout::upgrade::{Source, Upgrade};
 use crate::rollout::{Rollout, Server, turns};
-use crate::upgrade_plan::{Source, Upgrade};
+use k3s_server_platform::installer::newest_patch;
+use k3s_server_platform::installer::release::CHANNELS;
 
 /// The key, and the name of its rollouts.
 const NAME: &str = "auto-upgrade";

@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::installer::release::Checksum;
-use crate::k3s::program::PROGRAM;
+use k3s_server_platform::installer::release::Checksum;
+use k3s_server_platform::k3s::program::PROGRAM;
 
 /// K3s' own list of what it has unpacked.
 const SUMS: &str = ".sha256sums";

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys, unpacked};
+use crate::rollout::upgrade::{FileKind, Signed, Source, Upgrade};
 use crate::rollout::{Context, Then, Work};
-use crate::upgrade_plan::{FileKind, Signed, Source, Upgrade};
 
 impl Work for Upgrade {
     fn perform(&self, context: &Context<'_>) -> Result<Then, String> {

@@ -30,10 +30,10 @@ use nix::sys::socket::SockaddrStorage;
 use tokio::sync::watch;
 
 use k3s_server_appliance::cluster_address;
-use k3s_server_appliance::healing::ending::{Next, stopped};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_data::healing::ending::{Next, stopped};
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface, needs_scope};
 
 /// How often the host is looked at.

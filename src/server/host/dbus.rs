@@ -13,9 +13,7 @@ use super::clock::ClockState;
 use super::reload::{self, Reload};
 use crate::server::error::RunError;
 use crate::server::names::names;
-use k3s_server_appliance::backup::BackupService;
 use k3s_server_appliance::conditions::{Condition, Monitor};
-use k3s_server_appliance::dbus::{ConditionRow, MemberRow, Reading, Server};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, trouble};
@@ -24,6 +22,8 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Names;
 use k3s_server_cluster::raft::{Member, Node, Role, Status};
 use k3s_server_cluster::status::{NodeStatus, Writes, written_today};
+use k3s_server_data::backup::BackupService;
+use k3s_server_platform::dbus::{ConditionRow, MemberRow, Reading, Server};
 use k3s_server_settings::config::{Config, Loaded, Request};
 
 /// How long a transfer of leadership may take.

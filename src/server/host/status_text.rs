@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k3s_server_appliance::telemetry::repeat::Repeats;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::events::{EventId, fields};
@@ -13,6 +12,7 @@ use k3s_server_base::systemd::Notifier;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::{Node, Status};
 use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today};
+use k3s_server_platform::telemetry::repeat::Repeats;
 
 /// How often numbers in the sentence are renewed.
 const RENEW: Duration = Duration::from_secs(10);

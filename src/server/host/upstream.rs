@@ -1,9 +1,9 @@
 //! Finds out whether K3s' embedded etcd holds a port, or another program.
 
 use crate::server::error::RunError;
-use k3s_server_appliance::dbus;
-use k3s_server_appliance::dbus::units::{self, Datastore, UnitState};
 use k3s_server_cluster::listen::ListenError;
+use k3s_server_platform::dbus;
+use k3s_server_platform::dbus::units::{self, Datastore, UnitState};
 
 /// The better error, if K3s is behind this one: then starting again is of no use.
 pub(crate) async fn explain(error: ListenError) -> RunError {

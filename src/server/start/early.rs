@@ -14,10 +14,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use k3s_server_appliance::data_dir;
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::join::flags::seen;
+use k3s_server_data::data_dir;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 

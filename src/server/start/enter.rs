@@ -34,14 +34,7 @@ use crate::server::names::names;
 use crate::server::upkeep::certificates;
 use crate::server::wiring::dispatch::{Dispatch, Doorman};
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_appliance::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
-use k3s_server_appliance::healing::damaged;
-use k3s_server_appliance::healing::ending::{Next, stopped};
-use k3s_server_appliance::healing::named_server::{self, Placed};
-use k3s_server_appliance::healing::rejoin::Rejoin;
-use k3s_server_appliance::healing::restored::follow;
 use k3s_server_appliance::upgrade::files::Holder;
-use k3s_server_appliance::{import, restore};
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
@@ -72,6 +65,13 @@ use k3s_server_cluster::start_check::{
 use k3s_server_cluster::token::EstablishError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
+use k3s_server_data::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
+use k3s_server_data::healing::damaged;
+use k3s_server_data::healing::ending::{Next, stopped};
+use k3s_server_data::healing::named_server::{self, Placed};
+use k3s_server_data::healing::rejoin::Rejoin;
+use k3s_server_data::healing::restored::follow;
+use k3s_server_data::{import, restore};
 use k3s_server_settings::config::{Config, Listen, ServerUrl, Start, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 

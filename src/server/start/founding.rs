@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use crate::server::error::RunError;
-use k3s_server_appliance::import::beside;
-use k3s_server_appliance::import::stage::{self, Converted, Stage};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{Plan, start_plan};
 use k3s_server_cluster::token;
+use k3s_server_data::import::beside;
+use k3s_server_data::import::stage::{self, Converted, Stage};
 use k3s_server_settings::config::Config;
 
 /// Refuses to bootstrap a cluster with a token that cannot, or an empty one beside a datastore of

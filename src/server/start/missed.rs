@@ -8,7 +8,6 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::server::context::ProcessContext;
-use k3s_server_appliance::data_dir::DataDir;
 use k3s_server_appliance::notify::View;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -19,6 +18,7 @@ use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::raft::storage::stored;
 use k3s_server_cluster::start_check;
 use k3s_server_cluster::status::Outage;
+use k3s_server_data::data_dir::DataDir;
 
 /// Servers that boot together find each other within this.
 const PATIENCE: Duration = Duration::from_secs(10);

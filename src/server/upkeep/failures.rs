@@ -4,12 +4,12 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use k3s_server_appliance::healing::resync;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::systemd::{Shutdown, StopReason};
 use k3s_server_cluster::raft::Node;
+use k3s_server_data::healing::resync;
 use k3s_server_store::mvcc::{Failure, Fault};
 
 /// How often the log is looked at and the pulse is taken.

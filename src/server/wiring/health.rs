@@ -5,12 +5,12 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::watch;
 
-use k3s_server_appliance::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::phase::Report;
 use k3s_server_cluster::raft::{Node, Role};
 use k3s_server_cluster::status::{self, Outage};
+use k3s_server_platform::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 
 /// See the module documentation.
 pub(crate) struct Health {

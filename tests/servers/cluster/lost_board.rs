@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use k3s_server::k3s::terms::{self, Owners};
+use k3s_server::k3s::handover::terms::{self, Owners};
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};

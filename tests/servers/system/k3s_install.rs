@@ -169,7 +169,7 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
 fn image_pins_the_release_that_the_command_installs() {
     let root = super::layout::root();
     let script = fs::read_to_string(root.join("image/k3s")).unwrap();
-    let source = fs::read_to_string(root.join("src/appliance/installer/release.rs")).unwrap();
+    let source = fs::read_to_string(root.join("src/platform/installer/release.rs")).unwrap();
     let value = |name: &str| script.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     assert_eq!(value("VERSION="), PINNED.to_string());
     assert!(source.contains(value("SHA256=")));

@@ -220,7 +220,7 @@ fn servers_follow_the_backup_of_another_cluster() {
 fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
     let mut cluster = Cluster::of(1, "");
     // The name that K3s gives its keys: the first digits of the password's SHA-256.
-    let name = k3s_server::k3s::bootstrap::name("the-token-of-then");
+    let name = k3s_server::k3s::token::bootstrap::name("the-token-of-then");
     cluster.machines[0].put(&name, "encrypted");
     let snapshot = save(&cluster, "snapshot");
     as_etcd_writes_it(&snapshot);

@@ -457,11 +457,11 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("nothing was changed; start again, and if it says the same", "a defect"),
     (
         "start again: the import goes on where it was",
-        "a part that is killed: src/appliance/import/tests.rs cuts every step",
+        "a part that is killed: src/data/import/tests.rs cuts every step",
     ),
     (
         "start the unit again (`systemctl restart k3s-server`), or run",
-        "a power cut during an import: src/appliance/import/tests.rs cuts every step",
+        "a power cut during an import: src/data/import/tests.rs cuts every step",
     ),
     (
         "start the old K3s once more and save your manifests",

@@ -1,0 +1,213 @@
+//! Root's signature on a file, by which root on another board knows that it may install it.
+//!
+//! A checksum would not do: it travels through the daemon and the datastore, like everything else
+//! that the boards share, the token and the CA included. Only a key that root has put on each board
+//! itself is out of their reach.
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use k3s_server_platform::installer::release::Checksum;
+use k3s_server_platform::stored_as_text;
+
+/// Begins what is signed. A change of [`Statement`] needs another one.
+const PURPOSE: &str = "k3s-server upgrade file 1";
+
+const KEY_PREFIX: &str = "ed25519:";
+
+/// The public half of the key of one board's root.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Key(Vec<u8>);
+
+impl FromStr for Key {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = text.strip_prefix(KEY_PREFIX).and_then(|rest| BASE64.decode(rest).ok());
+        let key = bytes.filter(|bytes| bytes.len() == 32).map(Self);
+        key.ok_or("expected `ed25519:` and 43 more characters")
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{KEY_PREFIX}{}", BASE64.encode(&self.0))
+    }
+}
+
+stored_as_text!(Key);
+
+/// Both halves.
+pub struct KeyPair(Ed25519KeyPair);
+
+impl KeyPair {
+    /// `None` unless the seed has 32 bytes.
+    pub fn of_seed(seed: &[u8]) -> Option<Self> {
+        Ed25519KeyPair::from_seed_unchecked(seed).ok().map(Self)
+    }
+
+    /// What the other boards have to trust.
+    pub fn public(&self) -> Key {
+        Key(self.0.public_key().as_ref().to_vec())
+    }
+
+    /// Vouches for a file.
+    pub fn sign(&self, statement: Statement) -> Signed {
+        let signature = BASE64.encode(self.0.sign(&statement.bytes()));
+        Signed { statement, key: self.public(), signature }
+    }
+}
+
+/// What a file is meant as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FileKind {
+    /// A Debian package.
+    Deb,
+    /// K3s' program.
+    K3s,
+}
+
+impl FileKind {
+    const fn ending(self) -> &'static str {
+        match self {
+            Self::Deb => ".deb",
+            Self::K3s => ".k3s",
+        }
+    }
+}
+
+/// What root says of a file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Statement {
+    /// What it is meant as.
+    pub kind: FileKind,
+    /// Its name and version, for people.
+    pub label: String,
+    /// Its SHA-256.
+    pub checksum: Checksum,
+    /// Its length.
+    pub length: u64,
+    /// The peer URLs of the server that has it. Signed too, so root calls no other address.
+    pub holder: Vec<String>,
+}
+
+impl Statement {
+    fn bytes(&self) -> Vec<u8> {
+        let Self { kind, label, checksum, length, holder } = self;
+        serde_json::to_vec(&(PURPOSE, kind, label, checksum, length, holder)).unwrap_or_default()
+    }
+}
+
+/// A statement that claims to be root's.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signed {
+    statement: Statement,
+    key: Key,
+    signature: String,
+}
+
+impl Signed {
+    /// The statement, if one of these keys has signed it for a file of this kind.
+    pub fn verified(&self, kind: FileKind, trusted: &[Key]) -> Option<&Statement> {
+        let signature = BASE64.decode(&self.signature).ok()?;
+        let key = UnparsedPublicKey::new(&ED25519, &self.key.0);
+        key.verify(&self.statement.bytes(), &signature).ok()?;
+        (trusted.contains(&self.key) && self.statement.kind == kind).then_some(&self.statement)
+    }
+
+    /// The file's name on every board. It cannot be guessed from the content, so it is also what a
+    /// caller shows to read the file.
+    pub fn file_name(&self) -> String {
+        let hash = Checksum::from(Sha256::new_with_prefix(&self.signature));
+        format!("{hash}{}", self.statement.kind.ending())
+    }
+}
+
+/// Whether [`Signed::file_name`] makes such names.
+pub fn is_file_name(name: &str) -> bool {
+    let stem = |kind: FileKind| name.strip_suffix(kind.ending());
+    let stem = stem(FileKind::Deb).or_else(|| stem(FileKind::K3s));
+    stem.is_some_and(|stem| stem.parse::<Checksum>().is_ok())
+}
+
+impl fmt::Display for Signed {
+    /// The label. It is shown before it is verified, so it must not steer a terminal.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plain = self.statement.label.chars().filter(|c| c.is_ascii_graphic() || *c == ' ');
+        f.write_str(&plain.take(100).collect::<String>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair(seed: u8) -> KeyPair {
+        KeyPair::of_seed(&[seed; 32]).unwrap()
+    }
+
+    fn statement() -> Statement {
+        Statement {
+            kind: FileKind::Deb,
+            label: "hello 2".into(),
+            checksum: "a".repeat(64).parse().unwrap(),
+            length: 7,
+            holder: vec!["https://10.0.0.1:2380".into()],
+        }
+    }
+
+    #[test]
+    fn only_an_unchanged_statement_of_a_trusted_key_counts() {
+        let (signed, trusted) = (pair(1).sign(statement()), [pair(1).public()]);
+        assert_eq!(signed.verified(FileKind::Deb, &trusted), Some(&statement()));
+        assert_eq!(signed.verified(FileKind::K3s, &trusted), None);
+        assert_eq!(signed.verified(FileKind::Deb, &[]), None);
+
+        let other = pair(2).sign(statement());
+        assert_eq!(other.verified(FileKind::Deb, &trusted), None);
+        let renamed = Signed { key: pair(1).public(), ..other };
+        assert_eq!(renamed.verified(FileKind::Deb, &trusted), None);
+        for statement in [
+            Statement { kind: FileKind::K3s, ..statement() },
+            Statement { label: "hello 3".into(), ..statement() },
+            Statement { checksum: "b".repeat(64).parse().unwrap(), ..statement() },
+            Statement { length: 8, ..statement() },
+            Statement { holder: vec!["https://10.0.0.9:2380".into()], ..statement() },
+        ] {
+            let kind = statement.kind;
+            assert_eq!(Signed { statement, ..signed.clone() }.verified(kind, &trusted), None);
+        }
+    }
+
+    /// The next release verifies what this one has signed.
+    #[test]
+    fn signed_bytes_never_change() {
+        let expected = format!(
+            r#"["k3s-server upgrade file 1","deb","hello 2","{}",7,["https://10.0.0.1:2380"]]"#,
+            "a".repeat(64)
+        );
+        assert_eq!(String::from_utf8(statement().bytes()).unwrap(), expected);
+    }
+
+    #[test]
+    fn keys_and_names_are_nothing_but_themselves() {
+        let key = pair(1).public();
+        assert_eq!(key.to_string().parse(), Ok(key.clone()));
+        for text in ["", "ed25519:", &key.to_string()[..40], &format!("{key}\nmore")] {
+            assert!(text.parse::<Key>().is_err(), "{text}");
+        }
+        let name = pair(1).sign(statement()).file_name();
+        assert!(is_file_name(&name));
+        for other in ["../key", "key.deb", &format!("../{name}"), &name[..64]] {
+            assert!(!is_file_name(other), "{other}");
+        }
+    }
+}

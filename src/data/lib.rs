@@ -1,0 +1,13 @@
+//! What becomes of a server's data: its directory, repairs, imports, backups and restores.
+//!
+//! The groups of modules below build on each other in this order; see docs/architecture.md.
+
+pub mod data_dir;
+pub mod etcd_file;
+
+pub mod healing;
+pub mod import;
+
+pub mod backup;
+
+pub mod restore;

@@ -1,0 +1,90 @@
+//! A whole restore on a disk that fails at each of its steps.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use k3s_server_base::env::{Env, host};
+use k3s_server_base::layout::{RESTORING, STATE};
+use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::token;
+use k3s_server_settings::config::{self, Config, Host, Paths, Problems, Source};
+use k3s_server_store::apply;
+use k3s_server_store::mvcc::{DrainOn, Options, Store};
+
+use super::{Request, for_all};
+use crate::etcd_file::snapshot::tests::with_sum;
+use crate::import::restore;
+use crate::import::tests::{database, ending_after};
+
+fn config(place: &Path) -> Config {
+    let request = config::Request {
+        command_line: Vec::new(),
+        environment: Default::default(),
+        host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+        paths: Paths::default(),
+    };
+    let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", place.display());
+    let source = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+    config::resolve(&[source], Problems::default(), &request).unwrap().config
+}
+
+/// Whether it came to its end.
+async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
+    let request = Request::open(config, &host::env(), backup).await.unwrap();
+    for_all(config, env, &request, &mut |_| {}).await.is_ok()
+}
+
+/// What the next start finds: how many restores its data has gone through.
+async fn next_start(dir: &Path) -> usize {
+    let env = host::env();
+    restore::finish(&env, dir).await.unwrap();
+    assert!(!dir.join(RESTORING).exists());
+    if Identity::load(&env, dir).unwrap().is_none() {
+        assert!(!dir.join(STATE).exists() && token::load(&env, dir).unwrap().is_none());
+        return 0;
+    }
+    k3s_server_platform::k3s::token::take::take(dir).unwrap();
+    let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let store = Store::open(&env, &dir.join(STATE), &options).unwrap();
+    store.verify().unwrap();
+    let resets = apply::resets(&store.read().unwrap()).unwrap().len();
+    store.close().await.unwrap();
+    resets
+}
+
+/// On a new card, then over the data that this has left. Each attempt ends one step later than
+/// the one before, and begins with the same files: every restore adds steps to the next one.
+#[test]
+fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
+    let place = tempfile::tempdir().unwrap();
+    let (config, backup) = (config(place.path()), place.path().join("backup"));
+    std::fs::write(&backup, with_sum(database(9))).unwrap();
+    let restored = place.path().join("restored");
+    for before in [0, 1] {
+        let (mut kept, mut finished) = (0, 0);
+        for steps in 0.. {
+            assert!(steps < 1_000, "the restore never ends");
+            drop(std::fs::remove_dir_all(&config.db_dir));
+            if before == 1 {
+                let copied =
+                    Command::new("cp").arg("-a").args([&restored, &config.db_dir]).status();
+                assert!(copied.unwrap().success());
+            }
+            let env = Env { disk: Arc::new(ending_after(steps)), ..host::env() };
+            let is_done = block_on(restores(&config, &env, &backup)).unwrap();
+            let after = block_on(next_start(&config.db_dir)).unwrap();
+            match (after.checked_sub(before), is_done) {
+                (Some(0), false) => kept += 1,
+                (Some(1), false) => finished += 1,
+                (Some(1), true) => break,
+                _ => panic!("step {steps}: {before} restores, then {after}; done: {is_done}"),
+            }
+        }
+        assert!(20 < kept && 20 < finished, "{kept} and {finished}");
+        if before == 0 {
+            std::fs::rename(&config.db_dir, &restored).unwrap();
+        }
+    }
+}

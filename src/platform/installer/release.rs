@@ -1,0 +1,210 @@
+//! K3s' releases: their versions, their files, and the one that this program was tested with.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+/// Where K3s publishes them.
+pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
+
+/// Where K3s names the newest release of each minor version.
+pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
+
+/// What is installed unless another one is named. `image/k3s` pins the same one.
+pub const PINNED: Version = Version([1, 36, 3, 1]);
+
+/// The checksums are those of [`PINNED`], from the release's `sha256sum-*.txt`.
+const ARCHITECTURES: [Architecture; 3] = [
+    Architecture {
+        rust: "aarch64",
+        name: "arm64",
+        file: "k3s-arm64",
+        machine: 183,
+        pinned: "c9a209103f480f163b7c6a56f00862b4481927b284dc29a3716bb70d886691a8",
+    },
+    Architecture {
+        rust: "x86_64",
+        name: "amd64",
+        file: "k3s",
+        machine: 62,
+        pinned: "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5",
+    },
+    Architecture {
+        rust: "arm",
+        name: "arm",
+        file: "k3s-armhf",
+        machine: 40,
+        pinned: "4f02209cdb2b5fc2ba45bd57a81a86cddbbe4fdf7d4e976976006ac00f69fee4",
+    },
+];
+
+/// Major, minor and patch of Kubernetes, and K3s' own revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Version([u32; 4]);
+
+impl Version {
+    /// Whether Kubernetes supports this step: never back, and one minor version at a time.
+    pub fn upgrades_to(self, next: Self) -> bool {
+        self <= next && self.0[0] == next.0[0] && next.0[1] - self.0[1] <= 1
+    }
+
+    /// Whether the two differ in their patch release at most.
+    pub fn has_minor_of(self, other: Self) -> bool {
+        self.0[..2] == other.0[..2]
+    }
+
+    /// K3s' name for its minor version: `v1.36`.
+    pub fn channel(self) -> String {
+        format!("v{}.{}", self.0[0], self.0[1])
+    }
+}
+
+impl FromStr for Version {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let numbers = || {
+            let (kubernetes, k3s) = text.strip_prefix('v').unwrap_or(text).split_once("+k3s")?;
+            let numbers = kubernetes.split('.').chain([k3s]).map(|number| number.parse().ok());
+            numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()
+        };
+        numbers().map(Self).ok_or("expected a release of K3s such as v1.36.3+k3s1")
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [major, minor, patch, k3s] = self.0;
+        write!(f, "v{major}.{minor}.{patch}+k3s{k3s}")
+    }
+}
+
+/// A SHA-256, in lower-case hexadecimal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Checksum(String);
+
+impl From<Sha256> for Checksum {
+    fn from(hash: Sha256) -> Self {
+        Self(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    }
+}
+
+impl FromStr for Checksum {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_one = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_one.then(|| Self(text.to_ascii_lowercase())).ok_or("expected 64 hexadecimal digits")
+    }
+}
+
+impl fmt::Display for Checksum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Stores a type as its text, so that it is read back by its own parser.
+#[macro_export]
+macro_rules! stored_as_text {
+    ($name:ty) => {
+        impl TryFrom<String> for $name {
+            type Error = &'static str;
+
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(value: $name) -> Self {
+                value.to_string()
+            }
+        }
+    };
+}
+
+stored_as_text!(Version);
+stored_as_text!(Checksum);
+
+/// The checksums that a list in the format of `sha256sum` has for a file.
+pub fn listed(list: &str, file: &str) -> Vec<Checksum> {
+    let entries = list.lines().filter_map(|line| line.split_once(' '));
+    let entries = entries.filter(|(_, name)| name.trim().trim_start_matches('*') == file);
+    entries.filter_map(|(checksum, _)| checksum.parse().ok()).collect()
+}
+
+/// A kind of processor that K3s is released for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Architecture {
+    rust: &'static str,
+    /// K3s' name for it.
+    pub name: &'static str,
+    /// Name of the program in a release.
+    pub file: &'static str,
+    /// Its number in an ELF header.
+    machine: u16,
+    pinned: &'static str,
+}
+
+impl Architecture {
+    /// That of this program.
+    pub fn own() -> Option<Self> {
+        ARCHITECTURES.into_iter().find(|known| known.rust == std::env::consts::ARCH)
+    }
+
+    /// The program's checksum, if this is the pinned release.
+    pub fn pinned(self, version: Version) -> Option<Checksum> {
+        (version == PINNED).then(|| Checksum(self.pinned.to_owned()))
+    }
+
+    /// The processor that a program with this beginning is for, if it is another one. Trying the
+    /// program would not tell: an emulator may run it.
+    pub fn other_in(self, header: &[u8]) -> Option<&'static str> {
+        let machine = header.strip_prefix(b"\x7fELF")?.get(14..16)?;
+        let machine = u16::from_le_bytes([machine[0], machine[1]]);
+        let known = ARCHITECTURES.into_iter().find(|known| known.machine == machine);
+        (machine != self.machine).then(|| known.map_or("another processor", |known| known.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_a_whole_release_and_nothing_that_could_change_a_url() {
+        assert_eq!("v1.36.3+k3s1".parse(), Ok(PINNED));
+        assert_eq!("1.36.3+k3s1".parse(), Ok(PINNED));
+        for text in ["", "latest", "v1.36.3", "v1.36+k3s1", "v1.2.3.4+k3s1", "v1.36.3+k3s1/../x"] {
+            text.parse::<Version>().unwrap_err();
+        }
+    }
+
+    #[test]
+    fn upgrade_goes_forward_by_at_most_one_minor_version() {
+        for (next, expected) in [
+            ("v1.36.3+k3s1", true),
+            ("v1.36.3+k3s2", true),
+            ("v1.36.10+k3s1", true),
+            ("v1.37.0+k3s1", true),
+            ("v1.38.0+k3s1", false),
+            ("v1.36.2+k3s9", false),
+            ("v1.35.9+k3s1", false),
+            ("v2.0.0+k3s1", false),
+        ] {
+            assert_eq!(PINNED.upgrades_to(next.parse().unwrap()), expected, "{next}");
+        }
+    }
+
+    #[test]
+    fn checksum_is_that_of_the_whole_name() {
+        let (a, b) = ("a".repeat(64), "B".repeat(64));
+        let list = format!("{a}  k3s-airgap-images-amd64.tar\n{b}  k3s\r\n<html> k3s\n");
+        assert_eq!(listed(&list, "k3s"), [Checksum("b".repeat(64))]);
+    }
+}

@@ -1,0 +1,131 @@
+//! Starts K3s with the store. That it ends with the store is `k3s-server-stop-k3s`' part.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// The unit of the store. That of K3s wants it: whatever starts K3s starts the store.
+pub const STORE: &str = "k3s-server.service";
+
+/// The runtime directory of `k3s-server-handover.service`, which calls [`start`].
+pub const HANDOVER_DIRECTORY: &str = "/run/k3s-server-handover";
+
+/// Units that run K3s, ours or its installer's.
+pub const SERVER: &str = "k3s.service";
+/// The same for a worker.
+pub const WORKER: &str = "k3s-agent.service";
+
+/// How often the store is looked at while it starts: for a minute, which its unit's own timeout
+/// exceeds.
+const STORE_POLLS: u32 = 240;
+const STORE_POLL: Duration = Duration::from_millis(250);
+
+/// Makes the next start of the store start K3s, too. Left by a stop that ended both, and by
+/// [`start_next`].
+const STOPPED_TOGETHER: &str = "stopped-together";
+
+/// Whether a start of the store starts K3s too. Not if an operator has stopped K3s alone: a store
+/// that is restarted, or comes back after a crash, leaves K3s as it is.
+const fn starts_too(has_run: bool, stopped_together: bool) -> bool {
+    !has_run || stopped_together
+}
+
+/// Notes that K3s is due, even if it has run since the board booted: before a first handover it ran
+/// without the store, and its owner has stopped it for the import. Holds until K3s is started.
+pub fn start_next(runtime_dir: &Path) -> std::io::Result<()> {
+    std::fs::write(runtime_dir.join(STOPPED_TOGETHER), "")
+}
+
+/// Takes that back.
+pub fn forget(runtime_dir: &Path) -> std::io::Result<()> {
+    match std::fs::remove_file(runtime_dir.join(STOPPED_TOGETHER)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Stops K3s if it runs or is about to. [`start`] then starts it again.
+pub fn stop(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
+    // Without systemd there is no unit that could run.
+    if !Path::new("/run/systemd/system").is_dir() {
+        return Ok(());
+    }
+    if matches!(property("ActiveState", unit)?.as_str(), "inactive" | "failed") {
+        return Ok(());
+    }
+    start_next(runtime_dir)?;
+    systemctl(&["stop", unit])
+}
+
+/// Starts K3s where that is due; does not wait for it. `runtime_dir` is the unit's.
+pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
+    // K3s writes its token when it starts, which begins a handover, too. An operator may have
+    // stopped the store since.
+    if unit == SERVER && !is_store_up()? {
+        return Ok(());
+    }
+    if starts_too(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists()) {
+        systemctl(&["--no-block", "start", unit])?;
+    }
+    forget(runtime_dir)
+}
+
+/// Runs the handover now, and waits for it. One that is under way may have read older settings.
+pub fn hand_over_again() -> std::io::Result<()> {
+    systemctl(&["restart", "k3s-server-handover.service"])
+}
+
+/// A store answers some moments before systemd counts it as started, and one that has failed is
+/// tried again.
+fn is_store_up() -> std::io::Result<bool> {
+    for _ in 0..STORE_POLLS {
+        match property("ActiveState", STORE)?.as_str() {
+            "active" | "reloading" => return Ok(true),
+            "activating" => std::thread::sleep(STORE_POLL),
+            _ => return Ok(false),
+        }
+    }
+    Ok(false)
+}
+
+pub fn systemctl(arguments: &[&str]) -> std::io::Result<()> {
+    let status = Command::new("systemctl").args(arguments).status()?;
+    if status.success() {
+        return Ok(());
+    }
+    Err(std::io::Error::other(format!("systemctl {}: {status}", arguments.join(" "))))
+}
+
+/// Whether it has been active since the board booted.
+fn has_run(unit: &str) -> std::io::Result<bool> {
+    is_set("ActiveEnterTimestampMonotonic", unit)
+}
+
+/// Whether its process is there. No, where systemd cannot be asked.
+pub fn runs(unit: &str) -> bool {
+    is_set("MainPID", unit).unwrap_or(false)
+}
+
+fn is_set(name: &str, unit: &str) -> std::io::Result<bool> {
+    Ok(!matches!(property(name, unit)?.as_str(), "" | "0"))
+}
+
+pub fn property(name: &str, unit: &str) -> std::io::Result<String> {
+    let name = format!("--property={name}");
+    let output = Command::new("systemctl").args(["show", "--value", &name, unit]).output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k3s_starts_with_the_store_unless_somebody_has_stopped_it_alone() {
+        for (has_run, stopped_together, expected) in
+            [(false, false, true), (true, true, true), (true, false, false)]
+        {
+            assert_eq!(starts_too(has_run, stopped_together), expected);
+        }
+    }
+}
