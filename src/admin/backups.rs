@@ -106,13 +106,13 @@ pub(super) async fn run(
             done(reply.trouble)?;
         }
         Task::List => {
-            let Found { mut files, trouble } = everywhere(connection, order).await?;
+            let Gathered { mut files, trouble } = everywhere(connection, order).await?;
             files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
             print(&files, format, out)?;
             done(trouble)?;
         }
         Task::Delete(names) => {
-            let Found { files, trouble } = everywhere(connection, order).await?;
+            let Gathered { files, trouble } = everywhere(connection, order).await?;
             let is_found = |name: &&String| files.iter().any(|file| file.name == **name);
             for name in names.iter().filter(is_found) {
                 writeln!(out, "Snapshot {name} deleted.")?;
@@ -126,7 +126,7 @@ pub(super) async fn run(
             }
         }
         Task::Prune { .. } => {
-            let Found { files, trouble } = everywhere(connection, order).await?;
+            let Gathered { files, trouble } = everywhere(connection, order).await?;
             for file in files {
                 writeln!(out, "Snapshot {} deleted.", file.name)?;
             }
@@ -137,7 +137,7 @@ pub(super) async fn run(
 }
 
 /// What all members answer, and what they have not done.
-struct Found {
+struct Gathered {
     files: Vec<BackupFile>,
     trouble: String,
 }
@@ -147,7 +147,7 @@ fn done(trouble: String) -> Result<(), AdminError> {
 }
 
 /// Asks all members. The one that is asked first must answer; others may be down, which is said.
-async fn everywhere(connection: &Connection, order: &Order) -> Result<Found, AdminError> {
+async fn everywhere(connection: &Connection, order: &Order) -> Result<Gathered, AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
     let asked = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
     let BackupsReply { mut files, mut trouble, .. } = asked.into_inner();
@@ -179,7 +179,7 @@ async fn everywhere(connection: &Connection, order: &Order) -> Result<Found, Adm
             }
         }
     }
-    Ok(Found { files, trouble: trouble.trim_start().to_owned() })
+    Ok(Gathered { files, trouble: trouble.trim_start().to_owned() })
 }
 
 fn print(files: &[BackupFile], format: Format, out: &mut dyn Write) -> io::Result<()> {

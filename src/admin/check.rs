@@ -175,7 +175,7 @@ pub struct Sources<'a> {
     pub named: bool,
 }
 
-/// See the module documentation.
+/// Finds out whether a server with this configuration would start and be admitted.
 pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
     let plan = start_plan(sources.on_disk.as_ref(), config);
     let is_named = sources.named && !config.text("server").is_empty();

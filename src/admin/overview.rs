@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::table;
 use k3s_server_appliance::conditions::words::{one_line, size, span, to_the_minute};
-use k3s_server_appliance::conditions::{BoardState, Condition, Overview, Shared};
+use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
 use k3s_server_platform::nodes::volumes::{self, Volume};
@@ -31,7 +31,7 @@ pub(super) fn print(
     overview.conditions.iter().try_for_each(|one| condition(one, out))
 }
 
-fn shared(shared: &Shared) -> Vec<(&'static str, String)> {
+fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
     let worker = |(name, answers): &(String, bool)| {
         if *answers { name.clone() } else { format!("{name} (does not answer)") }
     };
@@ -49,7 +49,7 @@ fn shared(shared: &Shared) -> Vec<(&'static str, String)> {
     lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
 
-fn row(board: &BoardState) -> [String; 5] {
+fn row(board: &BoardOverview) -> [String; 5] {
     let vitals = board.vitals.as_ref();
     let away = board.away_for.map(|silent| format!("not for {}", span(silent.as_secs())));
     [
@@ -71,7 +71,7 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
 
 pub(super) fn as_json(overview: &Overview, volumes: &[Volume]) -> Json {
     let shared = &overview.shared;
-    let board = |board: &BoardState| {
+    let board = |board: &BoardOverview| {
         let vitals = board.vitals.as_ref();
         json!({
             "name": board.name,
@@ -124,13 +124,14 @@ mod tests {
 
     #[test]
     fn all_boards_are_one_table_and_each_condition_has_its_remedy() {
-        let named = |name: &str| BoardState { name: name.to_owned(), ..BoardState::default() };
+        let named =
+            |name: &str| BoardOverview { name: name.to_owned(), ..BoardOverview::default() };
         let vitals = Vitals { celsius: Some(52), free_bytes: Some(20 << 30), ..Vitals::default() };
         let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
         let overview = Overview {
             boards: vec![
-                BoardState { vitals: Some(vitals), k3s, ..named("pi-1") },
-                BoardState { away_for: Some(Duration::from_secs(600)), ..named("pi-2") },
+                BoardOverview { vitals: Some(vitals), k3s, ..named("pi-1") },
+                BoardOverview { away_for: Some(Duration::from_secs(600)), ..named("pi-2") },
                 named("pi-3"),
             ],
             conditions: vec![Condition {

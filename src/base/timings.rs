@@ -12,7 +12,7 @@ use crate::limits;
 #[cfg(feature = "testkit")]
 pub const SMALL: &str = "K3S_SERVER_TEST_SMALL";
 
-/// See the module documentation.
+/// The waits and sizes that a test of whole processes may reduce.
 #[derive(Clone, Copy, Debug)]
 pub struct Timings {
     /// Before a learner that does not answer is given up.

@@ -19,7 +19,7 @@ use k3s_server_data::import::Request;
 use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::k3s::existing::{adopt, carry, differences};
 use k3s_server_platform::k3s::handover::files::{Handover, Outcome};
-use k3s_server_platform::k3s::handover::{finalizers, settings, terms};
+use k3s_server_platform::k3s::handover::{finalizers, lease_policy, settings};
 use k3s_server_platform::k3s::token::rotate::{self, RotateError};
 use k3s_server_platform::k3s::token::store::Tokens as _;
 use k3s_server_platform::k3s::{Places, program, units};
@@ -296,7 +296,7 @@ fn leave_terms(
         let owners = settings::owners(config, &settings::elsewhere(&effective));
         owners.terms(&host.to_string_lossy(), &program::own_node(config, &effective))
     });
-    terms::leave(directory, terms.as_ref(), effective.times_own_lease())
+    lease_policy::leave(directory, terms.as_ref(), effective.times_own_lease())
 }
 
 /// A failure does not keep K3s from starting: the next hand-over tries again.

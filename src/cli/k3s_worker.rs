@@ -31,6 +31,6 @@ pub(super) fn prepare(
         }
     }
     block_on(mdns::remember(&host::env(), config, found.as_ref()))?.map_err(failed)?;
-    hand_over(found.as_ref().map(mdns::Found::url), out)?;
+    hand_over(found.as_ref().map(mdns::ResolvedServer::url), out)?;
     found.filter(|_| start).map_or(Ok(()), |found| mdns::confirm(&found).map_err(failed))
 }

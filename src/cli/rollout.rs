@@ -9,10 +9,10 @@ use super::rollout_work::work_of;
 use super::{Failure, World};
 use crate::admin::table;
 use k3s_server_appliance::rollout::certificates::day;
-use k3s_server_appliance::rollout::root::Root;
+use k3s_server_appliance::rollout::job_runner::JobRunner;
 use k3s_server_appliance::rollout::turns::{self, Wish};
 use k3s_server_appliance::rollout::{
-    Action, Plan, Rollout, RolloutError, Scope, Seen, State, View, command,
+    Action, Plan, Rollout, RolloutBoard, RolloutError, Scope, State, View, command,
 };
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{Connection, block_on};
@@ -182,7 +182,7 @@ async fn follow(
 }
 
 /// How many of a board's turns have ended, and how many it has.
-fn turns_of(rollout: Option<&Rollout>, board: &Seen) -> (usize, usize) {
+fn turns_of(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize) {
     let Some(Rollout { steps, done, .. }) = rollout else { return (0, 0) };
     let count = |first| steps.iter().take(first).filter(|step| step.board == board.name).count();
     (count(*done), count(steps.len()))
@@ -203,7 +203,7 @@ fn show_table(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io
         }
         None => writeln!(out, "this cluster has had no rollout")?,
     }
-    let row = |board: &Seen| {
+    let row = |board: &RolloutBoard| {
         let (done, all) = turns_of(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
         let unwell = board.unwell().map(|why| why[board.name.len()..].trim().to_owned());
@@ -220,7 +220,7 @@ fn show_table(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io
 }
 
 fn show_json(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io::Result<()> {
-    let board = |board: &Seen| {
+    let board = |board: &RolloutBoard| {
         let (done, all) = turns_of(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
         serde_json::json!({
@@ -259,5 +259,5 @@ pub(super) fn take_turn(config: &Config, world: &World) -> Result<(), Failure> {
     let _logs = logs.map_err(|error| failed(&error))?;
     let places = Places { k3s_file: world.paths.upstream_file.clone(), ..Places::default() };
     let config = Effective::read(&places).with_data_dir(config);
-    Root::new(&config, &host::env(), &work_of).run().map_err(|error| failed(&error))
+    JobRunner::new(&config, &host::env(), &work_of).run().map_err(|error| failed(&error))
 }

@@ -27,7 +27,7 @@ use k3s_server_settings::critical_flags::date;
 use k3s_server_store::mvcc::{Counts, Store, StoreError, StoreSize};
 use k3s_server_store::wal;
 
-/// See the module documentation.
+/// The description of a running server.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
     /// Its place in the cluster, and how far it is in the log.
@@ -43,7 +43,7 @@ pub struct NodeStatus {
     /// What the owner should know for as long as this server runs.
     pub notice: Option<String>,
     /// What is known of the cluster's backups.
-    pub backups: backups::Seen,
+    pub backups: backups::BackupsSeen,
     /// Why writes wait, if they have for a while.
     pub outage: Option<Outage>,
     /// Broken links to and from this server.

@@ -112,7 +112,7 @@ struct Open {
     serving: JoinHandle<()>,
 }
 
-/// See the module documentation.
+/// Serves the status page, metrics and health.
 pub(super) struct MetricsServer {
     pub(super) metrics: Arc<Metrics>,
     node: Slot<NodeMetrics>,

@@ -19,7 +19,7 @@ use super::error::store_failed;
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::metrics::backups::Seen;
+use k3s_server_base::metrics::backups::BackupsSeen;
 use k3s_server_base::metrics::process;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::admin_server::Admin;
@@ -41,7 +41,7 @@ use k3s_server_store::command::Command;
 /// Others may change flags at the same moment; so many conflicts in a row do not occur in practice.
 const ATTEMPTS: usize = 8;
 
-/// See the module documentation.
+/// Answers the RPCs of our own commands.
 #[derive(Debug)]
 pub(super) struct AdminService(pub(super) Api);
 
@@ -159,7 +159,7 @@ fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clo
     }
 }
 
-fn backup_status(seen: Seen) -> BackupStatus {
+fn backup_status(seen: BackupsSeen) -> BackupStatus {
     let (overdue_secs, trouble) = (seen.overdue.as_secs(), seen.trouble.unwrap_or_default());
     let Some(newest) = seen.newest else {
         return BackupStatus { overdue_secs, trouble, ..BackupStatus::default() };

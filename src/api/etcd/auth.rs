@@ -14,7 +14,7 @@ use k3s_server_base::proto::etcdserverpb::auth_server::Auth;
 /// The revision of etcd's auth store before anything was ever changed in it.
 const AUTH_REVISION: u64 = 1;
 
-/// See the module documentation.
+/// Answers etcd's Auth RPCs as a server without users does.
 #[derive(Debug)]
 pub(super) struct AuthService(pub(super) Api);
 

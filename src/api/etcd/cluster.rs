@@ -15,7 +15,7 @@ use k3s_server_base::proto::etcdserverpb::cluster_server::Cluster;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::Member;
 
-/// See the module documentation.
+/// Answers etcd's RPCs on members.
 #[derive(Debug)]
 pub(super) struct ClusterService(pub(super) Api);
 

@@ -36,7 +36,7 @@ struct Known {
     counted: Counted,
 }
 
-/// See the module documentation.
+/// The number of keys in recently counted ranges.
 #[derive(Debug, Default)]
 pub(super) struct Counts(Mutex<VecDeque<Known>>);
 

@@ -25,7 +25,7 @@ use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{KeyRange, Store};
 use k3s_server_store::watch::{Options, WatchStream};
 
-/// See the module documentation.
+/// Answers etcd's Election RPCs.
 #[derive(Debug)]
 pub(super) struct ElectionService(pub(super) Api);
 

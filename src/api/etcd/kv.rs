@@ -18,7 +18,7 @@ use k3s_server_base::proto::etcdserverpb::kv_server::Kv;
 use k3s_server_store::apply::{self, Counting, List, Operations, Reply};
 use k3s_server_store::command::Command;
 
-/// See the module documentation.
+/// Answers etcd's KV RPCs.
 #[derive(Debug)]
 pub(super) struct KvService(pub(super) Api);
 

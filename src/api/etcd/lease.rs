@@ -32,7 +32,7 @@ const NO_SUCH_LEASE: i64 = -1;
 /// Rest before it is asked again which node answers for leases, unless that changes sooner.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module documentation.
+/// Answers etcd's Lease RPCs.
 #[derive(Debug)]
 pub(super) struct LeaseService(pub(super) Api);
 

@@ -12,7 +12,7 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
 use k3s_server_base::proto::v3lockpb::lock_server::Lock;
 use k3s_server_base::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-/// See the module documentation.
+/// Answers etcd's Lock RPCs.
 #[derive(Debug)]
 pub(super) struct LockService(pub(super) Api);
 

@@ -27,7 +27,7 @@ const BLOB_BYTES: usize = 32 << 10;
 /// Longest that a member tries to catch up with the others before it sums up its keys.
 const HASH_PATIENCE: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// Answers etcd's Maintenance RPCs.
 #[derive(Debug)]
 pub(super) struct MaintenanceService(pub(super) Api);
 

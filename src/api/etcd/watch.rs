@@ -51,7 +51,7 @@ const MORE_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 /// etcd's shortest progress interval.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// See the module documentation.
+/// Serves etcd's watch streams.
 #[derive(Debug)]
 pub(super) struct WatchService(pub(super) Api);
 

@@ -64,7 +64,7 @@ fn by_unit(unit: &UnitState, is_installed: bool) -> Option<K3sState> {
     }
 }
 
-/// See the module documentation.
+/// Watches the K3s of this board.
 pub struct K3sWatch {
     probe: Probe,
     /// K3s was found at the probe's address. Its own files may name another one.

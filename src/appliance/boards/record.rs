@@ -36,7 +36,7 @@ pub trait Record: Serialize + DeserializeOwned {
 
 /// A record as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found<R> {
+pub struct Revised<R> {
     /// `None`: the cluster has none.
     pub value: Option<R>,
     /// Of its last change, 0 if there is none: what a swap expects.
@@ -67,11 +67,11 @@ fn key<R: Record>() -> Bytes {
     format!("/k3s-server/{}", R::NAME).into()
 }
 
-fn found<R: Record>(stored: Option<KeyValue>) -> Result<Found<R>, RecordError> {
-    let Some(stored) = stored else { return Ok(Found { value: None, revision: 0 }) };
+fn found<R: Record>(stored: Option<KeyValue>) -> Result<Revised<R>, RecordError> {
+    let Some(stored) = stored else { return Ok(Revised { value: None, revision: 0 }) };
     let value = serde_json::from_slice(&stored.value);
     let value = value.map_err(|error| RecordError::Unreadable(R::NAME, error))?;
-    Ok(Found { value: Some(value), revision: stored.mod_revision })
+    Ok(Revised { value: Some(value), revision: stored.mod_revision })
 }
 
 fn swapping<R: Record>(revision: i64, value: Option<&R>) -> TxnRequest {
@@ -95,12 +95,12 @@ fn swapping<R: Record>(revision: i64, value: Option<&R>) -> TxnRequest {
 
 /// As this server has it, which may be behind the cluster. A block that is not in memory is read
 /// from the card, so a task that must not wait for the card leaves this to another one.
-pub fn get<R: Record>(node: &Node) -> Result<Found<R>, RecordError> {
+pub fn get<R: Record>(node: &Node) -> Result<Revised<R>, RecordError> {
     get_stored(node.store())
 }
 
 /// The same before the node runs.
-pub fn get_stored<R: Record>(store: &Store) -> Result<Found<R>, RecordError> {
+pub fn get_stored<R: Record>(store: &Store) -> Result<Revised<R>, RecordError> {
     found(threads::blocking(|| store.read()?.get(&key::<R>(), None))?)
 }
 
@@ -117,18 +117,18 @@ pub async fn swap<R: Record>(
     }
 }
 
-async fn range<R: Record>(through: &Connection, local: bool) -> Result<Found<R>, RecordError> {
+async fn range<R: Record>(through: &Connection, local: bool) -> Result<Revised<R>, RecordError> {
     let request = RangeRequest { key: key::<R>(), serializable: local, ..RangeRequest::default() };
     found(KvClient::new(through.open().await?).range(request).await?.into_inner().kvs.pop())
 }
 
 /// As a quorum has it now.
-pub async fn get_through<R: Record>(through: &Connection) -> Result<Found<R>, RecordError> {
+pub async fn get_through<R: Record>(through: &Connection) -> Result<Revised<R>, RecordError> {
     range(through, false).await
 }
 
 /// As the server behind the connection has it; needs no quorum.
-pub async fn get_local_through<R: Record>(through: &Connection) -> Result<Found<R>, RecordError> {
+pub async fn get_local_through<R: Record>(through: &Connection) -> Result<Revised<R>, RecordError> {
     range(through, true).await
 }
 

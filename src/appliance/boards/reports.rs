@@ -85,7 +85,7 @@ struct Heard {
     report: Option<Arc<Report>>,
 }
 
-/// See the module documentation. Clones share everything.
+/// The newest report of every server. Clones share everything.
 #[derive(Clone)]
 pub struct Boards {
     status: watch::Receiver<Status>,

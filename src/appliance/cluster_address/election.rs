@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{LIFETIME, Link, Mac, Obstacle, Order, Request, Seen, Want};
+use super::protocol::{LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want};
 use crate::boards::Section;
 use k3s_server_base::types::NodeId;
 
@@ -177,7 +177,7 @@ enum Role {
     Holder(Instant),
 }
 
-/// See the module documentation. Each [`Election::step`] is followed by an [`Election::see`].
+/// One server's decision whether it holds the cluster address. Each [`Election::step`] is followed by an [`Election::see`].
 #[derive(Debug)]
 pub struct Election {
     standing: Standing,
@@ -263,12 +263,12 @@ impl Election {
     }
 
     /// Takes the unit's answer to the last order, or why there is none.
-    pub fn see(&mut self, now: Instant, answer: Result<Seen, String>) {
+    pub fn see(&mut self, now: Instant, answer: Result<UnitAnswer, String>) {
         if answer.is_ok() && !self.is_holder() {
             (self.renewed, self.standing.holds) = (None, false);
         }
         let (link, heard) = match answer {
-            Ok(Seen { link, heard }) => (link, heard),
+            Ok(UnitAnswer { link, heard }) => (link, heard),
             Err(failure) => (Err(Obstacle::Unit(failure)), <_>::default()),
         };
         match &link {
@@ -425,7 +425,7 @@ mod tests {
             let standing = Standing { holds: true, macs: macs.to_vec(), ..Standing::default() };
             let others = vec![Other { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
             let heard = Heard { claims: claims.to_vec(), ..Heard::default() };
-            election.see(now, Ok(Seen { link: Err(Obstacle::Unit(String::new())), heard }));
+            election.see(now, Ok(UnitAnswer { link: Err(Obstacle::Unit(String::new())), heard }));
             election.step(now, &View { own: NodeId::new(1), fitness: Fitness::Ready, others });
             election.standing().conflict
         };

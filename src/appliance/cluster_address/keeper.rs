@@ -15,7 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
 use super::election::{Election, Fitness, Other, Standing, View};
-use super::protocol::{Obstacle, Order, Seen};
+use super::protocol::{Obstacle, Order, UnitAnswer};
 use super::session::Session;
 use super::setting;
 use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
@@ -88,7 +88,7 @@ pub fn hand_over(runtime_dir: &Path) {
     }
 }
 
-/// See the module documentation.
+/// Runs the election of the cluster address, and carries out its result.
 pub struct Keeper {
     /// This server.
     pub node: Node,
@@ -233,7 +233,7 @@ impl<'a> Term<'a> {
         self.tell_obstacle();
     }
 
-    async fn ask(&mut self, order: &Order) -> Result<Seen, String> {
+    async fn ask(&mut self, order: &Order) -> Result<UnitAnswer, String> {
         let now = self.clock.now();
         let session = match (self.session.take(), &self.started) {
             (Some(session), _) => Ok(session),

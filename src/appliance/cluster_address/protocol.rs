@@ -1,6 +1,6 @@
 //! What the daemon and the network unit tell each other: lines of JSON on a Unix socket.
 //!
-//! The first line is the address. After that each [`Order`] is answered by a [`Seen`]. Both ends
+//! The first line is the address. After that each [`Order`] is answered by a [`UnitAnswer`]. Both ends
 //! are the same program, and the unit ends with the connection.
 
 use std::fmt;
@@ -125,7 +125,7 @@ pub struct Heard {
 
 /// The unit's answer. The order has been carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct UnitAnswer {
     /// With an obstacle the address is not here.
     pub link: Result<Link, Obstacle>,
     /// On that link.

@@ -9,7 +9,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::election::SILENCE;
-use super::protocol::{LEASE, Mac, Obstacle, Order, Request, SOCKET, Seen, Want};
+use super::protocol::{LEASE, Mac, Obstacle, Order, Request, SOCKET, UnitAnswer, Want};
 
 /// The first answer waits for a process that starts from a card.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ impl Session {
     }
 
     /// After an error the session is of no further use.
-    pub(super) async fn ask(&mut self, order: &Order) -> io::Result<Seen> {
+    pub(super) async fn ask(&mut self, order: &Order) -> io::Result<UnitAnswer> {
         // Only an address that may be held has to be renewed in time.
         let next = if order.want == Want::Look { START_TIMEOUT } else { LEASE };
         let patience = std::mem::replace(&mut self.patience, next);
@@ -53,7 +53,7 @@ pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let mut session = Session::open(address).await.map_err(failed)?;
     let (order, mut began) = (Order { want: Want::Look, send: vec![Request::Probe] }, None);
     loop {
-        let Seen { link, heard } = session.ask(&order).await.map_err(failed)?;
+        let UnitAnswer { link, heard } = session.ask(&order).await.map_err(failed)?;
         link?;
         if !heard.claims.is_empty() || SILENCE <= began.get_or_insert_with(Instant::now).elapsed() {
             return Ok(heard.claims.first().copied());

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::arp::{ArpSocket, Packet};
 use super::interface;
 use super::link::{self, Port};
-use super::protocol::{Heard, LEASE, LIFETIME, Order, Request, Seen, Want};
+use super::protocol::{Heard, LEASE, LIFETIME, Order, Request, UnitAnswer, Want};
 
 /// Each renewal wakes every program that follows the host's addresses.
 const RENEWAL: Duration = Duration::from_millis(900);
@@ -78,7 +78,7 @@ impl Unit {
         }
     }
 
-    fn obey(&mut self, order: &Order) -> io::Result<Seen> {
+    fn obey(&mut self, order: &Order) -> io::Result<UnitAnswer> {
         let found = link::find(self.address)?;
         self.wire = match (self.wire.take(), found.clone()) {
             (Some((known, socket)), Ok(port)) if known.hardware == port.hardware => {
@@ -91,7 +91,7 @@ impl Unit {
             self.keep(order.want == Want::Hold && self.wire.is_some())?;
         }
         order.send.iter().for_each(|request| self.send(*request));
-        Ok(Seen { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
+        Ok(UnitAnswer { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
     }
 
     fn keep(&mut self, holds: bool) -> io::Result<()> {

@@ -8,7 +8,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status::Outage;
 
 use super::condition::{Kind, Severity};
-use super::overview::{BoardState, Overview};
+use super::overview::{BoardOverview, Overview};
 use super::tracker::Finding;
 use super::words::span;
 
@@ -31,7 +31,7 @@ pub(super) struct Copies {
 
 /// What this server knows beside the reports.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct ClusterFacts {
     pub(super) outage: Option<Outage>,
     pub(super) alarms: Vec<AlarmType>,
     pub(super) backup_overdue: Duration,
@@ -39,14 +39,14 @@ pub(super) struct Facts {
 }
 
 /// What is wrong. The overview's own conditions play no part.
-pub(super) fn judge(facts: &Facts, overview: &Overview, now: Instant) -> Vec<Finding> {
+pub(super) fn judge(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
     let whole =
         [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
     whole.into_iter().flatten().chain(overview.boards.iter().filter_map(away)).collect()
 }
 
-fn away(board: &BoardState) -> Option<Finding> {
-    let BoardState { name, host, .. } = board;
+fn away(board: &BoardOverview) -> Option<Finding> {
+    let BoardOverview { name, host, .. } = board;
     let remedy = format!(
         "check the power and the cable of {name}, then `k3s-server status` there; if it is gone \
          for good, run `k3s-server member remove {name}`"
@@ -58,7 +58,7 @@ fn away(board: &BoardState) -> Option<Finding> {
 }
 
 /// A server without a vote is told of no outage, so the reports count too.
-fn quorum(facts: &Facts, overview: &Overview, now: Instant) -> Option<Finding> {
+fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Finding> {
     let outage = facts.outage.clone().or_else(|| {
         let voters = || overview.boards.iter().filter(|board| board.is_voter);
         let silent = voters().filter(|board| !board.answers());
@@ -80,13 +80,13 @@ fn quorum(facts: &Facts, overview: &Overview, now: Instant) -> Option<Finding> {
 /// One of two servers reboots in its turn.
 fn is_planned(overview: &Overview) -> bool {
     let mut voters = overview.boards.iter().filter(|board| board.is_voter);
-    let has_turn = |board: &BoardState| {
+    let has_turn = |board: &BoardOverview| {
         overview.shared.turn() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
     };
     voters.clone().count() == 2 && voters.any(|board| !board.is_own && has_turn(board))
 }
 
-fn alarm(Facts { alarms, .. }: &Facts) -> Option<Finding> {
+fn alarm(ClusterFacts { alarms, .. }: &ClusterFacts) -> Option<Finding> {
     // The journal's advice is for both alarms.
     let (for_room, for_damage) = EventId::AlarmRaised.remedy()?.split_once("; CORRUPT: ")?;
     let (why, remedy) = if alarms.contains(&AlarmType::Corrupt) {
@@ -102,7 +102,7 @@ fn alarm(Facts { alarms, .. }: &Facts) -> Option<Finding> {
     Some(Finding::new(Kind::DatastoreAlarm, sentence, &remedy).with(Severity::Critical))
 }
 
-fn backup_age(Facts { backup_overdue, .. }: &Facts) -> Option<Finding> {
+fn backup_age(ClusterFacts { backup_overdue, .. }: &ClusterFacts) -> Option<Finding> {
     (BACKUP_LATE <= *backup_overdue).then(|| {
         let sentence = format!("The scheduled backup is {} late", span(backup_overdue.as_secs()));
         let remedy = EventId::BackupMissing.remedy().unwrap_or_default();
@@ -113,7 +113,7 @@ fn backup_age(Facts { backup_overdue, .. }: &Facts) -> Option<Finding> {
 }
 
 /// A warning only where a copy was to be expected.
-fn copy(Facts { copies, .. }: &Facts, overview: &Overview) -> Option<Finding> {
+fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Option<Finding> {
     let backup = overview.backup.as_ref().filter(|_| !overview.is_backup_in_s3)?;
     let [server] = backup.servers.as_slice() else { return None };
     let (severity, remedy) = if copies.are_taken && 1 < overview.boards.len() {
@@ -139,9 +139,9 @@ mod tests {
     use crate::conditions::overview::AWAY_AFTER;
     use crate::conditions::sections::Backup;
 
-    fn found(servers: u64, change: impl Fn(&mut Facts, &mut Overview)) -> Vec<String> {
+    fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut Overview)) -> Vec<String> {
         let copies = Copies { are_taken: true, ..Copies::default() };
-        let mut facts = Facts { copies, ..Facts::default() };
+        let mut facts = ClusterFacts { copies, ..ClusterFacts::default() };
         let mut overview = Overview::of(&(1..=servers).map(board).collect::<Vec<_>>());
         change(&mut facts, &mut overview);
         let found = judge(&facts, &overview, Instant::now());
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn half_of_the_voters_away_is_no_quorum_and_a_learner_is_no_loss() {
         let away = |count: usize| {
-            move |_: &mut Facts, overview: &mut Overview| {
+            move |_: &mut ClusterFacts, overview: &mut Overview| {
                 let last = overview.boards.iter_mut().rev().take(count);
                 last.for_each(|board| board.away_for = Some(AWAY_AFTER));
             }
@@ -205,8 +205,9 @@ mod tests {
 
     #[test]
     fn each_alarm_of_the_datastore_has_its_own_remedy() {
-        let remedy =
-            |kind| alarm(&Facts { alarms: vec![kind], ..Facts::default() }).unwrap().remedy;
+        let remedy = |kind| {
+            alarm(&ClusterFacts { alarms: vec![kind], ..ClusterFacts::default() }).unwrap().remedy
+        };
         assert!(remedy(AlarmType::Corrupt).starts_with("find the member that differs"));
         let full = remedy(AlarmType::Nospace);
         assert!(full.contains("for a quota, compact") && !full.contains("CORRUPT"), "{full}");

@@ -103,7 +103,7 @@ pub struct Graph {
     pub bars: Vec<Usage>,
 }
 
-/// See the module documentation.
+/// What one card did in each of the last 24 hours' minutes.
 #[derive(Debug, Default)]
 pub(super) struct History {
     last: Option<Counters>,

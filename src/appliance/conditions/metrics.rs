@@ -11,7 +11,7 @@ use k3s_server_base::metrics::{Labelled, Page};
 
 use super::condition::Severity;
 use super::monitor::Monitor;
-use super::overview::{BoardState, Overview};
+use super::overview::{BoardOverview, Overview};
 use crate::boards::K3sState;
 
 impl Collector for Monitor {
@@ -62,7 +62,7 @@ fn rows<V: Ord>(values: impl Iterator<Item = (String, V)>) -> Vec<Labelled<V>> {
 }
 
 fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
-    type Value = fn(&BoardState) -> Option<i64>;
+    type Value = fn(&BoardOverview) -> Option<i64>;
     let gauges: [(&str, &str, Value); 4] = [
         ("k3s_server_board_up", "Whether the server answers. 1 is yes, 0 is no", |board| {
             Some(board.answers().into())
@@ -91,7 +91,7 @@ fn shared(page: &mut Page<'_>, Overview { boards, shared, .. }: &Overview) -> fm
         "When K3s' first certificate on the server or worker ends, in seconds since 1970",
         &rows(shared.certificates.clone().into_iter()),
     )?;
-    let holds = |board: &BoardState| u64::from(shared.holder() == Some(&board.name));
+    let holds = |board: &BoardOverview| u64::from(shared.holder() == Some(&board.name));
     let servers = boards.iter().filter(|_| shared.address.is_some());
     page.gauges_by(
         "k3s_server_board_holds_address",

@@ -36,10 +36,10 @@ pub(crate) mod examples;
 pub use condition::{Condition, Kind, Severity};
 pub use history::{Graph, Usage};
 pub use monitor::{Monitor, Snapshot};
-pub use overview::{BoardState, Overview};
+pub use overview::{BoardOverview, Overview};
 pub use recent::Event;
 pub use sections::{Backup, Vitals};
-pub use shared::Shared;
+pub use shared::ClusterOverview;
 pub use task::{Watched, run};
 
 use crate::boards::Board;

@@ -21,7 +21,7 @@ use crate::boards::Board;
 /// Events that are kept.
 const EVENTS_MAX: usize = 20;
 
-/// See the module documentation. Clones share everything.
+/// The latest overview, the cards' histories and the recent events. Clones share everything.
 #[derive(Clone)]
 pub struct Monitor {
     clock: Arc<dyn Clock>,
@@ -113,7 +113,10 @@ impl Monitor {
         };
         let mut boards: Vec<Board> = voters.iter().map(board).collect();
         boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-        let facts = cluster::Facts { outage: Some(outage.clone()), ..cluster::Facts::default() };
+        let facts = cluster::ClusterFacts {
+            outage: Some(outage.clone()),
+            ..cluster::ClusterFacts::default()
+        };
         let found = cluster::judge(&facts, &Overview::of(&boards), now);
         let mut cluster = Tracker::default().update(found, now, wall);
         // Reckoned anew, a start may differ by a second, and D-Bus would announce that.

@@ -8,7 +8,7 @@ use k3s_server_base::types::NodeId;
 
 use super::condition::{Condition, Kind, Severity};
 use super::sections::{Backup, Verdict, Vitals};
-use super::shared::Shared;
+use super::shared::ClusterOverview;
 use super::words::one_line;
 use crate::boards::{Board, K3sHealth, K3sState};
 
@@ -21,7 +21,7 @@ const EXPECTED_IN_A_TURN: [Kind; 4] =
 
 /// One server's board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BoardState {
+pub struct BoardOverview {
     /// The member's id.
     pub id: NodeId,
     /// Its name, or its id if it has never started.
@@ -42,7 +42,7 @@ pub struct BoardState {
     pub vitals: Option<Vitals>,
 }
 
-impl BoardState {
+impl BoardOverview {
     fn of(board: &Board, leader: Option<u64>) -> Self {
         let member = &board.member;
         let away_for = Some(board.silent_for).filter(|silent| AWAY_AFTER <= *silent);
@@ -93,7 +93,7 @@ impl BoardState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overview {
     /// The servers, by name.
-    pub boards: Vec<BoardState>,
+    pub boards: Vec<BoardOverview>,
     /// What is wrong, the most urgent first.
     pub conditions: Vec<Condition>,
     /// How many more servers may fail before writes wait.
@@ -103,7 +103,7 @@ pub struct Overview {
     /// Whether that is in S3.
     pub is_backup_in_s3: bool,
     /// The address, the rollout and the certificates.
-    pub shared: Shared,
+    pub shared: ClusterOverview,
 }
 
 impl Overview {
@@ -113,11 +113,11 @@ impl Overview {
             reports.iter().map(|board| board.section().unwrap_or_default()).collect();
         let own = reports.iter().zip(&verdicts).find(|(board, _)| board.is_own);
         let own = own.map(|(_, verdict)| verdict.clone()).unwrap_or_default();
-        let boards: Vec<BoardState> =
-            reports.iter().map(|board| BoardState::of(board, own.leader)).collect();
+        let boards: Vec<BoardOverview> =
+            reports.iter().map(|board| BoardOverview::of(board, own.leader)).collect();
         let heard = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
         let heard: Vec<&Verdict> = heard.map(|(_, verdict)| verdict).collect();
-        let shared = Shared::of(reports);
+        let shared = ClusterOverview::of(reports);
         let conditions = merged(own.cluster, &heard, shared.turn());
 
         let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
@@ -189,8 +189,8 @@ fn merged(mut all: Vec<Condition>, heard: &[&Verdict], turn: Option<&str>) -> Ve
 }
 
 /// A server whose card is full answers, and takes no writes.
-fn may_fail(boards: &[BoardState], conditions: &[Condition]) -> usize {
-    let is_out = |board: &BoardState| {
+fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
+    let is_out = |board: &BoardOverview| {
         conditions.iter().any(|one| {
             let is_full = one.is(Kind::CardFull) && one.severity == Severity::Critical;
             one.is(Kind::NoQuorum) || (is_full && one.board.as_ref() == Some(&board.name))

@@ -51,7 +51,7 @@ const K3S_REMEDY: &str = "run `journalctl -u k3s -e` on that board, which shows 
 
 /// What is known of this board at one look.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct BoardFacts {
     pub(super) name: String,
     pub(super) wall: i64,
     pub(super) vitals: Vitals,
@@ -79,7 +79,7 @@ pub(super) struct Facts {
 }
 
 /// What is wrong, given what was at the last look.
-pub(super) fn judge(facts: &Facts, before: &Tracker, now: Instant) -> Vec<Finding> {
+pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<Finding> {
     let was = |kind| before.open(kind).is_some();
     let link = facts.link.clone();
     let found = [
@@ -98,7 +98,7 @@ pub(super) fn judge(facts: &Facts, before: &Tracker, now: Instant) -> Vec<Findin
     found.into_iter().flatten().map(here).collect()
 }
 
-fn room(Facts { name, vitals, is_full, .. }: &Facts, was: bool) -> Option<Finding> {
+fn room(BoardFacts { name, vitals, is_full, .. }: &BoardFacts, was: bool) -> Option<Finding> {
     let remedy = "free space on that card: `k3s crictl rmi --prune` deletes unused images, and \
                   `du -xh -d 3 /var` shows what takes the rest";
     if *is_full {
@@ -114,7 +114,7 @@ fn room(Facts { name, vitals, is_full, .. }: &Facts, was: bool) -> Option<Findin
     })
 }
 
-fn pace(Facts { name, stalled, minutes, .. }: &Facts, was: bool) -> Option<Finding> {
+fn pace(BoardFacts { name, stalled, minutes, .. }: &BoardFacts, was: bool) -> Option<Finding> {
     let all = Usage::sum(minutes);
     let paused = minutes.iter().filter(|minute| PAUSE_MICROS < minute.slowest_micros).count();
     let (slow, pauses) = if was { (SLOW_MICROS / 2, 1) } else { (SLOW_MICROS, PAUSED_MINUTES) };
@@ -132,7 +132,7 @@ fn pace(Facts { name, stalled, minutes, .. }: &Facts, was: bool) -> Option<Findi
     Some(Finding::new(Kind::CardSlow, format!("The card of {name} is slow: {how}"), remedy))
 }
 
-fn damage(Facts { name, damaged, worn, .. }: &Facts) -> Option<Finding> {
+fn damage(BoardFacts { name, damaged, worn, .. }: &BoardFacts) -> Option<Finding> {
     let remedy = "make a backup with `k3s-server etcd-snapshot save`, then replace that card";
     let (sentence, severity) = match (damaged, worn) {
         (0, None) => return None,
@@ -143,7 +143,9 @@ fn damage(Facts { name, damaged, worn, .. }: &Facts) -> Option<Finding> {
     Some(Finding::new(Kind::CardDamaged, sentence, remedy).with(severity))
 }
 
-fn voltage(Facts { name, wall, is_voltage_low, last_dip, .. }: &Facts) -> Option<Finding> {
+fn voltage(
+    BoardFacts { name, wall, is_voltage_low, last_dip, .. }: &BoardFacts,
+) -> Option<Finding> {
     let when = if *is_voltage_low {
         "is too low"
     } else if last_dip.is_some_and(|dip| dip.abs_diff(*wall) < DIP_SECONDS) {
@@ -155,7 +157,7 @@ fn voltage(Facts { name, wall, is_voltage_low, last_dip, .. }: &Facts) -> Option
     Some(Finding::new(Kind::UnderVoltage, sentence, supply::REMEDY))
 }
 
-fn heat(Facts { name, vitals, .. }: &Facts, was: bool) -> Option<Finding> {
+fn heat(BoardFacts { name, vitals, .. }: &BoardFacts, was: bool) -> Option<Finding> {
     let limit = if was { THROTTLING_CELSIUS - COOLING } else { THROTTLING_CELSIUS };
     let celsius = vitals.celsius.filter(|celsius| limit <= f64::from(*celsius))?;
     let sentence = format!("{name} is too hot for its full speed: {celsius} °C");
@@ -163,7 +165,11 @@ fn heat(Facts { name, vitals, .. }: &Facts, was: bool) -> Option<Finding> {
     Some(Finding::new(Kind::TooHot, sentence, remedy))
 }
 
-fn k3s(Facts { name, k3s, .. }: &Facts, before: &Tracker, now: Instant) -> Option<Finding> {
+fn k3s(
+    BoardFacts { name, k3s, .. }: &BoardFacts,
+    before: &Tracker,
+    now: Instant,
+) -> Option<Finding> {
     let (how, allowed) = match (*k3s)? {
         K3sState::Absent | K3sState::Ready => return None,
         K3sState::Down => ("does not run", K3S_DOWN),
@@ -176,7 +182,7 @@ fn k3s(Facts { name, k3s, .. }: &Facts, before: &Tracker, now: Instant) -> Optio
     Some(finding.with(if is_late { Severity::Warning } else { Severity::Notice }))
 }
 
-fn k3s_restarts(Facts { name, k3s_restarts, .. }: &Facts) -> Option<Finding> {
+fn k3s_restarts(BoardFacts { name, k3s_restarts, .. }: &BoardFacts) -> Option<Finding> {
     (RESTARTS <= *k3s_restarts).then(|| {
         let within = span(RESTARTS_WITHIN.as_secs());
         let sentence = format!("K3s on {name} has restarted {k3s_restarts} times in {within}");
@@ -186,7 +192,9 @@ fn k3s_restarts(Facts { name, k3s_restarts, .. }: &Facts) -> Option<Finding> {
 
 /// A clock that follows a time server is right. Another one is wrong if it differs from such a
 /// clock, or from most of the others.
-fn clock(Facts { name, wall, vitals, is_clock_unset, clocks, .. }: &Facts) -> Option<Finding> {
+fn clock(
+    BoardFacts { name, wall, vitals, is_clock_unset, clocks, .. }: &BoardFacts,
+) -> Option<Finding> {
     let differing = || clocks.iter().filter(|(other, _)| CLOCKS_DIFFER < other.abs_diff(*wall));
     let is_outvoted = differing().any(|(_, is_synchronized)| *is_synchronized)
         || clocks.len() < 2 * differing().count();
@@ -204,7 +212,7 @@ fn clock(Facts { name, wall, vitals, is_clock_unset, clocks, .. }: &Facts) -> Op
     Some(Finding { patience, ..Finding::new(Kind::ClockWrong, sentence, remedy) })
 }
 
-fn backup(Facts { name, backup_trouble, .. }: &Facts) -> Option<Finding> {
+fn backup(BoardFacts { name, backup_trouble, .. }: &BoardFacts) -> Option<Finding> {
     let sentence = format!("The last backup on {name} failed: {}", backup_trouble.as_ref()?);
     let remedy =
         "remove the cause that is named; `k3s-server etcd-snapshot save` tries again at once";
@@ -216,13 +224,14 @@ mod tests {
     use super::*;
     use crate::conditions::examples::{WALL, minute_with};
 
-    type Change = fn(&mut Facts);
+    type Change = fn(&mut BoardFacts);
 
     /// Looks at a healthy board after each change, `seconds` apart. What each look found.
     fn looks(seconds: u64, changes: &[Change]) -> Vec<String> {
         let (mut tracker, mut now) = (Tracker::default(), Instant::now());
         let vitals = Vitals { total_bytes: Some(30 << 30), ..Vitals::default() };
-        let mut facts = Facts { name: "pi-1".to_owned(), wall: WALL, vitals, ..Facts::default() };
+        let mut facts =
+            BoardFacts { name: "pi-1".to_owned(), wall: WALL, vitals, ..BoardFacts::default() };
         let look = |change: &Change| {
             change(&mut facts);
             now += Duration::from_secs(seconds);

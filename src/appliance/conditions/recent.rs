@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use super::condition::{Condition, Kind, Severity};
-use super::overview::{BoardState, Overview};
-use super::shared::Shared;
+use super::overview::{BoardOverview, Overview};
+use super::shared::ClusterOverview;
 use super::words::{one_line, size};
 
 /// Something that happened while this server ran.
@@ -55,7 +55,7 @@ fn boards(before: &Overview, now: &Overview) -> Vec<String> {
     for old in before.boards.iter().filter(|old| now.boards.iter().all(|new| new.id != old.id)) {
         said.push(format!("{} has left the cluster", old.name));
     }
-    for new @ BoardState { name, .. } in &now.boards {
+    for new @ BoardOverview { name, .. } in &now.boards {
         let old = before.boards.iter().find(|old| old.id == new.id);
         if old.is_none() {
             said.push(format!("{name} has joined the cluster"));
@@ -67,7 +67,7 @@ fn boards(before: &Overview, now: &Overview) -> Vec<String> {
     said
 }
 
-fn shared(before: &Shared, now: &Shared) -> Vec<String> {
+fn shared(before: &ClusterOverview, now: &ClusterOverview) -> Vec<String> {
     let holder = now.holder().filter(|new| before.holder() != Some(new));
     let turn = now.turn().filter(|new| before.turn() != Some(new));
     let ended = before.rollout.as_ref().filter(|_| now.rollout.is_none());

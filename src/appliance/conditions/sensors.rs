@@ -17,7 +17,7 @@ use k3s_server_platform::supply::Supply;
 /// The kernel counts in sectors of this size, whatever the device has.
 const SECTOR_BYTES: u64 = 512;
 
-/// See the module documentation.
+/// Reads temperature, supply and card of this board.
 pub(super) struct Sensors {
     directory: PathBuf,
     runtime_dir: PathBuf,

@@ -24,9 +24,9 @@ const OBSTACLE_PATIENCE: Duration = Duration::from_secs(30);
 /// Longer than a worker takes to boot after a power cut, or to find another server.
 const WORKER_PATIENCE: Duration = Duration::from_mins(3);
 
-/// See the module documentation.
+/// The cluster's address, rollout, workers and certificates, by the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shared {
+pub struct ClusterOverview {
     /// The cluster's address, if it has one.
     pub address: Option<cluster_address::Overview>,
     /// The rollout, unless it is over.
@@ -39,7 +39,7 @@ pub struct Shared {
     pub authority_end: Option<i64>,
 }
 
-impl Shared {
+impl ClusterOverview {
     pub(super) fn of(reports: &[Board]) -> Self {
         let View { boards, rollout, .. } = View::of(reports);
         let facts =
@@ -155,7 +155,7 @@ mod tests {
     use crate::rollout::Report;
 
     fn found(boards: &[Board]) -> Vec<String> {
-        let shared = Shared::of(boards);
+        let shared = ClusterOverview::of(boards);
         let found = shared.judge(&shared.certificates, WALL);
         found.iter().map(|one| format!("{}: {}", one.severity.word(), one.sentence)).collect()
     }
@@ -184,7 +184,7 @@ mod tests {
         let (running, stopped) = (with(State::Running), with(State::Stopped("late".to_owned())));
         assert!(found(&running).is_empty());
         assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
-        let [running, stopped] = [running, stopped].map(|boards| Shared::of(&boards));
+        let [running, stopped] = [running, stopped].map(|boards| ClusterOverview::of(&boards));
         assert_eq!((running.turn(), running.rollout_state()), (Some("pi-2"), "running"));
         assert_eq!((stopped.turn(), stopped.rollout_state()), (None, "stopped"));
     }

@@ -19,7 +19,7 @@ use k3s_server_settings::config::keys::KEYS;
 
 use super::cluster::{self, Copies};
 use super::monitor::Monitor;
-use super::overview::{AWAY_AFTER, BoardState, Overview};
+use super::overview::{AWAY_AFTER, BoardOverview, Overview};
 use super::own;
 use super::sections::Verdict;
 use super::sensors::Sensors;
@@ -61,7 +61,7 @@ pub async fn run(watched: Watched, monitor: Monitor) {
     hear_all(&watched).await;
     let name = watched.config.node_name.clone();
     let mut looker = Looker {
-        facts: own::Facts { name, worn: sensors.worn(), ..own::Facts::default() },
+        facts: own::BoardFacts { name, worn: sensors.worn(), ..own::BoardFacts::default() },
         watched,
         monitor,
         sensors,
@@ -132,7 +132,7 @@ struct Looker {
     monitor: Monitor,
     sensors: Sensors,
     measured: Option<Instant>,
-    facts: own::Facts,
+    facts: own::BoardFacts,
     restarts: Restarts,
     /// The last that each board has said of their end.
     certificates: BTreeMap<String, i64>,
@@ -158,7 +158,7 @@ impl Looker {
         self.gather(&overview, now);
 
         let Watched { node, boards, config, .. } = &self.watched;
-        let facts = cluster::Facts {
+        let facts = cluster::ClusterFacts {
             outage: Outage::of(node),
             alarms,
             backup_overdue: backups::seen().overdue,
@@ -210,7 +210,7 @@ impl Looker {
         facts.k3s_restarts = self.restarts.lately(k3s.map(|k3s| k3s.restarts), now);
         let Overview { boards: servers, shared, .. } = overview;
         self.certificates.retain(|name, _| {
-            let has_k3s = |board: &BoardState| board.k3s_word() != Some("absent");
+            let has_k3s = |board: &BoardOverview| board.k3s_word() != Some("absent");
             servers.iter().any(|board| board.name == *name && has_k3s(board))
                 || shared.workers.iter().any(|(worker, _)| worker == name)
         });

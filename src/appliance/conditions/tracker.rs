@@ -49,7 +49,7 @@ pub(super) struct Open {
     since: i64,
 }
 
-/// See the module documentation.
+/// The findings that last, each with its start.
 #[derive(Debug, Default)]
 pub(super) struct Tracker(BTreeMap<(Kind, Option<String>), Open>);
 

@@ -21,7 +21,7 @@ use k3s_server_base::proto::etcdserverpb::{
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::{Node, Role, fence};
-use k3s_server_platform::k3s::handover::terms::{self, ELECTED, LEASE_SECONDS};
+use k3s_server_platform::k3s::handover::lease_policy::{self, ELECTED, LEASE_SECONDS};
 use k3s_server_platform::k3s::units::HANDOVER_DIRECTORY;
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::{Class, Command, lease_id_from};
@@ -53,12 +53,12 @@ impl Section for Report {
 
 /// The task of one server.
 #[derive(Debug)]
-pub struct Failover {
+pub struct NodeLifecycle {
     node: Node,
     boards: Boards,
 }
 
-impl Failover {
+impl NodeLifecycle {
     /// For this node.
     pub const fn new(node: Node, boards: Boards) -> Self {
         Self { node, boards }
@@ -81,7 +81,7 @@ impl Failover {
     async fn report(&self, directory: &Path) {
         loop {
             let card_pauses = self.node.wal().stalled_for().is_some_and(|so_far| PAUSE <= so_far);
-            self.boards.publish(&Report { terms: terms::read(directory), card_pauses });
+            self.boards.publish(&Report { terms: lease_policy::read(directory), card_pauses });
             self.node.env().clock.sleep(INTERVAL).await;
         }
     }
@@ -110,7 +110,7 @@ impl Failover {
     async fn look(&self, directory: &Path) -> Option<Look> {
         let status = self.node.status();
         let stored = self.read(move |view| stored(view, status.node)).await?;
-        let run = terms::run_of_k3s(directory).ok()?;
+        let run = lease_policy::run_of_k3s(directory).ok()?;
         let servers = join_all(self.boards.all().into_iter().map(|board| self.server(board))).await;
         Some(Look { leads: self.node.status().role == Role::Leader, servers, stored, run })
     }

@@ -1,6 +1,6 @@
 //! Tells Kubernetes what the datastore knows: which board is gone, and which only waits for a card.
 //!
-//! K3s runs with times that outlast a pause of the cards ([`k3s_server_platform::k3s::handover::terms`]). Left alone it
+//! K3s runs with times that outlast a pause of the cards ([`k3s_server_platform::k3s::handover::lease_policy`]). Left alone it
 //! would need a minute to miss a board. So the servers mark a lost board's Node and pods as not
 //! ready, and release the leases of its controllers. docs/decisions.md has the argument why that is
 //! safe.
@@ -8,7 +8,7 @@
 //! # Shape
 //!
 //! `verdict` decides from one look a second. `edits` reads and changes Kubernetes' objects as they
-//! are stored. [`Failover`] looks, and proposes what was decided.
+//! are stored. [`NodeLifecycle`] looks, and proposes what was decided.
 //!
 //! # Invariants
 //!
@@ -22,4 +22,4 @@ mod duty;
 mod edits;
 mod verdict;
 
-pub use duty::Failover;
+pub use duty::NodeLifecycle;

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use k3s_server_base::types::NodeId;
-use k3s_server_platform::k3s::handover::terms::{CONTROLLER_MANAGER_LEASE, LEASE_SECONDS, Terms};
+use k3s_server_platform::k3s::handover::lease_policy::{
+    CONTROLLER_MANAGER_LEASE, LEASE_SECONDS, LeasePolicy,
+};
 
 /// A server reports once a second. After this its host is asked whether it is there at all.
 pub(super) const HEARD: Duration = Duration::from_secs(2);
@@ -34,7 +36,7 @@ const DISTURBANCE: Duration = Duration::from_secs(60);
 #[serde(default)]
 pub(super) struct Report {
     /// `None`: this program does not configure a K3s there.
-    pub(super) terms: Option<Terms>,
+    pub(super) terms: Option<LeasePolicy>,
     /// Its card has kept an fsync waiting for seconds.
     pub(super) card_pauses: bool,
 }
@@ -56,7 +58,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    fn terms(&self) -> Option<&Terms> {
+    fn terms(&self) -> Option<&LeasePolicy> {
         self.report.as_ref()?.terms.as_ref()
     }
 
@@ -147,7 +149,7 @@ impl<V: PartialEq> Since<V, Instant> {
     }
 }
 
-/// See the module documentation.
+/// What a server remembers from one look to the next.
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     renewed: Since<i64, Instant>,

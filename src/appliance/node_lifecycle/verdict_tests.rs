@@ -1,7 +1,7 @@
 //! A cluster of three servers and a worker, second by second, as its leader `pi-1` sees it.
 
 use super::*;
-use k3s_server_platform::k3s::handover::terms::Owners;
+use k3s_server_platform::k3s::handover::lease_policy::Owners;
 
 const LEASE: &str = CONTROLLER_MANAGER_LEASE;
 
@@ -99,7 +99,7 @@ impl World {
         self.look.servers[number - 1].report.as_mut().unwrap()
     }
 
-    fn terms(&mut self, number: usize) -> &mut Terms {
+    fn terms(&mut self, number: usize) -> &mut LeasePolicy {
         self.report(number).terms.as_mut().unwrap()
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Ledger(BTreeMap<String, Told>);
 
 /// What this server has seen of one condition.
 #[derive(Debug)]
-struct Seen {
+struct Sighting {
     /// The last look that did not show it to be absent.
     at: Instant,
     /// For how long it has been an alarm. Absences shorter than the delay do not reset this.
@@ -48,17 +48,17 @@ struct Seen {
     alarm: Option<Condition>,
 }
 
-impl Seen {
+impl Sighting {
     const fn new(at: Instant) -> Self {
         Self { at, alarm_for: Duration::ZERO, was_calm: false, alarm: None }
     }
 }
 
-/// See the module documentation.
+/// Compares the conditions with the messages that were sent.
 #[derive(Debug)]
 pub(super) struct Teller {
     delay: Duration,
-    seen: BTreeMap<String, Seen>,
+    seen: BTreeMap<String, Sighting>,
     pub(super) ledger: Ledger,
 }
 
@@ -95,7 +95,7 @@ impl Teller {
         let holding: BTreeMap<String, &Condition> =
             conditions.iter().map(|condition| (key(condition), condition)).collect();
         for key in holding.keys().chain(self.ledger.0.keys()) {
-            self.seen.entry(key.clone()).or_insert_with(|| Seen::new(now));
+            self.seen.entry(key.clone()).or_insert_with(|| Sighting::new(now));
         }
         let is_unknown = |told: &Told| {
             let away =
@@ -140,7 +140,7 @@ impl Teller {
         due.rev().max_by_key(|told| (!told.is_over, told.condition.severity))
     }
 
-    fn begin(&self, seen: &Seen, alarm: &Condition, told: Option<&Told>) -> Option<Told> {
+    fn begin(&self, seen: &Sighting, alarm: &Condition, told: Option<&Told>) -> Option<Told> {
         let (count, flaps) = match told {
             _ if seen.alarm_for < self.delay => return None,
             None => (0, 0),

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::plans::encrypts;
-use crate::rollout::{Context, Then, Work};
+use crate::rollout::{Context, FollowUp, Work};
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, Connection};
@@ -52,12 +52,12 @@ pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T,
 }
 
 /// A K3s with a configuration of its own would come back as it was.
-pub(super) fn then() -> Then {
-    if Places::default().is_handed_over() { Then::RestartK3s } else { Then::Nothing }
+pub(super) fn then() -> FollowUp {
+    if Places::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
 }
 
 impl Work for Flags {
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
         let config = context.config;
         let (record, running) = until(|| ask(config))?;
         if encrypts(&record) && !encrypts(&running) {

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::flags::{STATE, ask, call, until};
 use super::plans::encrypts;
-use crate::rollout::{Context, EncryptStep, Then, Work};
+use crate::rollout::{Context, EncryptStep, FollowUp, Work};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -41,7 +41,7 @@ const ROUNDS: u32 = 3;
 pub struct Secrets(pub EncryptStep);
 
 impl Work for Secrets {
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
         if !Places::default().is_handed_over() {
             return Err("K3s on this board has a configuration of its own".to_owned());
         }
@@ -93,7 +93,7 @@ impl Work for Secrets {
                 }
             }
         }
-        Ok(Then::Nothing)
+        Ok(FollowUp::Nothing)
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::flags::{call, then, until};
-use crate::rollout::{Context, Then, Work};
+use crate::rollout::{Context, FollowUp, Work};
 use k3s_server_base::env::small_file;
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
@@ -24,7 +24,7 @@ const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
 pub struct Token;
 
 impl Work for Token {
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
         let password = match context.token {
             Some(password) => password.to_owned(),
             None => until(|| of_server(context.config))?,

@@ -118,7 +118,7 @@ impl fmt::Display for NodeName {
 /// What has to follow the work of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Then {
+pub enum FollowUp {
     /// Nothing.
     Nothing,
     /// A restart of K3s.
@@ -144,8 +144,8 @@ pub struct Context<'a> {
 /// Root's side of an action. Each method may block for long, and is called again after a power cut
 /// or `rollout resume`, perhaps by the next release. The operator reads the text of an error.
 pub trait Work {
-    /// Does it.
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String>;
+    /// Performs the action, and returns what must follow.
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String>;
 
     /// Whether it has had its effect. Called when the datastore and K3s are ready again.
     fn check(&self, _context: &Context<'_>) -> Result<(), String> {
@@ -154,7 +154,7 @@ pub trait Work {
 
     /// Takes it back, after the board did not become ready or [`Self::check`] failed. The
     /// rollout stops all the same.
-    fn undo(&self, _context: &Context<'_>) -> Result<Then, String> {
-        Ok(Then::Nothing)
+    fn undo(&self, _context: &Context<'_>) -> Result<FollowUp, String> {
+        Ok(FollowUp::Nothing)
     }
 }

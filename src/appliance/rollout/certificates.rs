@@ -8,7 +8,7 @@ use std::path::Path;
 
 use x509_parser::pem::parse_x509_pem;
 
-use super::action::{Context, Then, Work};
+use super::action::{Context, FollowUp, Work};
 use k3s_server_cluster::pki::validity::{RELEASED, certificate_time};
 use k3s_server_settings::config::Config;
 
@@ -89,8 +89,8 @@ fn due_end(context: &Context<'_>) -> Option<i64> {
 }
 
 impl Work for Renewal {
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
-        Ok(if due_end(context).is_some() { Then::RestartK3s } else { Then::Nothing })
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+        Ok(if due_end(context).is_some() { FollowUp::RestartK3s } else { FollowUp::Nothing })
     }
 
     fn check(&self, context: &Context<'_>) -> Result<(), String> {

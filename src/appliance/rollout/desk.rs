@@ -7,11 +7,11 @@ use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::action::NodeName;
+use super::coordinator::Coordinator;
 use super::job::{BoardState, Order, Task};
 use super::plan::Workers;
-use super::server::Server;
 use super::turns;
-use crate::boards::record::{self, Found, RecordError};
+use crate::boards::record::{self, RecordError, Revised};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::visit::Desk;
 use k3s_server_cluster::token::Password;
@@ -43,10 +43,10 @@ pub(super) struct Answer {
     pub(super) order: Option<Order>,
 }
 
-/// See the module documentation.
+/// Answers the reports of workers.
 pub struct WorkerDesk {
     /// The server.
-    pub server: Server,
+    pub server: Coordinator,
     /// The password of the cluster's token.
     pub password: Current,
 }
@@ -67,7 +67,7 @@ impl WorkerDesk {
         if node.status().members.iter().any(|member| member.name == name) {
             return Err(Status::already_exists(format!("a server has the name {name}")));
         }
-        let Found { value, revision } = record::get::<Workers>(node).map_err(unavailable)?;
+        let Revised { value, revision } = record::get::<Workers>(node).map_err(unavailable)?;
         let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
         // A worker that was known and has no key has a new card, and K3s would refuse its password.
         if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {

@@ -11,7 +11,7 @@ pub const STOPPED_REMEDY: &str = match EventId::RolloutStopped.remedy() {
     None => "",
 };
 
-/// See the module documentation.
+/// Why a rollout does not begin or end.
 #[derive(Debug, Error)]
 pub enum RolloutError {
     /// The datastore.

@@ -23,8 +23,8 @@ pub enum Task {
 }
 
 impl Task {
-    /// Whether it takes nothing from the board that does it.
-    pub const fn is_errand(&self) -> bool {
+    /// Whether it is a drain or an uncordon, which does not disturb the server that runs it.
+    pub const fn runs_on_any_server(&self) -> bool {
         matches!(self, Self::Drain(_) | Self::Uncordon(_))
     }
 }
@@ -95,7 +95,7 @@ pub struct JobState {
 /// What only root can read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Facts {
+pub struct K3sFacts {
     /// The board's Node, if it runs pods.
     pub node: Option<NodeName>,
     /// When the first of K3s' certificates ends, in seconds since 1970.
@@ -109,7 +109,7 @@ pub struct Facts {
 #[serde(default)]
 pub struct RootState {
     /// As of its last look.
-    pub facts: Facts,
+    pub facts: K3sFacts,
     /// Its last job.
     pub job: Option<JobState>,
 }
@@ -125,7 +125,7 @@ pub struct BoardState {
     /// What its K3s does.
     pub k3s: K3sState,
     /// From root.
-    pub facts: Facts,
+    pub facts: K3sFacts,
     /// Its last job.
     pub job: Option<JobState>,
     /// By its own clock and configuration, K3s' certificates are to be renewed.

@@ -5,7 +5,7 @@
 //! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
 //! board that has the turn. The leader moves it on ([`turns`]) by what the boards report
 //! ([`View`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
-//! result: a [`Server`] to the other servers, a [`worker`] to a server's [`WorkerDesk`]. [`root`]
+//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerDesk`]. [`job_runner`]
 //! does the job, by the [`Work`] of its [`Action`]. The drain of a node is an *errand*: a job for
 //! any server, because workers may not drain, and a board that is off cannot uncordon itself.
 //!
@@ -20,28 +20,28 @@
 //! - Root takes from the cluster an [`Action`], a [`NodeName`], and on a worker the token.
 
 mod action;
+mod board_agent;
 pub mod certificates;
 pub mod command;
+mod coordinator;
 mod desk;
 mod drain;
 mod error;
 mod job;
-mod local;
+pub mod job_runner;
 mod mailbox;
 mod plan;
-pub mod root;
-mod server;
 pub mod turns;
 pub mod upgrade;
 mod view;
 pub mod worker;
 
-pub use action::{Action, Context, EncryptStep, NodeName, Then, Work};
+pub use action::{Action, Context, EncryptStep, FollowUp, NodeName, Work};
+pub use board_agent::BoardAgent;
+pub use coordinator::Coordinator;
 pub use desk::WorkerDesk;
 pub use error::{RolloutError, STOPPED_REMEDY};
-pub use job::{BoardState, Facts, Job, JobState, Order, Outcome, RootState, Task};
-pub use local::Local;
+pub use job::{BoardState, Job, JobState, K3sFacts, Order, Outcome, RootState, Task};
 pub use mailbox::Mailbox;
 pub use plan::{Pass, Plan, Rollout, Scope, Stage, State, Step, Workers};
-pub use server::Server;
-pub use view::{Report, Seen, View};
+pub use view::{Report, RolloutBoard, View};

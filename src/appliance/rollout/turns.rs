@@ -7,7 +7,7 @@ use super::action::Action;
 use super::error::RolloutError;
 use super::job::{Job, Outcome, Task};
 use super::plan::{Plan, Rollout, Scope, Stage, State, Step};
-use super::view::{Seen, View};
+use super::view::{RolloutBoard, View};
 use crate::boards::K3sState;
 use k3s_server_base::mutants::{Mutant, is_planted};
 
@@ -37,7 +37,7 @@ pub fn begin(
     id: u64,
 ) -> Result<Rollout, RolloutError> {
     let history = admits(before, view)?;
-    let mut boards: Vec<&Seen> = view.boards.iter().collect();
+    let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
     // A board that is not well holds up all turns but its own. With the leader last, leadership
     // has to move only once.
     boards.sort_by_key(|board| (board.is_worker, board.unwell().is_none(), board.leads));
@@ -59,7 +59,8 @@ pub fn begin(
             Scope::OneServer => Some(&board.name) == one,
             Scope::Boards(names) => names.contains(&board.name),
         });
-        let step = |board: &Seen| Step { board: board.name.clone(), action: pass.action.clone() };
+        let step =
+            |board: &RolloutBoard| Step { board: board.name.clone(), action: pass.action.clone() };
         steps.extend(chosen.copied().map(step));
     }
     Ok(Rollout {
@@ -112,7 +113,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &View, name: &str) -> Option<&'r Job>
     let own = view.state(name).filter(|own| own.hindrance().is_none())?;
     let is_new = |job: &&Job| job.board == name && !own.has_begun(job.id);
     let job = rollout.job.as_ref().filter(is_new).filter(|job| {
-        let knows = |board: &Seen| board.is_worker || board.knows == Some(job.id);
+        let knows = |board: &RolloutBoard| board.is_worker || board.knows == Some(job.id);
         let is_safe = view.unwell(Some(name)).is_none() && view.boards.iter().all(knows);
         rollout.goes_on() && (is_safe || is_planted(Mutant::TurnUnchecked))
     });
@@ -321,11 +322,12 @@ fn pass_over(rollout: &mut Rollout, view: &View) {
 
 /// A server that can talk to Kubernetes; if possible, not the one that has the turn.
 fn errand_runner<'v>(rollout: &Rollout, view: &'v View) -> Option<&'v str> {
-    let is_able = |board: &&Seen| {
+    let is_able = |board: &&RolloutBoard| {
         let is_ready = board.state.as_ref().is_some_and(|state| state.k3s == K3sState::Ready);
         !board.is_worker && is_ready && board.unwell().is_none()
     };
-    let has_turn = |board: &&Seen| rollout.step().is_some_and(|step| step.board == board.name);
+    let has_turn =
+        |board: &&RolloutBoard| rollout.step().is_some_and(|step| step.board == board.name);
     view.boards.iter().filter(is_able).min_by_key(has_turn).map(|board| board.name.as_str())
 }
 

@@ -1,7 +1,7 @@
 //! The decisions of a rollout, on pictures of boards that are made by hand.
 
 use super::super::action::NodeName;
-use super::super::job::{BoardState, Facts, JobState};
+use super::super::job::{BoardState, JobState, K3sFacts};
 use super::super::plan::Pass;
 use super::*;
 
@@ -15,10 +15,10 @@ struct Scene {
 
 fn boards() -> View {
     let board = |name: &str| {
-        let facts = Facts { node: name.parse().ok(), ..Facts::default() };
+        let facts = K3sFacts { node: name.parse().ok(), ..K3sFacts::default() };
         let state = Some(BoardState { k3s: K3sState::Ready, facts, ..BoardState::default() });
         let (is_worker, leads) = (name == "w", name == "a");
-        Seen { name: name.to_owned(), is_worker, leads, state, ..Seen::default() }
+        RolloutBoard { name: name.to_owned(), is_worker, leads, state, ..RolloutBoard::default() }
     };
     View { boards: ["a", "b", "c", "w"].map(board).into(), rollout: None, history: Some(1) }
 }
@@ -32,7 +32,7 @@ impl Scene {
         scene
     }
 
-    fn board(&mut self, name: &str) -> &mut Seen {
+    fn board(&mut self, name: &str) -> &mut RolloutBoard {
         self.view.boards.iter_mut().find(|board| board.name == name).unwrap()
     }
 
@@ -126,7 +126,8 @@ fn rollout_is_refused_beside_another_one_an_older_release_or_an_unknown_name() {
         refusal(None, &boards(), Scope::Boards(vec!["x".into()])),
         "found no board \"x\", expected one of: a, b, c, w"
     );
-    *scene.board("c") = Seen { name: "c".into(), is_older: true, ..Seen::default() };
+    *scene.board("c") =
+        RolloutBoard { name: "c".into(), is_older: true, ..RolloutBoard::default() };
     assert!(refusal(None, &scene.view, Scope::All).starts_with("c runs a release"));
 }
 
@@ -142,7 +143,7 @@ fn only_a_reboot_is_preceded_by_a_drain_and_another_server_does_that() {
 
 #[test]
 fn job_begins_only_while_all_others_are_well_and_know_of_it() {
-    let troubles: [fn(&mut Seen); 6] = [
+    let troubles: [fn(&mut RolloutBoard); 6] = [
         |board| board.state = None,
         |board| board.knows = None,
         |board| board.misses = Some("a".into()),

@@ -38,7 +38,7 @@ impl Section for Report {
 
 /// One board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct RolloutBoard {
     /// Its name.
     pub name: String,
     /// It holds no datastore.
@@ -55,7 +55,7 @@ pub struct Seen {
     pub knows: Option<u64>,
 }
 
-impl Seen {
+impl RolloutBoard {
     fn lacks(&self, look: fn(&BoardState) -> Option<&str>) -> Option<String> {
         let why = match &self.state {
             Some(state) => look(state)?,
@@ -80,7 +80,7 @@ impl Seen {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     /// The servers by name, then the workers.
-    pub boards: Vec<Seen>,
+    pub boards: Vec<RolloutBoard>,
     /// That server's copy of the record, unless it is over.
     pub rollout: Option<Rollout>,
     /// See [`Report::history`].
@@ -96,13 +96,24 @@ impl View {
             let answers = board.was_heard && board.silent_for < ANSWERS_WITHIN;
             let name = board.member.name.clone();
             let Some(report) = board.section::<Report>().filter(|_| answers) else {
-                view.boards.push(Seen { name, is_older: answers, ..Seen::default() });
+                view.boards.push(RolloutBoard {
+                    name,
+                    is_older: answers,
+                    ..RolloutBoard::default()
+                });
                 continue;
             };
             let knows = report.rollout.as_ref().and_then(|rollout| Some(rollout.job.as_ref()?.id));
             let Report { board: state, leads, misses, .. } = report;
             let state = Some(state);
-            view.boards.push(Seen { name, leads, state, misses, knows, ..Seen::default() });
+            view.boards.push(RolloutBoard {
+                name,
+                leads,
+                state,
+                misses,
+                knows,
+                ..RolloutBoard::default()
+            });
             if board.is_own {
                 (view.rollout, view.history) = (report.rollout, report.history);
                 known = report.workers.keys().cloned().collect();
@@ -116,13 +127,18 @@ impl View {
         }
         for name in known {
             let state = reported.remove(&name);
-            view.boards.push(Seen { name, is_worker: true, state, ..Seen::default() });
+            view.boards.push(RolloutBoard {
+                name,
+                is_worker: true,
+                state,
+                ..RolloutBoard::default()
+            });
         }
         view
     }
 
     /// A board by its name.
-    pub fn board(&self, name: &str) -> Option<&Seen> {
+    pub fn board(&self, name: &str) -> Option<&RolloutBoard> {
         self.boards.iter().find(|board| board.name == name)
     }
 
@@ -139,11 +155,11 @@ impl View {
     /// Why the board `but` cannot have a turn now; with `None`, why not all boards are well. Its
     /// own K3s may be down: the turn may be the cure.
     pub fn unwell(&self, but: Option<&str>) -> Option<String> {
-        let lack = |board: &Seen| {
+        let lack = |board: &RolloutBoard| {
             if but == Some(&board.name) { board.hindrance() } else { board.unwell() }
         };
         // Servers that reach each other only through this board would lose the quorum with it.
-        let link = |board: &Seen| {
+        let link = |board: &RolloutBoard| {
             Some(format!("{} has no working link to {}", board.name, board.misses.as_ref()?))
         };
         let (silent, all) = (self.boards.iter().filter(|one| one.state.is_none()), &self.boards);

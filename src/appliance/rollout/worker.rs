@@ -10,9 +10,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 
+use super::board_agent::BoardAgent;
 use super::desk::{Answer, Question};
 use super::job::BoardState;
-use super::local::Local;
 use crate::boards::K3sState;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
@@ -63,7 +63,7 @@ struct Worker<'a> {
 
 /// Takes part until it is dropped.
 pub async fn run(config: &Config, env: &Env) {
-    let mut local = Local::of_host(env, config);
+    let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
     let (mut bus, mut complaint) = (None, None);
     loop {

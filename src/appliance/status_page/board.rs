@@ -4,13 +4,13 @@ use maud::{Markup, html};
 
 use super::graph;
 use crate::conditions::words::{size, span};
-use crate::conditions::{BoardState, Graph, Overview, Vitals};
+use crate::conditions::{BoardOverview, Graph, Overview, Vitals};
 use crate::rollout::certificates::day;
 
 /// Stands for a value that the board does not tell.
 const UNKNOWN: &str = "–";
 
-pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Graph>) -> Markup {
+pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&Graph>) -> Markup {
     let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
     let vitals = board.vitals.as_ref();
@@ -47,7 +47,7 @@ pub(super) fn board(board: &BoardState, overview: &Overview, graph: Option<&Grap
     }
 }
 
-fn facts(board: &BoardState, vitals: &Vitals) -> Markup {
+fn facts(board: &BoardOverview, vitals: &Vitals) -> Markup {
     let room = vitals.free_bytes.zip(vitals.total_bytes);
     html! {
         dl.facts {

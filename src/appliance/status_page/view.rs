@@ -6,7 +6,7 @@ use k3s_server_base::systemd::phase::Report;
 
 use super::board::board;
 use crate::conditions::words::{one_line, size, span, to_the_minute};
-use crate::conditions::{Condition, Overview, Severity, Shared, Snapshot};
+use crate::conditions::{ClusterOverview, Condition, Overview, Severity, Snapshot};
 use crate::rollout::Rollout;
 use crate::rollout::certificates::day;
 
@@ -193,7 +193,7 @@ fn turns(rollout: &Rollout) -> Markup {
     }
 }
 
-fn workers(shared: &Shared) -> Markup {
+fn workers(shared: &ClusterOverview) -> Markup {
     html! {
         dl.rows {
             @for (name, answers) in &shared.workers {

@@ -12,7 +12,7 @@ use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::raft::{Node, Role};
 
 use crate::boards::Changes;
-use crate::boards::record::{self, Found, Record, RecordError};
+use crate::boards::record::{self, Record, RecordError, Revised};
 use crate::rollout::{Action, Rollout, State};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ pub(super) async fn hold_format(connection: &Connection) -> Result<(), RecordErr
     }
 }
 
-fn releases(rollout: &Found<Rollout>, held_at: i64) -> bool {
+fn releases(rollout: &Revised<Rollout>, held_at: i64) -> bool {
     let uses_apt = |action: &Action| matches!(action, Action::Upgrade(what) if what.uses_apt());
     rollout.value.as_ref().is_some_and(|ended| {
         held_at < rollout.revision
@@ -72,7 +72,7 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 mod tests {
     use super::*;
     use crate::rollout::upgrade::{Source, Upgrade};
-    use crate::rollout::{Plan, Scope, Seen, View, turns};
+    use crate::rollout::{Plan, RolloutBoard, Scope, View, turns};
     use k3s_server_platform::installer::release::PINNED;
 
     #[test]
@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn only_a_later_upgrade_of_packages_that_has_ended_well_releases_the_format() {
-        let view = View { boards: vec![Seen::default()], history: Some(1), ..View::default() };
+        let view =
+            View { boards: vec![RolloutBoard::default()], history: Some(1), ..View::default() };
         let updates = || Action::Upgrade(Upgrade::Updates);
         for (action, state, revision, expected) in [
             (updates(), State::Done, 11, true),
@@ -95,7 +96,7 @@ mod tests {
             (Action::Reboot, State::Done, 11, false),
         ] {
             let begun = turns::begin(None, &view, &Plan::one("", action, Scope::All), 1).unwrap();
-            let found = Found { value: Some(Rollout { state, ..begun }), revision };
+            let found = Revised { value: Some(Rollout { state, ..begun }), revision };
             assert_eq!(releases(&found, 10), expected, "{found:?}");
         }
     }

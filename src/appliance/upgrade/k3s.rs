@@ -15,7 +15,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
 use crate::rollout::upgrade::Source;
-use crate::rollout::{Context, Then};
+use crate::rollout::{Context, FollowUp};
 use k3s_server_platform::installer::release::{RELEASES, Version};
 use k3s_server_platform::installer::{self, InstallError, Request};
 use k3s_server_platform::k3s::program::{self, PROGRAM};
@@ -75,15 +75,15 @@ pub(super) fn replace(
     to: Version,
     source: &Source,
     file: impl FnOnce() -> Result<Option<PathBuf>, String>,
-) -> Result<Then, String> {
+) -> Result<FollowUp, String> {
     if !program::is_installed() {
-        return Ok(Then::Nothing);
+        return Ok(FollowUp::Nothing);
     }
     let present = version_of(PROGRAM);
     match step(to, source, present, Path::new(FORMER).exists())? {
         // A former program of an earlier turn must not come back in this one.
-        Step::Leave => return forget_former(context.env).map(|()| Then::Nothing),
-        Step::Finish => return Ok(Then::RestartK3s),
+        Step::Leave => return forget_former(context.env).map(|()| FollowUp::Nothing),
+        Step::Finish => return Ok(FollowUp::RestartK3s),
         Step::Replace => {}
     }
     let file = file()?;
@@ -100,7 +100,7 @@ pub(super) fn replace(
 
 /// The installer's own rules are set aside: [`step`] has decided, and an upgrade is the operator's
 /// word that a K3s from its own installer may be replaced, too.
-fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<Then, String> {
+fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<FollowUp, String> {
     let mirror = Some(context.config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or(RELEASES).to_owned();
     let request = Request { file, version: Some(to), checksum: None, releases, replace: true };
@@ -109,15 +109,15 @@ fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<
         let installed = block_on(installer::install(context.env, &request, &mut say));
         match installed.map_err(|error| error.to_string())? {
             Err(InstallError::Download { .. }) if attempts < DOWNLOAD_ATTEMPTS => attempts += 1,
-            ended => return ended.map(|_| Then::RestartK3s).map_err(|error| error.to_string()),
+            ended => return ended.map(|_| FollowUp::RestartK3s).map_err(|error| error.to_string()),
         }
         std::thread::sleep(Timings::of_process().pause(DOWNLOAD_PAUSE));
     }
 }
 
 /// Puts the former program back where that is safe.
-pub(super) fn put_back(context: &Context<'_>, new: Version) -> Result<Then, String> {
-    let Some(former) = version_of(FORMER) else { return Ok(Then::Nothing) };
+pub(super) fn put_back(context: &Context<'_>, new: Version) -> Result<FollowUp, String> {
+    let Some(former) = version_of(FORMER) else { return Ok(FollowUp::Nothing) };
     if !may_go_back(former, new, context.is_worker) {
         return Err(format!(
             "K3s {new} stays, because {former} may not read what it has stored; that program is \

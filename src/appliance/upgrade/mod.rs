@@ -32,7 +32,7 @@ use futures_util::future::{OptionFuture, join3};
 pub use self::installed::Installed;
 use self::schedule::Schedule;
 use crate::boards::Boards;
-use crate::rollout::Server;
+use crate::rollout::Coordinator;
 use k3s_server_cluster::raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -41,7 +41,7 @@ pub fn run(
     config: &Config,
     node: &Node,
     boards: &Boards,
-    rollouts: &Server,
+    rollouts: &Coordinator,
 ) -> impl Future<Output = ()> + use<> {
     let schedule = Schedule::of(config, node, boards, rollouts).map(Schedule::run);
     let installed = Installed::publish(boards.clone(), Arc::clone(&node.env().clock));

@@ -22,7 +22,7 @@ use super::installed::Installed;
 use crate::boards::Boards;
 use crate::boards::record::{self, Record, RecordError};
 use crate::rollout::upgrade::{Source, Upgrade};
-use crate::rollout::{Rollout, Server, turns};
+use crate::rollout::{Coordinator, Rollout, turns};
 use k3s_server_platform::installer::newest_patch;
 use k3s_server_platform::installer::release::CHANNELS;
 
@@ -62,19 +62,24 @@ fn due(window: &Window, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
     claimed.is_none_or(|claimed| LENGTH.as_secs() <= claimed.abs_diff(opened)).then_some(opened)
 }
 
-/// See the module documentation.
+/// Begins an upgrade when its window opens.
 pub struct Schedule {
     window: Window,
     channels: String,
     connection: Connection,
     node: Node,
     boards: Boards,
-    rollouts: Server,
+    rollouts: Coordinator,
 }
 
 impl Schedule {
     /// `None` where the configuration has no window.
-    pub fn of(config: &Config, node: &Node, boards: &Boards, rollouts: &Server) -> Option<Self> {
+    pub fn of(
+        config: &Config,
+        node: &Node,
+        boards: &Boards,
+        rollouts: &Coordinator,
+    ) -> Option<Self> {
         let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
         Some(Self {
             window: Window::parse(config.text(NAME)).ok()?,

@@ -6,10 +6,10 @@ use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys, unpacked};
 use crate::rollout::upgrade::{FileKind, Signed, Source, Upgrade};
-use crate::rollout::{Context, Then, Work};
+use crate::rollout::{Context, FollowUp, Work};
 
 impl Work for Upgrade {
-    fn perform(&self, context: &Context<'_>) -> Result<Then, String> {
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
         files::keep_only(self.files()).map_err(|error| format!("old files stay: {error}"))?;
         match self {
             Self::Updates => apt::install_updates(context.progress)?,
@@ -23,14 +23,14 @@ impl Work for Upgrade {
                     Source::Release | Source::Patch => Ok(None),
                 };
                 let then = k3s::replace(context, *version, source, file)?;
-                if then == Then::RestartK3s {
+                if then == FollowUp::RestartK3s {
                     let unpacked = unpacked::unpack(&context.config.data_dir);
                     unpacked.map_err(|error| format!("K3s was not unpacked: {error}"))?;
                 }
                 return Ok(then);
             }
         }
-        Ok(if apt::needs_reboot() { Then::Reboot } else { Then::Nothing })
+        Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
     }
 
     fn check(&self, context: &Context<'_>) -> Result<(), String> {
@@ -44,10 +44,10 @@ impl Work for Upgrade {
     }
 
     /// apt has no way back: its repositories keep no former version.
-    fn undo(&self, context: &Context<'_>) -> Result<Then, String> {
+    fn undo(&self, context: &Context<'_>) -> Result<FollowUp, String> {
         match self {
             Self::K3s(version, _) => k3s::put_back(context, *version),
-            Self::Updates | Self::Packages(_) => Ok(Then::Nothing),
+            Self::Updates | Self::Packages(_) => Ok(FollowUp::Nothing),
         }
     }
 }

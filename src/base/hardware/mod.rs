@@ -38,7 +38,7 @@ pub struct Board {
 pub fn look(root: &Path, directory: &Path) -> Board {
     let mount = mount::of(root, directory);
     let card = card_under(root, directory, mount.as_ref());
-    let missing = prerequisites::missing(&prerequisites::Facts {
+    let missing = prerequisites::missing(&prerequisites::KernelFacts {
         memory_controller: prerequisites::memory_controller(root),
         command_line: prerequisites::command_line(root),
         awaits_reboot: prerequisites::awaits_reboot(root),

@@ -43,7 +43,7 @@ impl Missing {
 
 /// What is looked at.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts<'a> {
+pub(super) struct KernelFacts<'a> {
     pub(super) memory_controller: Option<bool>,
     pub(super) command_line: Option<PathBuf>,
     pub(super) awaits_reboot: bool,
@@ -90,7 +90,7 @@ pub(super) fn awaits_reboot(root: &Path) -> bool {
 }
 
 /// Decides.
-pub(super) fn missing(facts: &Facts<'_>) -> Vec<Missing> {
+pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
     let mut missing = Vec::new();
     if facts.memory_controller == Some(false) {
         let fix = match &facts.command_line {
@@ -190,21 +190,23 @@ mod tests {
         let bare = Mount { kind: "ext4".to_owned(), point: "/".into(), ..Mount::default() };
         let good =
             Mount { options: vec!["noatime".to_owned(), "commit=60".to_owned()], ..bare.clone() };
-        let fixes = |facts: &Facts<'_>| -> Vec<String> {
+        let fixes = |facts: &KernelFacts<'_>| -> Vec<String> {
             missing(facts).into_iter().map(|missing| missing.fix).collect()
         };
         let card = Some(Medium::SdCard);
-        let memory = Facts { memory_controller: Some(false), ..Facts::default() };
+        let memory = KernelFacts { memory_controller: Some(false), ..KernelFacts::default() };
         assert!(fixes(&memory)[0].contains("kernel's command line"));
         let file = Some(PathBuf::from("/boot/cmdline.txt"));
-        assert!(fixes(&Facts { command_line: file, ..memory })[0].contains("/boot/cmdline.txt"));
-        let options = Facts { mount: Some(&bare), medium: card, ..Facts::default() };
+        assert!(
+            fixes(&KernelFacts { command_line: file, ..memory })[0].contains("/boot/cmdline.txt")
+        );
+        let options = KernelFacts { mount: Some(&bare), medium: card, ..KernelFacts::default() };
         assert_eq!(
             fixes(&options),
             ["add noatime,commit=60 to the options of / in /etc/fstab, and reboot"]
         );
-        assert!(fixes(&Facts { mount: Some(&good), ..options.clone() }).is_empty());
-        let disk = Facts { medium: Some(Medium::SolidState), ..options };
+        assert!(fixes(&KernelFacts { mount: Some(&good), ..options.clone() }).is_empty());
+        let disk = KernelFacts { medium: Some(Medium::SolidState), ..options };
         assert!(fixes(&disk).is_empty(), "an SSD does not mind");
     }
 }

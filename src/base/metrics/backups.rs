@@ -3,9 +3,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// See the module documentation.
+/// What this process knows of the cluster's backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct BackupsSeen {
     /// Backups that this server has made since its start.
     pub made: u64,
     /// Backups that it could not make, or not bring to another place.
@@ -33,7 +33,7 @@ pub struct Newest {
     pub servers: Vec<String>,
 }
 
-static SEEN: Mutex<Seen> = Mutex::new(Seen {
+static SEEN: Mutex<BackupsSeen> = Mutex::new(BackupsSeen {
     made: 0,
     failed: 0,
     newest: None,
@@ -43,11 +43,11 @@ static SEEN: Mutex<Seen> = Mutex::new(Seen {
 });
 
 /// As it is known now.
-pub fn seen() -> Seen {
+pub fn seen() -> BackupsSeen {
     SEEN.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 /// Something has changed.
-pub fn note(change: impl FnOnce(&mut Seen)) {
+pub fn note(change: impl FnOnce(&mut BackupsSeen)) {
     change(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner));
 }

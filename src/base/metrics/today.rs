@@ -12,7 +12,7 @@ const DAY: u64 = 24 * 60 * 60;
 /// This process.
 pub static TODAY: Today = Today::new();
 
-/// See the module documentation.
+/// The bytes that this process has handed to the card since midnight (UTC).
 #[derive(Debug)]
 pub struct Today(Mutex<Option<Mark>>);
 

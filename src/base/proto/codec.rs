@@ -20,7 +20,7 @@ fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
 }
 
-/// See the module documentation. Named in `build.rs`.
+/// Encodes `T` and decodes `U`, in buffers of each message's size. Named in `build.rs`.
 #[derive(Debug)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 

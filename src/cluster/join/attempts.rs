@@ -100,7 +100,7 @@ struct Open<T> {
     ends: Instant,
 }
 
-/// See the module documentation. `T` is what a session holds.
+/// The attempts at the token, by source. `T` is what a session holds.
 pub struct Attempts<T> {
     global: Bucket,
     sources: BTreeMap<Source, Bucket>,

@@ -83,7 +83,7 @@ impl fmt::Display for PlanError {
 
 impl std::error::Error for PlanError {}
 
-/// See the module documentation.
+/// Decides whether a start bootstraps, joins or goes on.
 pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<Plan, PlanError> {
     let start = config.start.clone();
     if let Some(on_disk) = on_disk {

@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use listenfd::ListenFd;
 
-/// See the module documentation.
+/// The listening sockets of the previous process.
 #[derive(Debug, Default)]
 pub struct Inherited {
     is_some: bool,

@@ -34,7 +34,7 @@ const FRAME_BYTES: usize = 16 << 10;
 /// Where connections gather that may do so now.
 pub(super) static PLACES: Semaphore = Semaphore::const_new(GATHERING_CONNECTIONS_MAX);
 
-/// See the module documentation.
+/// What a connection has written and not yet sent.
 #[derive(Debug)]
 pub(super) struct Outbox {
     places: &'static Semaphore,

@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use k3s_server_base::types::ClusterId;
 
 use super::identity::authority_uri;
-use super::validity::{AUTHORITY_LIFE, Facts, LEAF_LIFE, NOT_BEFORE};
+use super::validity::{AUTHORITY_LIFE, CertificateFacts, LEAF_LIFE, NOT_BEFORE};
 use super::{Identity, Names, Role};
 
 /// A number that no two certificates of a CA share.
@@ -108,7 +108,7 @@ fn date(seconds: i64) -> OffsetDateTime {
 }
 
 /// Reads back what decides about renewal. The error says what is wrong with the certificate.
-pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<Facts, String> {
+pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| error.to_string())?;
     let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
     let (mut hosts, mut addresses) = (BTreeSet::new(), BTreeSet::new());
@@ -120,7 +120,7 @@ pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<Facts, String> {
         }
     }
     let not_after = parsed.validity().not_after.timestamp();
-    Ok(Facts { not_after, names: Names::of(hosts, addresses) })
+    Ok(CertificateFacts { not_after, names: Names::of(hosts, addresses) })
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {

@@ -16,7 +16,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use super::identity::{authority_uri, uris};
 use super::issue::{self, Serial, Signer};
 use super::tls::{LiveCertificate, Port, Tls};
-use super::validity::{self, CertificateClock, Due, Facts};
+use super::validity::{self, CertificateClock, CertificateFacts, Due};
 use super::{Identity, Names, Owner, PkiError, Role, WrongIdentity, files};
 
 /// A certificate that was issued, for the journal.
@@ -59,7 +59,7 @@ struct Inner {
 struct Pair {
     role: Role,
     live: Arc<LiveCertificate>,
-    facts: Facts,
+    facts: CertificateFacts,
 }
 
 impl Pki {
@@ -373,7 +373,7 @@ impl Dir {
         authority: &Authority,
         role: Role,
         names: &Names,
-    ) -> Result<(Arc<CertifiedKey>, Facts, Option<Issued>), PkiError> {
+    ) -> Result<(Arc<CertifiedKey>, CertificateFacts, Option<Issued>), PkiError> {
         let wanted = wanted(role, names);
         let path = self.certificate(role);
         let found = self.read_certificate(&path)?.map(|(_, certificate)| certificate);
@@ -407,7 +407,7 @@ impl Dir {
         &self,
         authority: &Authority,
         path: &Path,
-        facts: &Facts,
+        facts: &CertificateFacts,
         wanted: &Names,
     ) -> Result<Option<Due>, PkiError> {
         let now = self.now();
@@ -471,11 +471,19 @@ impl Dir {
         })
     }
 
-    fn facts(&self, role: Role, certificate: &CertificateDer<'_>) -> Result<Facts, PkiError> {
+    fn facts(
+        &self,
+        role: Role,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<CertificateFacts, PkiError> {
         self.facts_of(&self.certificate(role), certificate)
     }
 
-    fn facts_of(&self, path: &Path, certificate: &CertificateDer<'_>) -> Result<Facts, PkiError> {
+    fn facts_of(
+        &self,
+        path: &Path,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<CertificateFacts, PkiError> {
         issue::facts(certificate)
             .map_err(|found| PkiError::CertificateDamaged { path: path.to_owned(), found })
     }

@@ -124,7 +124,7 @@ impl fmt::Display for Due {
 
 /// What the decision to renew looks at.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct CertificateFacts {
     /// Last second of validity.
     pub(super) not_after: i64,
     /// Names it is valid for.
@@ -133,7 +133,12 @@ pub(super) struct Facts {
 
 /// Whether a certificate is due. The CA's own end limits what a new one could gain: a certificate
 /// that already lasts as long as its CA is left alone.
-pub(super) fn due(facts: &Facts, wanted: &Names, authority_ends: i64, now: i64) -> Option<Due> {
+pub(super) fn due(
+    facts: &CertificateFacts,
+    wanted: &Names,
+    authority_ends: i64,
+    now: i64,
+) -> Option<Due> {
     let left = facts.not_after.saturating_sub(now);
     if left < RENEWAL_WINDOW && (facts.not_after < authority_ends || left < 0) {
         return Some(Due::Ends { days_left: left.max(0) / DAY });
@@ -147,8 +152,8 @@ mod tests {
 
     const FAR: i64 = RELEASED + AUTHORITY_LIFE;
 
-    fn facts(left: i64) -> Facts {
-        Facts { not_after: RELEASED + left, names: Names::loopback() }
+    fn facts(left: i64) -> CertificateFacts {
+        CertificateFacts { not_after: RELEASED + left, names: Names::loopback() }
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub enum StartError {
     Store(#[from] StoreError),
 }
 
-/// See the module documentation.
+/// A running Raft participant.
 #[derive(Clone)]
 pub struct Node {
     shared: Arc<Shared>,

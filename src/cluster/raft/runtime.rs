@@ -66,7 +66,7 @@ impl TryRng for Chance {
     }
 }
 
-/// See the module documentation.
+/// tokio's runtime for openraft, with randomness that a test can fix.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

@@ -42,7 +42,7 @@ pub struct Known {
     pub place: Option<Member>,
 }
 
-/// See the module documentation.
+/// What every other node has promised this one.
 #[derive(Debug, Default)]
 pub struct HelloBook {
     known: Mutex<BTreeMap<NodeId, Known>>,

@@ -97,7 +97,7 @@ pub enum Side {
     Apart(String),
 }
 
-/// See the module documentation.
+/// Decides on which side of a reset the other node is.
 pub fn read(here: &Here<'_>, there: &There<'_>) -> Side {
     let own = &here.past.resets[..];
     let theirs = there.resets.unwrap_or_default();

@@ -50,7 +50,7 @@ fn signed(time: SystemTime) -> i64 {
     i64::try_from(name::seconds(time)).unwrap_or(i64::MAX)
 }
 
-/// See the module documentation.
+/// The backups of all servers.
 #[derive(Debug)]
 pub(super) struct Catalog {
     cluster: ClusterId,

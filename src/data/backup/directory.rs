@@ -23,7 +23,7 @@ pub fn directory(config: &Config) -> PathBuf {
     config.backups.dir.clone().unwrap_or_else(|| config.db_dir.join(BACKUPS))
 }
 
-/// See the module documentation.
+/// A directory of backups.
 #[derive(Clone, Debug)]
 pub(super) struct Directory {
     env: Env,

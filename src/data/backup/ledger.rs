@@ -22,7 +22,7 @@ const FILE: &str = "backup-copies";
 /// So many lines with the longest names fit a small file.
 pub(super) const COPIES_MAX: usize = 200;
 
-/// See the module documentation.
+/// What is known of the backup files that were read before.
 #[derive(Debug, Default)]
 pub(super) struct Ledger(String);
 

@@ -21,7 +21,7 @@ use super::source::Source;
 use super::{name, write};
 use crate::etcd_file::label::Stamp;
 
-/// See the module documentation. Cheap to clone.
+/// Makes, lists and removes this server's backups. Cheap to clone.
 #[derive(Clone)]
 pub struct BackupService(Arc<Inner>);
 

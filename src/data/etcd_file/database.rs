@@ -96,7 +96,7 @@ pub struct Facts {
     pub members: Vec<String>,
 }
 
-/// See the module documentation.
+/// An etcd database in a bbolt file, opened for reading.
 #[derive(Debug)]
 pub struct Database {
     path: PathBuf,

@@ -23,7 +23,7 @@ const RECORD: &[u8] = b"record/";
 /// A row of the bucket.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// See the module documentation.
+/// The cluster that a backup was made of.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     /// Its id.

@@ -7,7 +7,7 @@ use super::beside::EMPTY;
 use super::find::{self, Datastore, Found, Places};
 use super::hold::{self, Held};
 use super::offer::{Kind, Refusal, Word};
-use super::report::{self, Seen};
+use super::report::{self, DryRun};
 use super::root_side::{CommandError, import, refused, with_taker};
 use super::unprivileged_side::Taken;
 use k3s_server_base::env::host;
@@ -109,7 +109,7 @@ fn measure(
     config: &Config,
     datastore: &Datastore,
     runs: bool,
-) -> Result<Option<Seen>, CommandError> {
+) -> Result<Option<DryRun>, CommandError> {
     let clock = host::env().clock;
     for attempt in 1..=LOOKS {
         let Held { offer, mut files, lock } = hold::hold(datastore, &config.node_name, !runs)?;
@@ -122,7 +122,7 @@ fn measure(
         let stood_still = hold::stamp(&datastore.path)? == offer.files[0].stamp;
         match taken {
             Ok(Taken::Seen(summary)) if !runs || stood_still => {
-                return Ok(Some(Seen { summary, copied: offer.bytes(), took }));
+                return Ok(Some(DryRun { summary, copied: offer.bytes(), took }));
             }
             Ok(Taken::Refused(refusal)) => return Err(CommandError::Refused(refusal)),
             Err(error) if !runs || (stood_still && attempt == LOOKS) => return Err(error),

@@ -15,7 +15,7 @@ use k3s_server_store::mvcc::{Change, ReadTxn, Store, View, Written};
 /// Read from the store at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// See the module documentation. `at` hears the revision that was reached.
+/// Compares the imported store with its source. `at` hears the revision that was reached.
 pub(super) fn compare(
     store: &Store,
     source: &mut dyn Source,

@@ -56,7 +56,7 @@ impl Request {
     }
 }
 
-/// See the module documentation.
+/// K3s' embedded etcd, as a source of an import.
 #[derive(Debug)]
 pub struct Etcd {
     database: Database,

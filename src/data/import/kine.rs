@@ -36,7 +36,7 @@ const COMPACT_KEY_OF_CLIENTS: &[u8] = b"compact_rev_key_apiserver";
 /// What kine counts no versions for.
 const VERSION_UNKNOWN: i64 = 1;
 
-/// See the module documentation.
+/// K3s' SQLite datastore, as a source of an import.
 #[derive(Debug)]
 pub struct Kine {
     path: PathBuf,

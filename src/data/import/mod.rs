@@ -89,7 +89,7 @@ pub enum Request {
     AfterStart,
 }
 
-/// Does it. `objection`: why the datastore of K3s on this host cannot go on under this
+/// Imports. `objection`: why the datastore of K3s on this host cannot go on under this
 /// configuration.
 pub fn run(
     config: &Config,

@@ -9,7 +9,7 @@ use super::unprivileged_side::Taken;
 
 /// What a trial has shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct DryRun {
     pub(super) summary: Summary,
     /// Bytes of the old datastore.
     pub(super) copied: u64,
@@ -72,12 +72,12 @@ fn short(summary: &Summary) -> String {
 /// What an import would bring.
 pub(super) fn dry_run(
     datastore: &Datastore,
-    seen: Option<&Seen>,
+    seen: Option<&DryRun>,
     odd: &[String],
     out: &mut dyn Write,
 ) -> io::Result<()> {
     writeln!(out, "{} in {}", datastore.kind.words(), datastore.path.display())?;
-    if let Some(Seen { summary, copied, took }) = seen {
+    if let Some(DryRun { summary, copied, took }) = seen {
         let compacted = summary
             .compacted
             .map_or_else(|| "never compacted".to_owned(), |at| format!("compacted up to {at}"));

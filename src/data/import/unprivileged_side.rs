@@ -87,7 +87,7 @@ pub struct Taker<'a> {
 }
 
 impl Taker<'_> {
-    /// See the module documentation.
+    /// Copies, converts and compares the datastore that root offers.
     pub async fn take(&mut self, root_side: &mut RootSide<'_>) -> Result<Taken, ImportError> {
         let (env, dir) = (self.env, self.dir);
         let _lock = env.disk.lock(&dir.join("lock")).map_err(|error| {

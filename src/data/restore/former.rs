@@ -19,7 +19,7 @@ use k3s_server_store::wal::Wal;
 
 use crate::import::convert::Succession;
 
-/// See the module documentation.
+/// The resets and members that a restore leaves behind.
 #[derive(Clone, Debug, Default)]
 pub struct Former {
     resets: Vec<Reset>,

@@ -18,7 +18,7 @@ use crate::data_dir::{Locked, medium_of, tuning};
 use crate::healing::damaged;
 use k3s_server_platform::k3s::token::take;
 
-/// See the module documentation. The default is a new card.
+/// What this server's data directory holds before a restore. The default is a new card.
 #[derive(Debug, Default)]
 pub(super) struct Here {
     pub(super) identity: Option<Identity>,

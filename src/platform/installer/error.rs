@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::release::{Checksum, Version};
 
-/// See the module documentation.
+/// Why K3s was not installed.
 #[derive(Debug, Error)]
 pub enum InstallError {
     /// A file cannot be read or written.

@@ -97,7 +97,7 @@ impl Present {
     }
 }
 
-/// Does it, and tells each step to `say`.
+/// Installs the program and its links, and tells each step to `say`.
 pub async fn install(
     env: &Env,
     request: &Request,

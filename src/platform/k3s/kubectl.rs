@@ -14,7 +14,7 @@ use k3s_server_settings::config::{Config, Settings, Variables, read_layer};
 
 const KUBECONFIG: &str = "cred/admin.kubeconfig";
 
-/// See the module documentation.
+/// `kubectl` of this board's K3s, with one kubeconfig.
 #[derive(Clone, Debug)]
 pub struct Kubectl {
     kubeconfig: PathBuf,

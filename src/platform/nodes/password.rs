@@ -46,7 +46,7 @@ pub fn note_new_card(dir: &Path) -> io::Result<()> {
     fs::write(dir.join(DUE), "")
 }
 
-/// Does it on a card that was noted. Returns whether there was a Secret.
+/// Deletes the Secret on a card that was noted. Returns whether there was a Secret.
 pub async fn forget_former(connection: &Connection, dir: &Path, node: &str) -> io::Result<bool> {
     if !dir.join(DUE).exists() {
         return Ok(false);
@@ -56,8 +56,8 @@ pub async fn forget_former(connection: &Connection, dir: &Path, node: &str) -> i
     Ok(deleted)
 }
 
-/// Does it for a worker, on the server to which that has proved the token. Its K3s tries again by
-/// itself.
+/// Deletes a worker's Secret, on the server to which the worker has proved the token. Its K3s tries
+/// again by itself.
 pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), ProposeError> {
     let request = DeleteRangeRequest { key: key(worker).into(), ..Default::default() };
     let deadline = server.env().clock.now() + WRITE_TIMEOUT;

@@ -44,7 +44,7 @@ const SETTLE: Duration = Duration::from_secs(5);
 
 /// What the host has.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct HostAddresses {
     /// The address that a start would take now.
     found: Option<IpAddr>,
     /// Whether some interface still has the address in use. Only looked up when another one is
@@ -67,7 +67,7 @@ impl Follow {
     }
 
     /// Where to go on, if it is time to.
-    fn see(&mut self, now: Instant, seen: &Seen) -> Option<IpAddr> {
+    fn see(&mut self, now: Instant, seen: &HostAddresses) -> Option<IpAddr> {
         let is_better =
             |found: &IpAddr| found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
         let other = seen
@@ -131,8 +131,11 @@ pub(crate) fn find(config: &Config) -> Option<IpAddr> {
     }
 }
 
-fn look(found: Option<IpAddr>, current: Option<IpAddr>) -> Seen {
-    Seen { found, keeps: current.filter(|current| found != Some(*current)).is_some_and(is_here) }
+fn look(found: Option<IpAddr>, current: Option<IpAddr>) -> HostAddresses {
+    HostAddresses {
+        found,
+        keeps: current.filter(|current| found != Some(*current)).is_some_and(is_here),
+    }
 }
 
 /// Whether some interface of this host has the address. What cannot be asked for counts as there.
@@ -220,23 +223,23 @@ mod tests {
         IpAddr::from([192, 168, 1, last])
     }
 
-    fn at(last: u8) -> Seen {
-        Seen { found: Some(ip(last)), keeps: false }
+    fn at(last: u8) -> HostAddresses {
+        HostAddresses { found: Some(ip(last)), keeps: false }
     }
 
     #[test]
     fn another_address_is_followed_when_the_old_one_is_gone_and_the_new_one_stays() {
         let start = Instant::now();
         let secs = |secs| start + Duration::from_secs(secs);
-        let keeps = |last| Seen { keeps: true, ..at(last) };
-        let nothing = Seen::default;
-        let moves = |seen: &[(u64, Seen)], current: Option<IpAddr>| {
+        let keeps = |last| HostAddresses { keeps: true, ..at(last) };
+        let nothing = HostAddresses::default;
+        let moves = |seen: &[(u64, HostAddresses)], current: Option<IpAddr>| {
             let mut follow = Follow::new(current, SETTLE);
             seen.iter().find_map(|(second, seen)| follow.see(secs(*second), seen))
         };
         let here = Some(ip(1));
         let six = "2001:db8::5".parse().ok();
-        let only_six = || Seen { found: six, keeps: true };
+        let only_six = || HostAddresses { found: six, keeps: true };
         for (what, seen, current, expected) in [
             ("it stays", vec![(0, at(1)), (60, at(1))], here, None),
             ("it moves", vec![(0, at(2)), (4, at(2)), (5, at(2))], here, Some(ip(2))),

@@ -29,7 +29,7 @@ use k3s_server_settings::config::{Config, Loaded, Request};
 /// How long a transfer of leadership may take.
 const TRANSFER: Duration = Duration::from_secs(10);
 
-/// See the module documentation.
+/// What D-Bus shows of this server.
 pub(crate) struct DbusState {
     env: Env,
     phases: Phases,

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-/// See the module documentation.
+/// The growing pause before a server starts over.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     first: Duration,

@@ -31,7 +31,7 @@ pub(crate) struct RunningNode {
     pub(crate) boards: Boards,
 }
 
-/// See the module documentation.
+/// Passes each request of another node to the module that answers it.
 pub(crate) struct Dispatch {
     hello: Arc<Answerer>,
     taking: OnceLock<RunningNode>,

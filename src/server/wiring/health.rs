@@ -12,7 +12,7 @@ use k3s_server_cluster::raft::{Node, Role};
 use k3s_server_cluster::status::{self, Outage};
 use k3s_server_platform::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 
-/// See the module documentation.
+/// Answers the health endpoints.
 pub(crate) struct Health {
     node: Mutex<Option<Node>>,
     phase: watch::Receiver<Report>,

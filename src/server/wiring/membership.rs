@@ -7,7 +7,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::{ChangeError, Member, Node};
 
-/// See the module documentation.
+/// Changes the members for clients of the etcd API.
 pub(crate) struct NodeMembership(pub(crate) Node);
 
 fn translate(error: ChangeError) -> MembershipError {

@@ -19,7 +19,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use k3s_server_api::etcd::{LeaseStatistics, Leases};
 use k3s_server_base::env::host;
 use k3s_server_base::metrics::Page;
-use k3s_server_base::metrics::backups::Seen;
+use k3s_server_base::metrics::backups::BackupsSeen;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::types::Revision;
 use k3s_server_cluster::raft::{self, Node, Role};
@@ -306,7 +306,7 @@ fn store(page: &mut Page<'_>, stored: &Stored) -> fmt::Result {
     )
 }
 
-fn backups(page: &mut Page<'_>, seen: &Seen) -> fmt::Result {
+fn backups(page: &mut Page<'_>, seen: &BackupsSeen) -> fmt::Result {
     let newest = seen.newest.as_ref().and_then(|one| one.made.duration_since(UNIX_EPOCH).ok());
     page.counters(&[
         ("k3s_server_backups", "Backups that this server has made", seen.made),

@@ -38,7 +38,7 @@ const WRONG: &str = "is not a schedule, so the default counts: every noon and mi
 
 const EXPECTED: &str = "minute, hour, day of the month, month and day of the week, such as \"0 */12 * * *\", or a word such as @daily";
 
-/// See the module documentation.
+/// When backups are due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule(Kind);
 

@@ -11,7 +11,7 @@ use k3s_server_base::types::NodeId;
 
 type Records = Arc<[(NodeId, NodeRecord)]>;
 
-/// See the module documentation.
+/// The records of all nodes, in memory.
 #[derive(Debug)]
 pub struct KnownNodes {
     store: Store,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use k3s_server::k3s::handover::terms::{self, Owners};
+use k3s_server::k3s::handover::lease_policy::{self, Owners};
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};
@@ -88,7 +88,7 @@ fn cluster(lan: &Lan) -> Cluster {
         (machine.address, machine.place) = (lan.address(at), Some(lan.place(at)));
         let (own, handover) = (machine.dir.join("k3s-server"), handover_directory(machine));
         [&own, &handover].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        terms::leave(
+        lease_policy::leave(
             &handover,
             Some(&Owners::default().terms(&machine.name, &machine.name)),
             false,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use k3s_server::cluster_address::election::{Election, Fitness, Other, Standing, View};
 use k3s_server::cluster_address::protocol::{
-    Heard, LEASE, LIFETIME, Link, Mac, Obstacle, Order, Request, Seen, Want,
+    Heard, LEASE, LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -204,7 +204,7 @@ impl Lan {
         let link = link.filter(|_| !board.is(&[Cable])).ok_or(Obstacle::NoCarrier(String::new()));
         board.held = (want == Want::Hold && link.is_ok()).then_some(now);
         let heard = mem::take(&mut board.heard);
-        board.election.see(now, Ok(Seen { link, heard }));
+        board.election.see(now, Ok(UnitAnswer { link, heard }));
         board.due = now + board.election.pause(now);
         send.into_iter().for_each(|request| self.send(at, request));
     }

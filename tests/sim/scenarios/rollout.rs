@@ -10,8 +10,8 @@ use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
 use k3s_server::rollout::turns::{self, Wish};
 use k3s_server::rollout::{
-    Action, Facts, JobState, Local, Mailbox, Order, Outcome, Plan, Rollout, RootState, Scope,
-    Server, State, Task, View,
+    Action, BoardAgent, Coordinator, JobState, K3sFacts, Mailbox, Order, Outcome, Plan, Rollout,
+    RootState, Scope, State, Task, View,
 };
 use k3s_server::testkit::Random;
 use tokio::task::JoinSet;
@@ -79,7 +79,7 @@ impl Mailbox for Root {
             doing: order.task.to_string(),
             outcome: None,
         });
-        let facts = Facts { node: name.parse().ok(), ..Facts::default() };
+        let facts = K3sFacts { node: name.parse().ok(), ..K3sFacts::default() };
         Some(RootState { facts, job: working.or_else(|| last.clone()) })
     }
 
@@ -103,7 +103,7 @@ impl Model {
         let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
         let others = self.boards.iter().enumerate().filter(|(other, _)| *other != at);
         for (_, other) in others {
-            if other.job.as_ref().is_some_and(|(order, _)| !order.task.is_errand()) {
+            if other.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server()) {
                 return Some(format!("{} has its turn", other.name));
             }
             if other.down.is_some_and(|(since, _)| is_known(since)) {
@@ -137,7 +137,7 @@ impl Model {
         }
         let ends = self.in_seconds(1, if matches!(task, Task::Drain(_)) { 20 } else { 3 });
         self.boards[at].job = Some((order.clone(), ends));
-        if !task.is_errand() {
+        if !task.runs_on_any_server() {
             // An action may restart the datastore too, as apt does.
             self.switch_off(at, 1, 8);
         }
@@ -150,7 +150,7 @@ impl Model {
         board.machine.power_cut();
         board.off_until = Some(on);
         board.down = Some((board.down.map_or_else(Instant::now, |(since, _)| since), ready));
-        board.job.take_if(|(order, _)| order.task.is_errand());
+        board.job.take_if(|(order, _)| order.task.runs_on_any_server());
     }
 
     fn tick(&mut self, at: usize) {
@@ -192,8 +192,9 @@ async fn daemon(model: Shared, at: usize) {
             sleep(TICK).await;
             continue;
         };
-        let local = Local::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
-        let server = Server::new(live.node.clone(), live.boards.clone()).with_patience(PATIENCE);
+        let local = BoardAgent::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
+        let server =
+            Coordinator::new(live.node.clone(), live.boards.clone()).with_patience(PATIENCE);
         let k3s = async {
             loop {
                 let is_down = model.lock().boards[at].down.is_some();

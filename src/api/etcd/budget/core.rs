@@ -57,7 +57,7 @@ struct Waiting {
 /// Room handed out to a request that waited.
 pub(super) type Granted = Vec<(Ticket, Hold)>;
 
-/// See the module documentation.
+/// Grants connections the bytes that their answers may hold.
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::signed::{FileKind, Key, KeyPair, Signed, Statement, is_file_name};
 use k3s_server_platform::installer::release::Version;
 
-/// See the module documentation. The next release reads it in the middle of a rollout.
+/// What every board is to install. The next release reads it in the middle of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Upgrade {

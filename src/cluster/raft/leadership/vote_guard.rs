@@ -30,7 +30,7 @@ use k3s_server_base::types::LogId;
 /// How often a cautious node looks at what it has.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// See the module documentation.
+/// Blocks votes for candidates that lack the tail which this node has lost.
 #[derive(Debug)]
 pub(in crate::raft) struct VoteGuard {
     upto: Option<LogId>,

@@ -29,7 +29,7 @@ use k3s_server_store::wal::{self, Record, Urgency, Wal};
 /// what comes behind it does not wait for long. A single larger entry is read and sent as it is.
 const READ_BYTES_MAX: u64 = 512 << 10;
 
-/// See the module documentation.
+/// The write-ahead log, for openraft.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct LogStore {
     wal: Wal,

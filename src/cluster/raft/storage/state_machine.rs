@@ -55,7 +55,7 @@ const BUSY_BYTES: usize = 100 << 10;
 /// How long it does so after the last entry.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// Applies committed entries to the store.
 pub struct StateMachine {
     store: Store,
     wal: Wal,

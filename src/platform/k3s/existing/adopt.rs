@@ -78,8 +78,8 @@ fn only_theirs(config: &Config, effective: &Effective) -> Vec<Setting> {
     missing.map(|(key, items)| Setting::new(key.name, texts(items))).collect()
 }
 
-/// See [`AdoptError`] for what keeps it from happening. `holds`: whether the data of this K3s is in
-/// the datastore. Returns what was done, for people.
+/// Takes K3s' configuration over. `holds`: whether the data of this K3s is in the datastore.
+/// Returns what was done, for people.
 pub fn adopt(
     config: &Config,
     places: &Places,

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 
 pub use super::service::Unread;
 use super::service::{self, Service};
-use crate::k3s::handover::terms;
+use crate::k3s::handover::lease_policy;
 use crate::k3s::{FILE, Places};
 use k3s_server_settings::config::{
     self, Config, Given, Item, Kind, Layer, Origin, Settings, Severity, Variables, keys,
 };
 
-/// See the module documentation.
+/// The settings that this board's K3s runs with.
 #[derive(Clone, Debug, Default)]
 pub struct Effective {
     /// What counts in the end.
@@ -43,7 +43,7 @@ pub struct Effective {
 }
 
 impl Effective {
-    /// Reads them. Never fails: what cannot be read is in [`Self::unread`].
+    /// Reads unit and files. Never fails: what cannot be read is in [`Self::unread`].
     pub fn read(places: &Places) -> Self {
         let service = Service::read(places);
         let environment = service.environment();
@@ -102,7 +102,7 @@ impl Effective {
 
     /// Whether the owner has set a variable for the lease of K3s' own controllers.
     pub fn times_own_lease(&self) -> bool {
-        self.variables.iter().any(|(name, _)| terms::is_variable(name))
+        self.variables.iter().any(|(name, _)| lease_policy::is_variable(name))
     }
 
     /// K3s' data directory, if it is told one. systemd starts it in `/`, as root.

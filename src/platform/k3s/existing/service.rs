@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::unit_syntax as syntax;
 use crate::k3s::Places;
-use crate::k3s::handover::terms;
+use crate::k3s::handover::lease_policy;
 use k3s_server_settings::config::Variables;
 
 const UNIT: &str = "k3s.service";
@@ -84,7 +84,7 @@ impl Service {
             }
         }
         // They win over `Environment=`, wherever that stands. One is the hand-over's own.
-        environment_files.retain(|path| !path.ends_with(terms::VARIABLES_FILE));
+        environment_files.retain(|path| !path.ends_with(lease_policy::VARIABLES_FILE));
         for path in environment_files {
             for (name, value) in syntax::environment_file(&service.text(&path)) {
                 service.variables.insert(name, (value, path.clone()));

@@ -23,7 +23,7 @@ pub enum ConfigOwner {
 
 /// What there is of K3s on the board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct K3sOnBoard {
     /// Whether K3s was handed over before.
     pub handed_over: bool,
     /// A file of the owner that names a datastore.
@@ -32,16 +32,16 @@ pub struct Found {
     pub state: Option<PathBuf>,
 }
 
-impl Found {
+impl K3sOnBoard {
     /// Whether it has to be asked if our datastore holds the data of this K3s.
     pub const fn is_in_doubt(&self) -> bool {
         !self.handed_over && self.naming.is_none() && self.state.is_some()
     }
 }
 
-/// See [`ConfigOwner`]. `imported`: our datastore holds the data of this K3s.
-pub fn config_owner(found: Found, imported: bool) -> ConfigOwner {
-    let Found { handed_over, naming, state } = found;
+/// Decides who configures K3s. `imported`: our datastore holds the data of this K3s.
+pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
+    let K3sOnBoard { handed_over, naming, state } = found;
     match (handed_over, naming, state) {
         (true, _, _) => ConfigOwner::Program,
         (false, Some(file), _) => ConfigOwner::Owner(file),
@@ -51,13 +51,13 @@ pub fn config_owner(found: Found, imported: bool) -> ConfigOwner {
 }
 
 /// Looks at K3s' files. One that cannot be read says nothing.
-pub fn look(places: &Places, effective: &Effective, data_dir: &Path, db_dir: &Path) -> Found {
+pub fn look(places: &Places, effective: &Effective, data_dir: &Path, db_dir: &Path) -> K3sOnBoard {
     let db = data_dir.join("server/db");
     let own = [db.join("state.db"), db.join("etcd/member/wal")];
     let authority = data_dir.join("server/tls/server-ca.crt");
     let is_ours = || fs::read(&authority).ok() == fs::read(db_dir.join("tls/ca.crt")).ok();
     let authority = Some(authority.clone()).filter(|path| path.exists() && !is_ours());
-    Found {
+    K3sOnBoard {
         handed_over: places.is_handed_over(),
         naming: effective.names_datastore(),
         state: own.into_iter().find(|path| path.exists()).or(authority),

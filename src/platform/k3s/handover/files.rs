@@ -158,7 +158,7 @@ fn authority_before(file: &str) -> Option<&str> {
 }
 
 impl Handover<'_> {
-    /// Does it.
+    /// Writes K3s' files, unless its owner configures it.
     pub async fn run(&self) -> Result<Outcome, HandoverError> {
         if self.config.boolean("agent") {
             self.worker().await?;

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::super::settings::tests::config;
 use super::*;
 use crate::k3s::token::bootstrap::{Bootstrap, name};
-use crate::k3s::token::store::Seen;
+use crate::k3s::token::store::StoredTokens;
 use k3s_server_base::env::{BoxFuture, host};
 
 /// What a datastore answers about tokens, and what it was told.
@@ -22,11 +22,11 @@ struct Store {
 }
 
 impl Tokens for Store {
-    fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>> {
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>> {
         let written = self.written.lock().unwrap().clone();
         let bootstrap = Bootstrap::of(written.into_iter().map(|password| (name(password), 9)));
         let next = self.next.lock().unwrap().clone();
-        Box::pin(async move { Ok(Seen { bootstrap, next }) })
+        Box::pin(async move { Ok(StoredTokens { bootstrap, next }) })
     }
 
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -43,7 +43,7 @@ enum Freed {
     Goes,
 }
 
-/// Does it. `tell` hears of every change.
+/// Removes the finalizers. `tell` hears of every change.
 pub async fn remove(
     connection: &Connection,
     tell: &mut dyn FnMut(String),

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::terms::Owners;
+use super::lease_policy::Owners;
 use crate::k3s::existing::effective::{Effective, texts};
 
 use k3s_server_settings::config::keys::find;

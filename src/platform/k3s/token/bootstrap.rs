@@ -63,7 +63,7 @@ pub enum Choice {
     Unknown,
 }
 
-/// Decides it. The passwords are the store's, the one in K3s' own file, and an announced one.
+/// Chooses among the store's password, the one in K3s' own file, and an announced one.
 pub fn choose(
     bootstrap: &Bootstrap,
     ours: &str,

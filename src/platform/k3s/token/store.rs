@@ -27,7 +27,7 @@ pub enum StoreError {
 
 /// What the datastore knows of tokens.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct StoredTokens {
     /// What K3s has written.
     pub bootstrap: Bootstrap,
     /// The sealed token that a rotation has announced.
@@ -37,7 +37,7 @@ pub struct Seen {
 /// The datastore, as far as tokens go.
 pub trait Tokens: Send + Sync {
     /// What a quorum has now.
-    fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>>;
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>>;
     /// Keeps a sealed token until K3s has it, too: a rotation may be cut off in between.
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;
     /// Makes it the cluster's.
@@ -45,7 +45,7 @@ pub trait Tokens: Send + Sync {
 }
 
 impl Tokens for Connection {
-    fn look(&self) -> BoxFuture<'_, Result<Seen, StoreError>> {
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>> {
         Box::pin(async move {
             let mut client = KvClient::new(self.open().await?);
             // '0' is the character after '/'.
@@ -60,7 +60,7 @@ impl Tokens for Connection {
             let next = client.range(next).await?.into_inner().kvs.pop();
             let named =
                 |one: KeyValue| (String::from_utf8_lossy(&one.key).into_owned(), one.value.len());
-            Ok(Seen {
+            Ok(StoredTokens {
                 bootstrap: Bootstrap::of(found.into_iter().map(named)),
                 next: next.map(|one| one.value.to_vec()),
             })

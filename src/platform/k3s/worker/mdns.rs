@@ -43,19 +43,19 @@ const BALANCER: &str = "agent/etc/k3s-agent-load-balancer.json";
 
 /// A server's name with its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ResolvedServer {
     name: String,
     address: SocketAddr,
 }
 
-impl Found {
+impl ResolvedServer {
     /// What K3s gets as `server`.
     pub fn url(&self) -> String {
         format!("https://{}", self.address)
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for ResolvedServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} is at {}", self.name, self.address)
     }
@@ -77,19 +77,19 @@ impl Server {
         (config.boolean("agent") && name.ends_with(".local")).then_some(Self { name, port })
     }
 
-    fn at(&self, ip: IpAddr) -> Found {
-        Found { name: self.name.clone(), address: SocketAddr::new(ip, self.port) }
+    fn at(&self, ip: IpAddr) -> ResolvedServer {
+        ResolvedServer { name: self.name.clone(), address: SocketAddr::new(ip, self.port) }
     }
 
-    async fn resolve(&self) -> Option<Found> {
+    async fn resolve(&self) -> Option<ResolvedServer> {
         // A URL cannot name the interface that a link-local IPv6 address needs.
         let fits = |ip: &IpAddr| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let all = names::addresses(&self.name, self.port).await.ok()?;
         all.iter().map(SocketAddr::ip).find(fits).map(|ip| self.at(ip))
     }
 
-    /// What a file says of this server, in a line that [`Found`] has printed.
-    fn noted_in(&self, file: &Path) -> Option<Found> {
+    /// What a file says of this server, in a line that [`ResolvedServer`] has printed.
+    fn noted_in(&self, file: &Path) -> Option<ResolvedServer> {
         let text = fs::read_to_string(file).ok()?;
         let noted = text.trim_end().strip_prefix(&format!("{} is at ", self.name))?;
         noted.parse().ok().map(|address: SocketAddr| self.at(address.ip()))
@@ -98,7 +98,7 @@ impl Server {
 
 /// The address for K3s: by a lookup now, else by the daemon's last one, which may have asked DNS
 /// servers that the handover's sandbox hides, else the one that K3s had before.
-pub async fn look_up(config: &Config) -> Option<Found> {
+pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
     let server = Server::of(config)?;
     let found = server.resolve().await;
     let found = found.or_else(|| server.noted_in(&Path::new(phase::DIRECTORY).join(FILE)));
@@ -112,14 +112,18 @@ fn note(config: &Config) -> PathBuf {
 
 /// Whether K3s was last given something other than this address. It reads its files only when it
 /// starts.
-pub fn has_moved(found: &Found, places: &Places) -> bool {
+pub fn has_moved(found: &ResolvedServer, places: &Places) -> bool {
     let written = fs::read_to_string(places.file());
     written.is_ok_and(|text| !text.contains(&format!("\"{}\"", found.url())))
 }
 
 /// Stores the address that K3s is about to get, or that it gets none. K3s keeps its list of all
 /// servers, unless that came from another name: it may be another cluster's.
-pub async fn remember(env: &Env, config: &Config, found: Option<&Found>) -> io::Result<()> {
+pub async fn remember(
+    env: &Env,
+    config: &Config,
+    found: Option<&ResolvedServer>,
+) -> io::Result<()> {
     let note = note(config);
     let (Some(server), Some(found)) = (Server::of(config), found) else {
         return if note.exists() { small_file::remove(&*env.disk, &note) } else { Ok(()) };
@@ -142,7 +146,7 @@ pub async fn remember(env: &Env, config: &Config, found: Option<&Found>) -> io::
 }
 
 /// Tells the daemon what K3s was given.
-pub fn confirm(found: &Found) -> io::Result<()> {
+pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
     let path = Path::new(HANDOVER_DIRECTORY).join(FILE);
     fs::write(&path, format!("{found}\n"))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))
@@ -177,7 +181,7 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
     }
 }
 
-async fn accepts(server: Option<&Found>, clock: &dyn Clock) -> bool {
+async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
     let Some(server) = server else { return false };
     tokio::select! {
         connected = TcpStream::connect(server.address) => connected.is_ok(),

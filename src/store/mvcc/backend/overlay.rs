@@ -64,7 +64,7 @@ pub enum Source {
     File(Place),
 }
 
-/// See the module documentation.
+/// Where the newest bytes of every block are.
 #[derive(Debug)]
 pub struct Overlay {
     places: Vec<Place>,

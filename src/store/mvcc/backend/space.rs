@@ -88,7 +88,7 @@ pub fn sectors_for(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(SECTOR_BYTES)).unwrap_or(u32::MAX)
 }
 
-/// See the module documentation.
+/// The free space of the state's file.
 #[derive(Debug)]
 pub struct Space {
     /// Sectors in use of each zone.

@@ -3,7 +3,7 @@
 //!
 //! K3s gets times that outlast a pause of the cards. The datastore, which knows who is gone and who
 //! only waits, then shortens them case by case: see `failover`. The hand-over leaves it
-//! the [`Terms`] for that in its runtime directory, because only root can read what K3s is told.
+//! the [`LeasePolicy`] for that in its runtime directory, because only root can read what K3s is told.
 //!
 //! # Invariants
 //!
@@ -56,7 +56,7 @@ const DEADLINE_VARIABLE: &str = "CATTLE_ELECTION_RENEW_DEADLINE";
 /// In the runtime directory: variables for K3s' unit.
 pub(crate) const VARIABLES_FILE: &str = "k3s-lease.env";
 
-/// In the runtime directory: the [`Terms`].
+/// In the runtime directory: the [`LeasePolicy`].
 const TERMS_FILE: &str = "terms.json";
 
 /// In the runtime directory: systemd's id of the K3s that runs. The drop-in of K3s' unit writes it
@@ -66,7 +66,7 @@ const RUN_FILE: &str = "k3s.run";
 /// What the datastore may do for the K3s of one board.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Terms {
+pub struct LeasePolicy {
     /// The name under which its controllers hold their leases.
     pub host: String,
     /// The name of its Node.
@@ -135,9 +135,9 @@ impl Owners {
     }
 
     /// What they leave to the datastore, on the board with this host name and this Node.
-    pub fn terms(&self, host: &str, node: &str) -> Terms {
+    pub fn terms(&self, host: &str, node: &str) -> LeasePolicy {
         let ours = ELECTED.iter().filter(|(key, _)| !self.times_lease(key) && !self.reroutes(key));
-        Terms {
+        LeasePolicy {
             host: host.to_owned(),
             node: node.to_owned(),
             leases: ours.map(|(_, lease)| (*lease).to_owned()).collect(),
@@ -153,7 +153,7 @@ pub(crate) fn is_variable(name: &str) -> bool {
 
 /// Leaves the terms in the runtime directory, and the variable for K3s' own lease unless the owner
 /// has set one. Without terms it takes both away.
-pub fn leave(directory: &Path, terms: Option<&Terms>, has_variables: bool) -> io::Result<()> {
+pub fn leave(directory: &Path, terms: Option<&LeasePolicy>, has_variables: bool) -> io::Result<()> {
     let variables = format!("{DEADLINE_VARIABLE}={RENEW_DEADLINE}\n");
     let variables = (terms.is_some() && !has_variables).then_some(variables);
     let terms = terms.map(serde_json::to_string).transpose()?;
@@ -174,7 +174,7 @@ pub fn leave(directory: &Path, terms: Option<&Terms>, has_variables: bool) -> io
 }
 
 /// The terms that were left there.
-pub fn read(directory: &Path) -> Option<Terms> {
+pub fn read(directory: &Path) -> Option<LeasePolicy> {
     serde_json::from_slice(&fs::read(directory.join(TERMS_FILE)).ok()?).ok()
 }
 

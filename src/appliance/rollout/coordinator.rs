@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 
 use super::action::Action;
+use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
 use super::job::{BoardState, Job, Order};
-use super::local::{DAILY, Local};
 use super::plan::{Plan, Rollout, Scope, Stage, State, Workers};
 use super::turns::{self, Stopwatch};
 use super::view::{Report, View};
-use crate::boards::record::{self, Found, RecordError};
+use crate::boards::record::{self, RecordError, Revised};
 use crate::boards::{Boards, K3sHealth};
 use k3s_server_base::announce;
 use k3s_server_base::env::threads;
@@ -32,9 +32,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// A worker that has not reported for so long does not answer.
 const VISIT_LIFE: Duration = Duration::from_secs(15);
 
-/// See the module documentation. Clones share everything.
+/// A server's part in rollouts. Clones share everything.
 #[derive(Clone)]
-pub struct Server {
+pub struct Coordinator {
     pub(super) node: Node,
     boards: Boards,
     patience: Duration,
@@ -43,7 +43,7 @@ pub struct Server {
 
 /// What the loop keeps from one round to the next.
 struct Rounds {
-    local: Local,
+    local: BoardAgent,
     stopwatch: Stopwatch,
     is_leaving: bool,
     renewal_begun: Option<Instant>,
@@ -51,7 +51,7 @@ struct Rounds {
     told: Option<String>,
 }
 
-impl Server {
+impl Coordinator {
     /// Publishes a first report: a server without one counts as an older release.
     pub fn new(node: Node, boards: Boards) -> Self {
         let board = BoardState { trouble: Some("is starting".to_owned()), ..BoardState::default() };
@@ -73,7 +73,7 @@ impl Server {
 
     /// Begins a rollout.
     pub async fn begin(&self, plan: Plan) -> Result<Rollout, RolloutError> {
-        let Found { value, revision } = record::get::<Rollout>(&self.node)?;
+        let Revised { value, revision } = record::get::<Rollout>(&self.node)?;
         let id = self.node.env().entropy.next_u64();
         let rollout = turns::begin(value.as_ref(), &self.view(), &plan, id)?;
         if record::swap(&self.node, revision, Some(&rollout)).await? {
@@ -84,7 +84,7 @@ impl Server {
 
     /// Cancels this rollout if it is running and no board has the turn. Returns whether it did.
     pub async fn cancel_between_turns(&self, id: u64) -> bool {
-        let Ok(Found { value: Some(mut rollout), revision }) = record::get::<Rollout>(&self.node)
+        let Ok(Revised { value: Some(mut rollout), revision }) = record::get::<Rollout>(&self.node)
         else {
             return false;
         };
@@ -96,7 +96,7 @@ impl Server {
     }
 
     /// Takes part for as long as the node runs.
-    pub async fn run(self, local: Local) {
+    pub async fn run(self, local: BoardAgent) {
         let mut rounds = Rounds {
             local,
             stopwatch: Stopwatch::default(),
@@ -118,7 +118,7 @@ impl Server {
     }
 
     async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
-        let Found { value, revision } = record::get::<Rollout>(&self.node)?;
+        let Revised { value, revision } = record::get::<Rollout>(&self.node)?;
         rounds.tell(value.as_ref());
         let rollout = value.filter(|rollout| !rollout.is_over());
         let status = status::status(&self.node);
@@ -202,7 +202,7 @@ impl Server {
     /// Hands leadership over, and then the job to root. The cluster's address moves by
     /// [`Report::is_leaving`], and no unit stops before it has.
     async fn take(&self, rounds: &Rounds, job: &Job) {
-        if !job.task.is_errand() && self.node.status().role == Role::Leader {
+        if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
         }
         if let Some(job) = self.due_now(&job.board).await {

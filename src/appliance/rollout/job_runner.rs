@@ -17,10 +17,10 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, Context, NodeName, Then, Work};
+use super::action::{Action, Context, FollowUp, NodeName, Work};
 use super::certificates;
 use super::drain::{drain, uncordon};
-use super::job::{Facts, JobState, Order, Outcome, RootState, Task};
+use super::job::{JobState, K3sFacts, Order, Outcome, RootState, Task};
 use super::mailbox::Files;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
@@ -59,7 +59,7 @@ struct Unfinished {
     order: Order,
     /// The boot in which it began.
     boot: String,
-    performed: Option<Then>,
+    performed: Option<FollowUp>,
     /// Why it is being undone.
     failed: Option<String>,
     /// Its Node was ready before, and so has to be afterwards. One without a pod network never is.
@@ -68,14 +68,14 @@ struct Unfinished {
 }
 
 /// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
-impl Work for Then {
-    fn perform(&self, _context: &Context<'_>) -> Result<Then, String> {
+impl Work for FollowUp {
+    fn perform(&self, _context: &Context<'_>) -> Result<FollowUp, String> {
         Ok(*self)
     }
 }
 
-/// See the module documentation.
-pub struct Root<'a> {
+/// Does this board's job, as root.
+pub struct JobRunner<'a> {
     config: &'a Config,
     env: &'a Env,
     work_of: &'a dyn Fn(&Action) -> Box<dyn Work>,
@@ -96,7 +96,7 @@ fn one_line(text: &str) -> String {
     text.trim().chars().map(plain).take(TEXT_CHARACTERS_MAX).collect()
 }
 
-impl<'a> Root<'a> {
+impl<'a> JobRunner<'a> {
     /// `config` has K3s' data directory as K3s has it.
     pub fn new(
         config: &'a Config,
@@ -113,7 +113,7 @@ impl<'a> Root<'a> {
         let has_ended = |order: &Order| last.as_ref().is_some_and(|last| last.id == order.id);
         let unfinished = read::<Unfinished>(UNFINISHED)
             .filter(|job| !has_ended(&job.order))
-            .filter(|job| !job.order.task.is_errand() || job.boot == boot());
+            .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
         let order = match self.files.waiting() {
             Ok(order) => Some(order).filter(|order| !has_ended(order)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.go_on(unfinished),
@@ -124,7 +124,7 @@ impl<'a> Root<'a> {
             }
         };
         let new = |order: Order| {
-            let was_node_ready = !order.task.is_errand() && self.is_node_ready();
+            let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
             Unfinished { order, boot: boot(), performed: None, failed: None, was_node_ready }
         };
         let job = unfinished.or_else(|| order.map(new));
@@ -193,13 +193,13 @@ impl<'a> Root<'a> {
         drop(self.files.show(&state));
     }
 
-    fn facts(&self) -> Facts {
+    fn facts(&self) -> K3sFacts {
         if self.k3s_unit().is_none() {
-            return Facts::default();
+            return K3sFacts::default();
         }
         let node =
             program::own_node(self.config, &Effective::read(&Places::default())).parse().ok();
-        Facts {
+        K3sFacts {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             certificates_end: certificates::end(self.config),
             authority_end: certificates::authority_end(self.config),
@@ -212,7 +212,7 @@ impl<'a> Root<'a> {
         let done = match job.order.task.clone() {
             Task::Act(action) => return self.act(job, &*(self.work_of)(&action)),
             Task::Reboot if job.boot == boot() => self.reboot(),
-            Task::Reboot => self.follow(Then::Nothing, job.was_node_ready),
+            Task::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
             Task::Drain(node) => self.errand(drain, &node),
             Task::Uncordon(node) => self.errand(uncordon, &node),
         };
@@ -238,22 +238,26 @@ impl<'a> Root<'a> {
         let with_node = job.was_node_ready;
         let prove = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
         let Some(why) = job.failed.take().or_else(prove) else {
-            return Ok(Ok(if then == Then::Reboot { Outcome::NeedsReboot } else { Outcome::Done }));
+            return Ok(Ok(if then == FollowUp::Reboot {
+                Outcome::NeedsReboot
+            } else {
+                Outcome::Done
+            }));
         };
         job.failed = Some(why.clone());
         self.keep(UNFINISHED, job)?;
         Ok(Err(match work.undo(&context) {
-            Ok(Then::RestartK3s) => match self.follow(Then::RestartK3s, with_node) {
+            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node) {
                 Ok(()) => format!("{why}; the change was taken back"),
                 Err(again) => format!("{why}; after taking the change back: {again}"),
             },
-            Ok(Then::Nothing | Then::Reboot) => why,
+            Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
             Err(again) => format!("{why}; {again}"),
         }))
     }
 
-    fn follow(&self, then: Then, with_node: bool) -> Result<(), String> {
-        if let Some(unit) = self.k3s_unit().filter(|_| then == Then::RestartK3s) {
+    fn follow(&self, then: FollowUp, with_node: bool) -> Result<(), String> {
+        if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
             // A K3s that never becomes ready would hold a call that waits.
             systemctl(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }

@@ -22,8 +22,8 @@ pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
 /// again, by its name, so that they do not restart together.
 const ALONE_AFTER_SECONDS: u32 = 60 * 60;
 
-/// See the module documentation.
-pub struct Local {
+/// Knows this board's state, and passes its jobs to root.
+pub struct BoardAgent {
     env: Env,
     mailbox: Arc<dyn Mailbox>,
     renews: bool,
@@ -33,7 +33,7 @@ pub struct Local {
     renews_alone: Option<Instant>,
 }
 
-impl Local {
+impl BoardAgent {
     /// `renews`: whether the owner lets K3s' certificates be renewed.
     pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
         Self { env: env.clone(), mailbox, renews, looked: None, renews_alone: None }
@@ -95,7 +95,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
     use std::time::SystemTime;
 
-    use super::super::job::Facts;
+    use super::super::job::K3sFacts;
     use super::*;
     use k3s_server_base::env::host;
     use k3s_server_base::testkit::ManualClock;
@@ -107,7 +107,10 @@ mod tests {
     impl Mailbox for Ending {
         fn state(&self) -> Option<RootState> {
             let certificates_end = Some(RELEASED + 7 * 86_400);
-            Some(RootState { facts: Facts { certificates_end, ..Facts::default() }, job: None })
+            Some(RootState {
+                facts: K3sFacts { certificates_end, ..K3sFacts::default() },
+                job: None,
+            })
         }
 
         fn order(&self, _order: &Order) -> std::io::Result<()> {
@@ -129,7 +132,7 @@ mod tests {
             let wall = if is_set { RELEASED.unsigned_abs() + 1 } else { 0 };
             clock.set_wall(SystemTime::UNIX_EPOCH + Duration::from_secs(wall));
             let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..host::env() };
-            let mut local = Local::new(&env, Arc::<Ending>::clone(&root), renews);
+            let mut local = BoardAgent::new(&env, Arc::<Ending>::clone(&root), renews);
             let orders = [0, 2, 12, 12].map(|hours| {
                 clock.advance(Duration::from_secs(hours * 3_600));
                 let state = local.state(K3sState::Ready);
