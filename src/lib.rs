@@ -13,7 +13,6 @@ pub use k3s_server_platform::*;
 pub use k3s_server_settings::*;
 pub use k3s_server_store::*;
 
-pub mod admin;
 pub mod server;
 
 pub mod cli;

@@ -5,41 +5,26 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches};
+use clap::Arg;
 
-use super::Failure;
-use super::options::{given, with_keys};
+use super::call::Call;
+use super::failure::Failure;
+use super::options::with_keys;
 use k3s_server_appliance::boards;
-use k3s_server_appliance::boards::record::{self, RecordError};
+use k3s_server_appliance::boards::record::{self};
 use k3s_server_appliance::cluster_address::setting::Setting;
 use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
 use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::phase;
 use k3s_server_cluster::client::{Connection, block_on};
 use k3s_server_platform::k3s::{Places, units};
-use k3s_server_settings::config::{Config, Given, usable_as_cluster_address};
+use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
 /// How often `set` looks for a holder, and the pause in between.
 const HOLDER_POLLS: u32 = 120;
 const HOLDER_POLL: Duration = Duration::from_millis(250);
 
-/// What is asked for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Print the address and its holder.
-    Show,
-    /// Give the cluster this address.
-    Set(IpAddr),
-    /// Leave it without one.
-    Remove,
-    /// Move the address away, because K3s is about to stop.
-    HandOver,
-    /// Be the network unit.
-    Serve,
-}
-
-/// The parser.
-pub fn parser() -> clap::Command {
+pub(super) fn parser() -> clap::Command {
     let address = Arg::new("address")
         .required(true)
         .value_name("ADDRESS")
@@ -68,47 +53,23 @@ pub fn parser() -> clap::Command {
         ])
 }
 
-/// `address …`
-pub fn of(matches: &ArgMatches) -> (Vec<Given>, Action) {
-    let both = |further| [given(matches), given(further)].concat();
-    match matches.subcommand() {
-        None => (given(matches), Action::Show),
-        Some(("set", set)) => match set.get_one::<IpAddr>("address") {
-            Some(address) => (both(set), Action::Set(*address)),
-            None => unreachable!("clap asks for the address"),
-        },
-        Some(("remove", remove)) => (both(remove), Action::Remove),
-        Some(("hand-over", _)) => (Vec::new(), Action::HandOver),
-        Some(_) => (Vec::new(), Action::Serve),
-    }
-}
-
-/// Does it. The units' commands do not `load` the configuration.
-pub fn run(
-    action: Action,
-    load: impl FnOnce() -> Result<Config, Failure>,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    match action {
-        Action::Show => block_on(show(&load()?, out))?,
-        Action::Set(address) => block_on(set(&load()?, address, out))?,
-        Action::Remove => block_on(remove(&load()?, out))?,
-        Action::HandOver => {
+/// The units' commands read no configuration.
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    match (call.subcommand(), call.value("address")) {
+        (_, Some(address)) => block_on(set(&call.config()?, address, call.out))?,
+        (Some("remove"), _) => block_on(remove(&call.config()?, call.out))?,
+        (Some("hand-over"), _) => {
             cluster_address::hand_over(Path::new(phase::DIRECTORY));
             Ok(())
         }
-        Action::Serve => block_on(unit::run())?
+        (Some(_), _) => block_on(unit::run())?
             .map_err(|error| Failure::failed(format!("the cluster address: {error}"))),
+        (None, _) => block_on(show(&call.config()?, call.out))?,
     }
 }
 
-fn failure(error: RecordError) -> Failure {
-    let failure = Failure::failed(error.to_string());
-    if let RecordError::Connection(error) = error { failure.fix(error.remedy()) } else { failure }
-}
-
 async fn overview(connection: &Connection) -> Result<Option<Overview>, Failure> {
-    Ok(Overview::of(&boards::ask(connection).await.map_err(failure)?))
+    Ok(Overview::of(&boards::ask(connection).await?))
 }
 
 async fn show(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
@@ -137,7 +98,7 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
                 .remedied(EventId::ClusterAddressUnusable.remedy())
         })?;
     let connection = Connection::of(config);
-    let found = record::get_through::<Setting>(&connection).await.map_err(failure)?;
+    let found = record::get_through::<Setting>(&connection).await?;
     let wanted = Setting { address: Some(address) };
     if found.value != Some(wanted) {
         refuse_if_taken(address).await?;
@@ -167,7 +128,7 @@ async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), Failure> {
 }
 
 async fn swap(connection: &Connection, revision: i64, setting: Setting) -> Result<(), Failure> {
-    if record::swap_through(connection, revision, Some(&setting)).await.map_err(failure)? {
+    if record::swap_through(connection, revision, Some(&setting)).await? {
         return Ok(());
     }
     Err(Failure::failed("another command has changed the cluster address meanwhile"))
@@ -193,7 +154,7 @@ fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), Failure> {
 
 async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
     let connection = Connection::of(config);
-    let found = record::get_through::<Setting>(&connection).await.map_err(failure)?;
+    let found = record::get_through::<Setting>(&connection).await?;
     let Some(address) = found.value.and_then(|setting| setting.address) else {
         return print(None, out);
     };

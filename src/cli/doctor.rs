@@ -4,15 +4,16 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches};
+use clap::Arg;
 use k3s_server_base::env::host;
 use k3s_server_platform::doctor::{self, LENGTH_MAX, Verdict};
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
+use super::call::Call;
+use super::failure::Failure;
+use super::options::Format;
 use super::options::{output, with_keys};
-use super::{Failure, Format};
 
-/// The parser of the command.
 pub(super) fn parser() -> clap::Command {
     with_keys(clap::Command::new("doctor"), false)
         .about("Test this board, and print a report without secrets")
@@ -34,19 +35,12 @@ pub(super) fn parser() -> clap::Command {
         .after_help("Exit status: 0 no test failed, 1 a test failed, 64 wrong usage.")
 }
 
-/// How long the card and the supply are tested.
-pub(super) fn length(matches: &ArgMatches) -> Duration {
-    matches.get_one::<u64>("seconds").map_or(LENGTH_MAX, |seconds| Duration::from_secs(*seconds))
-}
-
 /// Text is printed test by test, so that a board that dies under one has shown the others.
-/// `db_dir` is `None` where the configuration cannot be used.
-pub(super) fn run(
-    db_dir: Option<&Path>,
-    length: Duration,
-    format: Format,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let db_dir = call.config().ok().map(|config| config.db_dir.clone());
+    let (db_dir, length) =
+        (db_dir.as_deref(), call.value("seconds").map_or(LENGTH_MAX, Duration::from_secs));
+    let (format, out) = (call.format(), &mut *call.out);
     let (mut findings, mut printed) = (Vec::new(), Ok(()));
     let mut tell = |finding: doctor::Finding| {
         if format == Format::Text && printed.is_ok() {
@@ -68,7 +62,9 @@ pub(super) fn run(
     printed?;
     match format {
         Format::Text => writeln!(out, "{}", doctor::summary(&findings))?,
-        Format::Json => writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?,
+        Format::Json | Format::Yaml => {
+            writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?
+        }
     }
     let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Failed);
     if has_failed { Err(Failure::failed("")) } else { Ok(()) }

@@ -3,26 +3,38 @@
 use std::fs;
 use std::io::{self, Write};
 
-use super::Failure;
+use clap::Arg;
+
+use super::call::Call;
+use super::failure::Failure;
+use super::options::with_keys;
 use k3s_server_appliance::boards::{self, Board};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::{Connection, block_on};
 use k3s_server_platform::k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
-/// For `host` if one is named, else for the cluster address, else for this board and every server.
-pub(super) fn print(
-    config: &Config,
-    host: Option<&str>,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
+pub(super) fn parser() -> clap::Command {
+    let host = Arg::new("host")
+        .long("host")
+        .value_name("NAME")
+        .help("Name or address by which the PC reaches this board [default: the cluster address, else each server's own]");
+    with_keys(clap::Command::new("kubeconfig"), false)
+        .about("Print a kubeconfig for your PC: with it, kubectl administers the cluster")
+        .arg(host)
+}
+
+/// For `--host` if it is given, else for the cluster address, else for this board and every server.
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (config, host) = (&call.config_of_k3s()?, call.value::<String>("host"));
+    let out = &mut *call.out;
     let path = kubeconfig::path(config);
     let text = fs::read_to_string(&path).map_err(|error| {
         Failure::failed(format!("{}: {error}", path.display()))
             .fix("run this as root, on a server where K3s has started")
     })?;
     let (host, boards) = match host {
-        Some(host) => (Some(host.to_owned()), Vec::new()),
+        Some(host) => (Some(host), Vec::new()),
         None => block_on(hosts(config))?,
     };
     let server = kubeconfig::server(config, host.as_deref())

@@ -11,7 +11,6 @@ use std::path::Path;
 
 use clap_mangen::Man;
 
-use super::arguments::parser;
 use k3s_server_platform::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
 use k3s_server_settings::config::{Group, Key, Role};
@@ -22,22 +21,21 @@ type Page = (String, String);
 const MANUAL: &str = "k3s-server";
 
 /// Writes all pages into a directory.
-pub fn write(directory: &Path) -> io::Result<()> {
+pub(super) fn write(root: &clap::Command, directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    for (name, text) in pages()? {
+    for (name, text) in pages(root)? {
         fs::write(directory.join(name), text)?;
     }
     Ok(())
 }
 
 /// All pages.
-pub fn pages() -> io::Result<Vec<Page>> {
+fn pages(root: &clap::Command) -> io::Result<Vec<Page>> {
     let mut pages = vec![
-        ("k3s-server.8".to_owned(), main_page()?),
+        ("k3s-server.8".to_owned(), main_page(root)?),
         ("k3s-server.yaml.5".to_owned(), keys_page()),
         (format!("{NAME}.5"), bus_page()),
     ];
-    let root = parser(None);
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = format!("k3s-server-{}", command.get_name());
         pages.push((format!("{name}.8"), command_page(command, &name)?));
@@ -114,8 +112,7 @@ fn without_subheadings(text: &str) -> String {
     page
 }
 
-fn main_page() -> io::Result<String> {
-    let root = parser(None);
+fn main_page(root: &clap::Command) -> io::Result<String> {
     let page = man(root.clone(), MANUAL);
     let mut out = Vec::new();
     page.render_title(&mut out)?;
@@ -498,10 +495,10 @@ mod tests {
     fn pages_in_man_are_those_of_this_program() {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("man");
         if std::env::var_os("UPDATE_EXPECT").is_some() {
-            write(&directory).unwrap();
+            write(&crate::cli::parser(None), &directory).unwrap();
         }
         let mut expected: Vec<String> = Vec::new();
-        for (name, text) in pages().unwrap() {
+        for (name, text) in pages(&crate::cli::parser(None)).unwrap() {
             let found = fs::read_to_string(directory.join(&name)).unwrap_or_default();
             assert!(found == text, "man/{name} is stale; UPDATE_EXPECT=1 cargo test man");
             expected.push(name);

@@ -1,308 +1,129 @@
-//! Understands the command line, does the small commands itself and hands the large ones over.
+//! The command line: each command has a file with its arguments, its action and its output.
 //!
-//! # Shape
-//!
-//! [`arguments`] builds the parser from the table of keys and turns arguments into a [`Command`].
-//! [`run`] carries it out. Whatever needs the rest of the program (the daemon, the log reader) is
-//! behind [`Programs`], so that this module is tested without them.
+//! [`COMMANDS`] lists them. A command gets a [`Call`], and ends well or with a [`Failure`].
 //!
 //! # Invariants
 //!
-//! - Exit status: see [`Exit`]. It is decided here and nowhere else.
-//! - Nothing printed here holds the text of a secret.
-//!
-//! # Not here
-//!
-//! What values mean (`config`), what the daemon does (`server`).
+//! - A command that asks a running server writes to no data directory.
+//! - Nothing printed here holds the text of a secret, unless the command is there to print it.
 
-pub mod address;
-pub mod arguments;
+mod address;
+mod admin;
+mod call;
+mod check;
+mod config;
 mod doctor;
-pub mod k3s;
-pub mod k3s_install;
-mod k3s_worker;
+mod failure;
+mod flags;
+mod health;
+mod import;
+mod join;
+mod k3s;
 mod kubeconfig;
-pub mod man;
-pub mod nodes;
+mod man;
+mod member;
 mod notify;
 mod options;
-mod report;
-pub mod restore;
-pub mod rollout;
-mod rollout_work;
+mod restore;
+mod rollout;
+mod server;
 mod snapshot;
-pub mod upgrade;
+mod status;
+mod table;
+mod token;
+mod upgrade;
+mod wal;
 mod world;
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::io::{self, Write};
 use std::process::ExitCode;
-use std::time::Duration;
 
-use crate::admin::check::Verdict;
-use crate::admin::{self, Action};
-use k3s_server_base::env::host;
-use k3s_server_base::layout::TOKEN;
-use k3s_server_base::systemd::health::Health;
-use k3s_server_base::systemd::{self, Phases};
-use k3s_server_cluster::client::{self, Connection};
-use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::pki::Paths;
-use k3s_server_data::import;
-use k3s_server_platform::k3s::worker;
-use k3s_server_settings::config::{self, Config, Given, Loaded, Request, S3Texts};
+use clap::Arg;
+use clap::error::ErrorKind;
+use clap_complete::Shell;
 
-pub use k3s_server_base::systemd::Exit;
-pub use world::World;
+use self::call::Call;
+pub use self::failure::Exit;
+use self::failure::Failure;
+use self::options::{AFTER_HELP, directory_argument};
+pub use self::world::World;
+use k3s_server_base::wrap::hanging;
+use k3s_server_settings::config::Kind;
+use k3s_server_settings::config::keys::find;
 
-/// What was asked for.
-#[derive(Debug)]
-pub enum Command {
-    /// Run the daemon.
-    Server(Vec<Given>),
-    /// Check the configuration, and whether it fits the cluster.
-    Check(Vec<Given>, Format),
-    /// Show how this server is.
-    Status(Vec<Given>, Target, admin::Format, Option<Duration>),
-    /// Tell whether this release works here.
-    Health(PathBuf, Duration),
-    /// Fail where nothing is configured, and say what to write.
-    FirstSteps,
-    /// Write the man pages into a directory.
-    Man(PathBuf),
-    /// Ask a running server.
-    Admin(Vec<Given>, Target, Action, admin::Format),
-    /// Print where the token is, or the token.
-    Token(Vec<Given>, bool),
-    /// Around the cluster address.
-    Address(Vec<Given>, address::Action),
-    /// Around K3s.
-    K3s(Vec<Given>, k3s::Action),
-    /// Install K3s. It needs no configuration.
-    K3sInstall(k3s_install::Order),
-    /// Test the board, and the card and the supply for so long.
-    Doctor(Vec<Given>, Duration, Format),
-    /// Send a message to the owner.
-    NotifyTest(Vec<Given>),
-    /// Print the configuration with origins.
-    ConfigShow(Vec<Given>, Show),
-    /// Look for damage in a log.
-    WalVerify(WalArguments),
-    /// Print what a log holds.
-    WalDump(WalArguments),
-    /// Start a damaged log over.
-    WalRepair(RepairArguments),
-    /// Leave the old cluster, and join the one that the configuration names; whether to ask first.
-    Join(Vec<Given>, bool),
-    /// Bring in the datastore of an existing K3s.
-    Import(Vec<Given>, import::Request),
-    /// Do the part of that which belongs to the data directory's owner.
-    ImportTake(PathBuf),
-    /// Take the whole cluster back to a backup.
-    Restore(Vec<Given>, restore::Arguments),
-    /// Begin, show or steer a rollout.
-    Rollout(Vec<Given>, Target, rollout::Request),
-    /// Do this board's job in a rollout, as root.
-    TakeTurn(Vec<Given>),
-    /// Upgrade all boards, or trust a key for that.
-    Upgrade(Vec<Given>, upgrade::Request),
-    /// Read all of a backup.
-    BackupVerify(Vec<Given>, PathBuf),
-    /// Print the version.
-    Version,
-    /// Print a completion script.
-    Completion(clap_complete::Shell),
-    /// Print this text: help that was asked for.
-    Help(String),
-}
+const NAME: &str = "k3s-server";
 
-/// Arguments of `wal verify` and `wal dump`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WalArguments {
-    /// The directory of a node (`db-dir`), running or not.
-    pub directory: PathBuf,
-    /// Form of the output.
-    pub format: Format,
-}
+/// Widest help text, whatever the terminal.
+const WIDTH_MAX: usize = 100;
 
-/// The server to ask, as far as it was named. What is left out comes from the configuration.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Target {
-    /// `--endpoint`
-    pub endpoints: Vec<String>,
-    /// `--cacert`
-    pub authority: Option<PathBuf>,
-    /// `--cert`
-    pub certificate: Option<PathBuf>,
-    /// `--key`
-    pub key: Option<PathBuf>,
-}
+/// A command's parser, and what carries it out.
+type Command = (fn() -> clap::Command, fn(&mut Call<'_>) -> Result<(), Failure>);
 
-/// Arguments of `wal repair`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RepairArguments {
-    /// The directory of a stopped node (`db-dir`).
-    pub directory: PathBuf,
-    /// Whether acknowledged writes may be given up.
-    pub accept_data_loss: bool,
-}
-
-/// Form of an output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// For people.
-    Text,
-    /// For programs.
-    Json,
-}
-
-/// Arguments of `config show`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Show {
-    /// Form of the output.
-    pub format: Format,
-    /// Whether keys at their defaults are shown too.
-    pub all: bool,
-}
-
-/// The parts of the program that are too large for this module.
-pub trait Programs {
-    /// Runs the daemon until it is told to stop. Warnings are the daemon's to log.
-    fn server(&self, loaded: Loaded) -> Result<(), Failure>;
-
-    /// Tells the journal that the daemon's configuration cannot be used; `false` where there is
-    /// none, so that it is printed.
-    fn refused(&self, problems: &str) -> bool;
-
-    /// What a start with this configuration would do, and whether its flags are the cluster's. With
-    /// `server_named`, the cluster of `server` is meant, whatever is on disk.
-    fn check(&self, config: &Config, server_named: bool) -> Verdict;
-
-    /// Asks a running server.
-    fn admin(
-        &self,
-        connection: &Connection,
-        action: &Action,
-        format: admin::Format,
-        out: &mut dyn Write,
-    ) -> Result<(), Failure>;
-
-    /// Shows how the server of this host is, running or not; with `again` over and over.
-    fn status(
-        &self,
-        config: &Config,
-        connection: &Connection,
-        format: admin::Format,
-        again: Option<Duration>,
-        out: &mut dyn Write,
-    ) -> Result<(), Failure>;
-
-    /// Has the next start leave the cluster on disk and join the one that the configuration names.
-    fn join(&self, config: &Config, yes: bool, out: &mut dyn Write) -> Result<(), Failure>;
-
-    /// Looks for damage in the log of a node.
-    fn wal_verify(&self, arguments: &WalArguments, out: &mut dyn Write) -> Result<(), Failure>;
-
-    /// Prints every committed write of a node's log.
-    fn wal_dump(&self, arguments: &WalArguments, out: &mut dyn Write) -> Result<(), Failure>;
-
-    /// Starts the damaged log of a stopped node over.
-    fn wal_repair(&self, arguments: &RepairArguments, out: &mut dyn Write) -> Result<(), Failure>;
-
-    /// Brings in the datastore of an existing K3s.
-    fn import(
-        &self,
-        config: &Config,
-        request: &import::Request,
-        out: &mut dyn Write,
-    ) -> Result<(), Failure>;
-
-    /// Reads all of a backup, and tells whether it can be restored.
-    fn verify_backup(&self, config: &Config, backup: &Path) -> Result<String, Failure>;
-
-    /// Does the part of an import that belongs to the data directory's owner, by the pipes of this
-    /// process.
-    fn import_take(&self, directory: &Path) -> Result<(), Failure>;
-}
-
-/// Why a command did not do what it should.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text}")]
-pub struct Failure {
-    /// Whether starting again could help.
-    pub exit: Exit,
-    /// What is wrong.
-    pub text: String,
-    /// What to do.
-    pub fix: Option<String>,
-}
-
-impl Failure {
-    /// Something went wrong that may go right next time.
-    pub fn failed(text: impl Into<String>) -> Self {
-        Self { exit: Exit::Failed, text: text.into(), fix: None }
-    }
-
-    /// The configuration must change first: the unit is not restarted.
-    pub fn configuration(text: impl Into<String>) -> Self {
-        Self { exit: Exit::Configuration, text: text.into(), fix: None }
-    }
-
-    /// Adds what to do.
-    #[must_use]
-    pub fn fix(mut self, fix: impl Into<String>) -> Self {
-        self.fix = Some(fix.into());
-        self
-    }
-
-    /// Adds what to do, if anything helps.
-    #[must_use]
-    pub fn remedied(mut self, remedy: Option<impl Into<String>>) -> Self {
-        self.fix = remedy.map(Into::into);
-        self
-    }
-}
-
-impl From<io::Error> for Failure {
-    /// An output that cannot be written.
-    fn from(error: io::Error) -> Self {
-        // `| head` has seen enough; that is no failure.
-        let exit =
-            if error.kind() == io::ErrorKind::BrokenPipe { Exit::Done } else { Exit::Failed };
-        Self { exit, text: format!("cannot write the output: {error}"), fix: None }
-    }
-}
-
-/// Asks on the terminal. Where there is none, the answer is no.
-pub fn confirm(question: &str) -> bool {
-    let (input, mut terminal) = (io::stdin(), io::stderr());
-    if !input.is_terminal() {
-        return false;
-    }
-    let mut answer = String::new();
-    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
-    let read = asked.and_then(|()| input.lock().read_line(&mut answer));
-    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
-}
+/// All commands, in the groups and the order of `help`.
+const COMMANDS: [(&str, &[Command]); 5] = [
+    (
+        "Look",
+        &[
+            (status::parser, status::run),
+            (doctor::parser, doctor::run),
+            (check::parser, check::run),
+            (notify::parser, notify::run),
+        ],
+    ),
+    (
+        "Set up",
+        &[
+            (k3s::parser, k3s::run),
+            (import::parser, import::run),
+            (config::parser, config::run),
+            (kubeconfig::parser, kubeconfig::run),
+            (address::parser, address::run),
+            (token::parser, token::run),
+        ],
+    ),
+    (
+        "Operate",
+        &[
+            (upgrade::parser, upgrade::run),
+            (rollout::restart_parser, rollout::begin),
+            (rollout::reboot_parser, rollout::begin),
+            (rollout::parser, rollout::run),
+            (flags::parser, flags::run),
+            (member::parser, member::run),
+        ],
+    ),
+    (
+        "Back up and recover",
+        &[
+            (snapshot::parser, snapshot::run),
+            (restore::parser, restore::run),
+            (join::parser, join::run),
+            (wal::parser, wal::run),
+        ],
+    ),
+    (
+        "For units and scripts",
+        &[
+            (server::parser, server::run),
+            (health::parser, health::run),
+            (completion_parser, completion),
+            (|| clap::Command::new("version").about("Print the version"), |call| version(call.out)),
+            (server::first_steps_parser, server::first_steps),
+            (import::take_parser, import::take),
+            (man_parser, |call| Ok(man::write(&parser(None), &call.directory())?)),
+        ],
+    ),
+];
 
 /// Runs the program with the arguments, environment and streams of this process.
-pub fn run(programs: &dyn Programs) -> ExitCode {
-    let (mut out, mut err) = (io::stdout(), io::stderr());
-    run_in(&World::of_process(), programs, &mut out, &mut err).into()
+pub fn run() -> ExitCode {
+    run_in(&World::of_process(), &mut io::stdout(), &mut io::stderr()).into()
 }
 
 /// Runs the program in a world of the caller's choice.
-pub fn run_in(
-    world: &World,
-    programs: &dyn Programs,
-    out: &mut dyn Write,
-    err: &mut dyn Write,
-) -> Exit {
-    let result = match arguments::parse(&world.arguments, world.width) {
-        Ok(command) => carry_out(command, world, programs, out).and_then(|()| Ok(out.flush()?)),
-        Err(failure) => Err(failure),
-    };
-    let Err(failure) = result else {
+pub fn run_in(world: &World, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
+    let Err(failure) = carry_out(world, out).and_then(|()| Ok(out.flush()?)) else {
         return Exit::Done;
     };
     if failure.exit != Exit::Done && !failure.text.is_empty() {
@@ -313,232 +134,111 @@ pub fn run_in(
     failure.exit
 }
 
-fn carry_out(
-    command: Command,
-    world: &World,
-    programs: &dyn Programs,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    match command {
-        Command::Server(given) => server(given, world, programs),
-        Command::Check(given, format) => check(given, format, world, programs, out),
-        Command::Admin(given, target, mut action, format) => {
-            if let Action::Backups(order) = &mut action {
-                order.s3 = s3(given.clone(), world);
+fn carry_out(world: &World, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut parser = parser(world.width);
+    let matches = match parser.try_get_matches_from_mut(with_two_dashes(&world.arguments)) {
+        Ok(matches) => matches,
+        Err(error) if error.kind() == ErrorKind::DisplayVersion => return version(out),
+        Err(error) if error.kind() == ErrorKind::DisplayHelp => {
+            return Ok(write!(out, "{}", error.render())?);
+        }
+        Err(error) => {
+            let text = error.render().to_string().trim_end().to_owned();
+            return Err(Failure { exit: Exit::Usage, text, fix: None });
+        }
+    };
+    let is_meant = |one: &clap::Command| Some(one.get_name()) == matches.subcommand_name();
+    let place = parser.get_subcommands().position(is_meant);
+    let found = place.and_then(|place| COMMANDS.iter().flat_map(|(_, group)| *group).nth(place));
+    let Some((_, run)) = found else { unreachable!("clap asks for one of its subcommands") };
+    // It has every key for every command, and the daemon would keep it for good.
+    drop(parser);
+    run(&mut Call::new(world, &matches, out))
+}
+
+/// The parser. Every subcommand that reads the configuration takes all keys as flags.
+pub fn parser(width: Option<usize>) -> clap::Command {
+    let mut parser = clap::Command::new(NAME)
+        .version(env!("CARGO_PKG_VERSION"))
+        .about("etcd-compatible, replicated datastore for highly available K3s on SD cards")
+        .after_help(AFTER_HELP)
+        .subcommand_required(true)
+        .max_term_width(WIDTH_MAX);
+    // clap has one heading for all subcommands.
+    let mut list = String::new();
+    for (heading, group) in COMMANDS {
+        list.push_str(&format!("{heading}:\n"));
+        for command in group.iter().map(|(parser, _)| parser()) {
+            if let Some(about) = command.get_about().filter(|_| !command.is_hide_set()) {
+                let name = format!("  {:<15}", command.get_name());
+                list.push_str(&format!("{}\n", hanging(&name, &about.to_string())));
             }
-            programs.admin(&connection(given, target, world)?, &action, format, out)
+            parser = parser.subcommand(command);
         }
-        Command::Status(given, target, format, again) => {
-            let config = load(given.clone(), world)?.config;
-            let connection = connection(given, target, world)?;
-            programs.status(&config, &connection, format, again, out)
+        list.push('\n');
+    }
+    let parser = parser.help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}Options:\n{{options}}\n\n\
+         `{NAME} help COMMAND` shows the help of one command.{{after-help}}"
+    ));
+    match width {
+        Some(width) => parser.term_width(width),
+        None => parser,
+    }
+}
+
+fn version(out: &mut dyn Write) -> Result<(), Failure> {
+    Ok(writeln!(out, "{NAME} version {}", env!("CARGO_PKG_VERSION"))?)
+}
+
+fn man_parser() -> clap::Command {
+    let directory = directory_argument().help("Directory to write them to");
+    clap::Command::new("man").about("Write the man pages").hide(true).arg(directory)
+}
+
+fn completion_parser() -> clap::Command {
+    let shell = Arg::new("shell").required(true).value_name("SHELL");
+    clap::Command::new("completion")
+        .about("Print a completion script")
+        .arg(shell.value_parser(["bash", "zsh", "fish"]))
+}
+
+fn completion(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (shell, mut script) = (call.word("shell").parse().unwrap_or(Shell::Bash), Vec::new());
+    clap_complete::generate(shell, &mut parser(None), NAME, &mut script);
+    let script = if shell == Shell::Bash { with_one_name(&script) } else { script };
+    Ok(call.out.write_all(&script)?)
+}
+
+/// The script for Bash keeps in a variable which subcommand it is at. For a program with a hyphen
+/// in its name, clap_complete writes that name in one way where it sets the variable, and in
+/// another where it reads it; so nothing was offered after the first word.
+fn with_one_name(script: &[u8]) -> Vec<u8> {
+    let (set, read) = (NAME.replace('-', "__"), NAME.replace('-', "__subcmd__"));
+    String::from_utf8_lossy(script).replace(&read, &set).into_bytes()
+}
+
+/// K3s' flag library takes `-cluster-init` for `--cluster-init`; so do we, for whole names only.
+fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
+    let mut is_value = false;
+    let mut only_values = false;
+    let one = |argument: &OsString| {
+        let text = argument.to_str().unwrap_or_default();
+        if is_value || only_values {
+            is_value = false;
+            return argument.clone();
         }
-        Command::Health(directory, patience) => health(&directory, patience, out),
-        Command::Address(given, action) => {
-            address::run(action, || Ok(load(given, world)?.config), out)
-        }
-        Command::FirstSteps => first_steps(&world.paths),
-        Command::Man(directory) => Ok(man::write(&directory)?),
-        Command::Join(given, yes) => programs.join(&load(given, world)?.config, yes, out),
-        Command::Token(given, show) => token(&load(given, world)?.config, show, out),
-        Command::K3s(given, k3s::Action::Prepare { start }) => prepare(given, start, world, out),
-        Command::K3s(given, action) => k3s::run(&load(given, world)?.config, &action, world, out),
-        Command::K3sInstall(order) => {
-            k3s_install::run(&order, first_steps(&world.paths).is_ok(), out)
-        }
-        Command::Doctor(given, length, format) => {
-            let db_dir = load(given, world).ok().map(|loaded| loaded.config.db_dir.clone());
-            doctor::run(db_dir.as_deref(), length, format, out)
-        }
-        Command::NotifyTest(given) => notify::test(&load(given, world)?.config, out),
-        Command::ConfigShow(given, show) => {
-            Ok(report::config(&load(given, world)?.config, show, out)?)
-        }
-        Command::WalVerify(arguments) => programs.wal_verify(&arguments, out),
-        Command::WalDump(arguments) => programs.wal_dump(&arguments, out),
-        Command::WalRepair(arguments) => programs.wal_repair(&arguments, out),
-        Command::Import(given, request) => match load(given, world) {
-            Ok(loaded) => {
-                programs.import(&k3s::carry_over(loaded, &request, world, out)?, &request, out)
+        only_values = text == "--";
+        let bare = text.trim_start_matches('-');
+        let name = bare.split('=').next().unwrap_or_default();
+        let key = find(name).filter(|_| text.starts_with('-'));
+        is_value = key.is_some_and(|key| key.kind != Kind::Bool) && !bare.contains('=');
+        match key {
+            Some(key) if 1 < key.name.len() && !text.starts_with("--") => {
+                OsString::from(format!("-{text}"))
             }
-            // The start says it.
-            Err(_) if matches!(request, import::Request::BeforeStart) => Ok(()),
-            Err(refusal) => Err(refusal),
-        },
-        Command::BackupVerify(given, backup) => {
-            let said = programs.verify_backup(&load(given, world)?.config, &backup)?;
-            Ok(writeln!(out, "{said}")?)
+            _ => argument.clone(),
         }
-        Command::Restore(given, asked) => {
-            restore::run(&load(given, world)?.config, &asked, world, out)
-        }
-        Command::Rollout(given, target, request) => {
-            rollout::run(&connection(given, target, world)?, request, out)
-        }
-        Command::TakeTurn(given) => rollout::take_turn(&load(given, world)?.config, world),
-        Command::Upgrade(given, request) => upgrade::run(&load(given, world)?.config, request, out),
-        Command::ImportTake(directory) => programs.import_take(&directory),
-        Command::Version => Ok(writeln!(out, "k3s-server version {}", env!("CARGO_PKG_VERSION"))?),
-        Command::Completion(shell) => Ok(out.write_all(&arguments::completion(shell))?),
-        Command::Help(text) => Ok(out.write_all(text.as_bytes())?),
-    }
-}
-
-/// A start that is refused leaves behind why, for `health` and `status`.
-fn server(given: Vec<Given>, world: &World, programs: &dyn Programs) -> Result<(), Failure> {
-    match load(given, world) {
-        Ok(loaded) => programs.server(loaded),
-        Err(mut refusal) => {
-            Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
-            if programs.refused(&refusal.text) {
-                refusal.text.clear();
-            }
-            Err(refusal)
-        }
-    }
-}
-
-fn check(
-    given: Vec<Given>,
-    format: Format,
-    world: &World,
-    programs: &dyn Programs,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    let server_named = given.iter().any(|given| given.key.name == "server");
-    let mut result = config::load(&request(given, world));
-    if let Ok(loaded) = &mut result
-        && worker::is_worker(&loaded.config)
-    {
-        // It has no datastore that could start, and K3s takes the flags from the server that it
-        // calls. A data directory that this user may not read is taken for none.
-        let identity = Identity::load(&host::env(), &loaded.config.db_dir);
-        let obstacle = worker::obstacle(&loaded.config, matches!(identity, Ok(Some(_))));
-        let is_good = obstacle.is_none();
-        loaded.problems.extend(obstacle);
-        report::check(&result, None, format, out)?;
-        return if is_good { Ok(()) } else { Err(Failure::configuration("")) };
-    }
-    let carried = result.as_ref().ok().and_then(|loaded| k3s::carried(loaded, world));
-    if let Some(carried) = &carried {
-        result = Ok(carried.loaded.clone());
-    }
-    let verdict = result.as_ref().ok().map(|loaded| programs.check(&loaded.config, server_named));
-    report::check(&result, verdict.as_ref(), format, out)?;
-    if let (Ok(loaded), Format::Text) = (&result, format) {
-        carried.iter().try_for_each(|carried| carried.show(out))?;
-        k3s::contradictions(&loaded.config, world, out)?;
-    }
-    match verdict {
-        Some(verdict) if verdict.is_good() => Ok(()),
-        Some(verdict) if !verdict.is_configuration() => Err(Failure::failed("")),
-        Some(_) | None => Err(Failure::configuration("")),
-    }
-}
-
-/// A worker's K3s may get an address in place of its server's name.
-fn prepare(
-    mut given: Vec<Given>,
-    start: bool,
-    world: &World,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    k3s_worker::prepare(&load(given.clone(), world)?.config, start, out, |url, out| {
-        if let Some((key, url)) = config::keys::find("server").zip(url) {
-            given.retain(|given| given.key.name != key.name);
-            given.push(Given::new(key, &url));
-        }
-        k3s::run(&load(given, world)?.config, &k3s::Action::Prepare { start }, world, out)
-    })
-}
-
-/// Where to ask, and with which files. A configuration that is wrong is no obstacle if everything
-/// was named.
-fn connection(given: Vec<Given>, target: Target, world: &World) -> Result<Connection, Failure> {
-    let Target { endpoints, authority, certificate, key } = target;
-    if let (false, Some(authority), Some(certificate), Some(key)) =
-        (endpoints.is_empty(), authority.clone(), certificate.clone(), key.clone())
-    {
-        return Ok(Connection { endpoints, files: Paths { authority, certificate, key } });
-    }
-    let mut connection = Connection::of(&load(given, world)?.config);
-    let files = &mut connection.files;
-    for (file, named) in [
-        (&mut files.authority, authority),
-        (&mut files.certificate, certificate),
-        (&mut files.key, key),
-    ] {
-        if let Some(named) = named {
-            *file = named;
-        }
-    }
-    if !endpoints.is_empty() {
-        connection.endpoints = endpoints;
-    }
-    Ok(connection)
-}
-
-/// What this command knows of S3, for the server that is to use it; as in K3s.
-fn s3(given: Vec<Given>, world: &World) -> S3Texts {
-    let flags = given.iter().filter_map(|given| Some((given.key.name, given.items.last()?)));
-    let flags = S3Texts::new(flags.map(|(name, item)| (name, &item.text)));
-    // Without a readable configuration, as on a PC, there are the flags.
-    load(given, world).map_or(flags, |loaded| loaded.config.backups.s3.clone())
-}
-
-/// Files of variables that the unit reads.
-const VARIABLES: [&str; 2] =
-    ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
-
-/// Keeps the service still until the operator has configured it: a first start bootstraps or joins
-/// a cluster. An empty file is enough.
-fn first_steps(paths: &config::Paths) -> Result<(), Failure> {
-    let mut dropins = paths.default_file.clone().into_os_string();
-    dropins.push(".d");
-    let has_dropins = std::fs::read_dir(dropins).is_ok_and(|mut files| files.next().is_some());
-    let configured = has_dropins
-        || paths.default_file.exists()
-        || VARIABLES.iter().any(|file| Path::new(file).exists());
-    if configured { Ok(()) } else { Err(Failure::failed(config::FIRST_STEPS)) }
-}
-
-/// Exit status 0: this release may stay on this server. 1: it is what is broken.
-fn health(directory: &Path, patience: Duration, out: &mut dyn Write) -> Result<(), Failure> {
-    let clock = host::env().clock;
-    match client::block_on(systemd::health::watch(directory, &*clock, patience))? {
-        Health::Well(why) => Ok(writeln!(out, "well: {why}")?),
-        Health::Broken(why) => Err(Failure::failed(format!("broken: {why}"))
-            .fix("`journalctl -u k3s-server -b` has the details; an image with two slots goes back to the other one")),
-    }
-}
-
-/// Its place, or itself if that was asked for in so many words.
-fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Failure> {
-    let path = config.db_dir.join(TOKEN);
-    if !show {
-        return Ok(writeln!(out, "{}", path.display())?);
-    }
-    let text = std::fs::read_to_string(&path).map_err(|error| {
-        let fix = if error.kind() == io::ErrorKind::NotFound {
-            "the first start makes it; on a server that runs, check `db-dir`"
-        } else {
-            "run this as root or as the user that runs k3s-server"
-        };
-        Failure::failed(format!("{}: {error}", path.display())).fix(fix)
-    })?;
-    Ok(writeln!(out, "{}", text.trim_end())?)
-}
-
-fn request(given: Vec<Given>, world: &World) -> Request {
-    Request {
-        command_line: given,
-        environment: world.variables.clone(),
-        host: world.host.clone(),
-        paths: world.paths.clone(),
-    }
-}
-
-fn load(given: Vec<Given>, world: &World) -> Result<Loaded, Failure> {
-    config::load(&request(given, world))
-        .map_err(|problems| Failure::configuration(problems.to_string()))
+    };
+    arguments.iter().map(one).collect()
 }

@@ -5,12 +5,12 @@ use std::io::Write;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::notify::{self, Client, Message, Undelivered};
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_settings::config::{Config, Given, MessageFormat, Receiver};
+use k3s_server_settings::config::{Config, MessageFormat, Receiver};
 
-use super::Failure;
-use super::options::{self, with_keys};
+use super::call::Call;
+use super::failure::Failure;
+use super::options::with_keys;
 
-/// The parser of the command.
 pub(super) fn parser() -> clap::Command {
     let test = with_keys(clap::Command::new("test"), false)
         .about("Send a message to notify-url, and call heartbeat-url")
@@ -27,13 +27,9 @@ pub(super) fn parser() -> clap::Command {
         .subcommand(test)
 }
 
-/// The settings on the command line of `test`.
-pub(super) fn given(matches: &clap::ArgMatches) -> Vec<Given> {
-    matches.subcommand_matches("test").map(options::given).unwrap_or_default()
-}
-
 /// Tries both URLs, whatever becomes of the first.
-pub(super) fn test(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (config, out) = (&call.config()?, &mut *call.out);
     let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
     if receiver.is_none() && heartbeat.is_none() {
         return Err(Failure::configuration("neither notify-url nor heartbeat-url is set").fix(

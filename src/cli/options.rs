@@ -13,6 +13,32 @@ use k3s_server_settings::config::{Given, Key, Kind, Repeat};
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 done, 1 failed, 64 wrong usage, 78 wrong configuration.";
 
+/// K3s' name for the server to ask.
+pub(super) const SERVER: &str = "etcd-server";
+
+/// Form of an output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    /// For people.
+    Text,
+    /// For programs.
+    Json,
+    /// For a configuration file.
+    Yaml,
+}
+
+/// K3s asks its supervisor, which is at another port than the datastore.
+pub(super) fn without_supervisor(endpoint: &str) -> String {
+    endpoint
+        .strip_suffix(":6443")
+        .map_or_else(|| endpoint.to_owned(), |host| format!("{host}:2379"))
+}
+
+/// A flag without a value.
+pub(super) fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
 /// Adds what leads to a running server.
 pub(super) fn on_server(command: clap::Command) -> clap::Command {
     let file = |name: &'static str, help: &'static str| {
@@ -110,15 +136,12 @@ pub(super) fn directory_argument() -> Arg {
         .help("Directory of the node (db-dir)")
 }
 
-pub(super) fn directory(matches: &ArgMatches) -> PathBuf {
-    matches.get_one::<PathBuf>("directory").cloned().unwrap_or_default()
-}
-
 /// The keys that were given as flags.
 pub(super) fn given(matches: &ArgMatches) -> Vec<Given> {
     KEYS.iter()
         .flat_map(|key| {
-            let texts = matches.get_many::<String>(key.name).into_iter().flatten();
+            let texts =
+                matches.try_get_many::<String>(key.name).ok().flatten().into_iter().flatten();
             texts.map(|text| Given::new(key, text)).collect::<Vec<_>>()
         })
         .collect()

@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::{Arg, ArgAction};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
@@ -20,8 +20,11 @@ use k3s_server_settings::config::{self, Config, Variables};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};
 
+use super::call::{Call, confirm};
+use super::failure::failed;
+use super::failure::{Exit, Failure};
 use super::options::{AFTER_HELP, with_keys};
-use super::{Exit, Failure, World};
+use super::world::World;
 
 const STEP: &str = "step";
 const PREVIEW: &str = "preview";
@@ -32,7 +35,7 @@ const ACCOUNT: &str = "k3s-server";
 
 /// Arguments of `restore`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Arguments {
+struct Arguments {
     backup: PathBuf,
     yes: bool,
     /// What a child does.
@@ -58,23 +61,11 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-pub(super) fn arguments(matches: &ArgMatches) -> Arguments {
-    Arguments {
-        backup: matches.get_one::<PathBuf>("backup").cloned().unwrap_or_default(),
-        yes: matches.get_flag("yes"),
-        step: matches.get_one::<String>(STEP).cloned(),
-    }
-}
-
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Self {
         let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
         Self { exit, text: error.to_string(), fix: error.remedy() }
     }
-}
-
-fn failed(error: impl ToString) -> Failure {
-    Failure::failed(error.to_string())
 }
 
 /// Whether the service is the one that uses this data directory: `--config` may name another.
@@ -88,13 +79,10 @@ fn is_of_the_unit(config: &Config, world: &World) -> bool {
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
 
-/// Does it.
-pub(super) fn run(
-    config: &Config,
-    arguments: &Arguments,
-    world: &World,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let backup = call.value("backup").unwrap_or_default();
+    let arguments = &Arguments { backup, yes: call.flag("yes"), step: call.value(STEP) };
+    let (config, world, out) = (&call.config()?, call.world, &mut *call.out);
     if let Some(step) = &arguments.step {
         return as_owner(config, &arguments.backup, step, out);
     }
@@ -122,7 +110,7 @@ fn ask_and_replace(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     child(world, PREVIEW)?;
-    if !arguments.yes && !super::confirm("Restore it?") {
+    if !arguments.yes && !confirm("Restore it?") {
         return Err(
             failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
         );

@@ -2,44 +2,31 @@
 
 use std::io::{self, Write};
 
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::{Arg, ArgAction};
 
+use super::call::Call;
+use super::failure::Failure;
+use super::options::Format;
 use super::options::{formats, on_server, with_keys};
-use super::rollout_work::work_of;
-use super::{Failure, World};
-use crate::admin::table;
+use super::table;
+use k3s_server_appliance::reconfigure;
+use k3s_server_appliance::rollout::certificates::Renewal;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
 use k3s_server_appliance::rollout::turns::{self, Wish};
 use k3s_server_appliance::rollout::{
     Action, Plan, Rollout, RolloutBoard, RolloutError, Scope, State, View, command,
 };
+use k3s_server_appliance::rollout::{FollowUp, Work};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_platform::k3s::Places;
-use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::Config;
 
 /// What `k3s-server-turn.service` runs.
-pub(super) const TAKE_TURN: &str = "take-turn";
+const TAKE_TURN: &str = "take-turn";
 
 const NO_WAIT: &str = "no-wait";
-
-/// What is asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Begin a rollout; whether to follow it.
-    Begin(Plan, bool),
-    /// Show the last one and the boards; whether as JSON.
-    Status(bool),
-    /// Follow the one that is under way.
-    Watch,
-    /// Pause, resume or cancel it; whether to follow it.
-    Wish(Wish, bool),
-    /// Take a worker out of all rollouts.
-    Forget(String),
-}
 
 /// For every command that begins a rollout.
 pub(super) fn no_wait() -> Arg {
@@ -50,17 +37,31 @@ pub(super) fn no_wait() -> Arg {
 }
 
 /// Whether such a command follows its rollout.
-pub(super) fn waits(matches: &ArgMatches) -> bool {
-    !matches.get_flag(NO_WAIT)
+pub(super) fn waits(call: &Call<'_>) -> bool {
+    !call.flag(NO_WAIT)
 }
 
-/// The parsers of these commands.
-pub(super) fn parsers() -> [clap::Command; 3] {
-    let command = |name, about| on_server(clap::Command::new(name)).about(about);
-    let boards = Arg::new("boards")
+fn command(name: &'static str, about: &'static str) -> clap::Command {
+    on_server(clap::Command::new(name)).about(about)
+}
+
+fn boards() -> Arg {
+    Arg::new("boards")
         .value_name("BOARD")
         .num_args(1..)
-        .help("Servers or workers, by name [default: all]");
+        .help("Servers or workers, by name [default: all]")
+}
+
+pub(super) fn restart_parser() -> clap::Command {
+    command("restart", "Restart K3s on one board after the other; pods keep running")
+        .args([boards(), no_wait()])
+}
+
+pub(super) fn reboot_parser() -> clap::Command {
+    command("reboot", "Drain and reboot one board after the other").args([boards(), no_wait()])
+}
+
+pub(super) fn parser() -> clap::Command {
     let watch = Arg::new("watch")
         .long("watch")
         .short('w')
@@ -68,102 +69,74 @@ pub(super) fn parsers() -> [clap::Command; 3] {
         .conflicts_with("output")
         .help("Show the progress until the rollout ends; fail if it stops");
     let worker = Arg::new("worker").value_name("WORKER").required(true).help("Its name");
-    [
-        command("restart", "Restart K3s on one board after the other; pods keep running")
-            .args([boards.clone(), no_wait()]),
-        command("reboot", "Drain and reboot one board after the other").args([boards, no_wait()]),
-        clap::Command::new("rollout")
-            .about("Show or steer what goes through the boards one at a time")
-            .subcommand_required(true)
-            .disable_help_subcommand(true)
-            .subcommands([
-                command(
-                    "status",
-                    "Show the last rollout, the boards, and when K3s' certificates end",
-                )
+    clap::Command::new("rollout")
+        .about("Show or steer what goes through the boards one at a time")
+        .subcommand_required(true)
+        .disable_help_subcommand(true)
+        .subcommands([
+            command("status", "Show the last rollout, the boards, and when K3s' certificates end")
                 .args([formats(&["table", "json"]), watch]),
-                command("pause", "Give no further board its turn until the rollout is resumed"),
-                command("resume", "Go on after a pause or a stop; a failed step is tried again")
-                    .arg(no_wait()),
-                command("cancel", "End the rollout; a board that has begun its job finishes it"),
-                command("forget", "Stop waiting for a worker that is gone for good").arg(worker),
-                with_keys(clap::Command::new(TAKE_TURN), false)
-                    .about("Do this board's job; what k3s-server-turn.service runs")
-                    .hide(true),
-            ]),
-    ]
+            command("pause", "Give no further board its turn until the rollout is resumed"),
+            command("resume", "Go on after a pause or a stop; a failed step is tried again")
+                .arg(no_wait()),
+            command("cancel", "End the rollout; a board that has begun its job finishes it"),
+            command("forget", "Stop waiting for a worker that is gone for good").arg(worker),
+            with_keys(clap::Command::new(TAKE_TURN), false)
+                .about("Do this board's job; what k3s-server-turn.service runs")
+                .hide(true),
+        ])
 }
 
-/// What one of them, or a subcommand of `rollout`, asks for.
-pub(super) fn request(name: &str, matches: &ArgMatches) -> Request {
-    let begin = |action| {
-        let names = matches.get_many::<String>("boards");
-        let on = names.map_or(Scope::All, |names| Scope::Boards(names.cloned().collect()));
-        Request::Begin(Plan::one(name, action, on), waits(matches))
-    };
-    let word = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    match name {
-        "restart" => begin(Action::RestartK3s),
-        "reboot" => begin(Action::Reboot),
-        "status" if matches.get_flag("watch") => Request::Watch,
-        "status" => Request::Status(word("output") == "json"),
-        "pause" => Request::Wish(Wish::Pause, false),
-        "resume" => Request::Wish(Wish::Resume, waits(matches)),
-        "cancel" => Request::Wish(Wish::Cancel, false),
-        "forget" => Request::Forget(word("worker")),
-        _ => unreachable!("clap knows no other command of rollouts"),
-    }
-}
-
-/// An error of a rollout, as the end of a command.
-pub(super) fn failure(error: RolloutError) -> Failure {
-    if let RolloutError::Io(error) = error {
-        return error.into();
-    }
-    Failure::failed(error.to_string()).remedied(error.remedy())
-}
-
-/// Does it.
-pub(super) fn run(
-    connection: &Connection,
-    request: Request,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
-    let done = block_on(async {
-        match request {
-            Request::Begin(plan, waits) => {
-                let rollout = command::begin(connection, &host::env(), plan).await?;
-                follow(connection, &rollout, waits, out).await
-            }
-            Request::Status(as_json) => {
-                let (rollout, view) = command::look(connection).await?;
-                let show = if as_json { show_json } else { show_table };
-                Ok(show(rollout.as_ref(), &view, out)?)
-            }
-            Request::Watch => {
-                let rollout = command::look(connection).await?.0.ok_or(RolloutError::Idle)?;
-                follow(connection, &rollout, true, out).await
-            }
-            Request::Wish(wish, waits) => {
-                follow(connection, &command::wish(connection, wish).await?, waits, out).await
-            }
-            Request::Forget(name) => {
-                command::forget(connection, &name).await?;
-                Ok(writeln!(out, "rollouts no longer wait for {name}")?)
-            }
-        }
-    });
-    done?.map_err(failure)
+/// `restart` and `reboot`
+pub(super) fn begin(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (name, names) = (call.path[0], call.values("boards"));
+    let action = if name == "reboot" { Action::Reboot } else { Action::RestartK3s };
+    let on = if names.is_empty() { Scope::All } else { Scope::Boards(names) };
+    begin_and_follow(&call.connection()?, Plan::one(name, action, on), waits(call), call.out)
 }
 
 /// Begins a rollout, and shows its progress if it is waited for.
-pub fn begin_and_follow(
+pub(super) fn begin_and_follow(
     connection: &Connection,
     plan: Plan,
     waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    run(connection, Request::Begin(plan, waits), out)
+    Ok(block_on(async {
+        let rollout = command::begin(connection, &host::env(), plan).await?;
+        follow(connection, &rollout, waits, out).await
+    })??)
+}
+
+/// `rollout …`
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    if call.subcommand() == Some(TAKE_TURN) {
+        return take_turn(&call.config_of_k3s()?);
+    }
+    Ok(block_on(steer(&call.connection()?, call))??)
+}
+
+async fn steer(connection: &Connection, call: &mut Call<'_>) -> Result<(), RolloutError> {
+    let (wish, waits) = match call.subcommand() {
+        Some("pause") => (Wish::Pause, false),
+        Some("resume") => (Wish::Resume, waits(call)),
+        Some("cancel") => (Wish::Cancel, false),
+        Some("forget") => {
+            let name = call.word("worker");
+            command::forget(connection, &name).await?;
+            return Ok(writeln!(call.out, "rollouts no longer wait for {name}")?);
+        }
+        _ => {
+            let (rollout, view) = command::look(connection).await?;
+            if call.flag("watch") {
+                return follow(connection, &rollout.ok_or(RolloutError::Idle)?, true, call.out)
+                    .await;
+            }
+            let show = if call.format() == Format::Json { show_json } else { show_table };
+            return Ok(show(rollout.as_ref(), &view, call.out)?);
+        }
+    };
+    follow(connection, &command::wish(connection, wish).await?, waits, call.out).await
 }
 
 async fn follow(
@@ -252,12 +225,23 @@ fn show_json(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io:
     writeln!(out, "{:#}", serde_json::json!({ "rollout": rollout, "boards": boards }))
 }
 
-/// Root's part.
-pub(super) fn take_turn(config: &Config, world: &World) -> Result<(), Failure> {
+/// Does this board's job, as root.
+fn take_turn(config: &Config) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::failed(error.to_string());
     let logs = logging::init(&Logging { debug: config.debug, filter: None });
     let _logs = logs.map_err(|error| failed(&error))?;
-    let places = Places { k3s_file: world.paths.upstream_file.clone(), ..Places::default() };
-    let config = Effective::read(&places).with_data_dir(config);
-    JobRunner::new(&config, &host::env(), &work_of).run().map_err(|error| failed(&error))
+    JobRunner::new(config, &host::env(), &work_of).run().map_err(|error| failed(&error))
+}
+
+/// Root's side of an action.
+fn work_of(action: &Action) -> Box<dyn Work> {
+    match action {
+        Action::RestartK3s => Box::new(FollowUp::RestartK3s),
+        Action::Reboot => Box::new(FollowUp::Reboot),
+        Action::RenewCertificates => Box::new(Renewal),
+        Action::ApplyFlags => Box::new(reconfigure::Flags),
+        Action::ApplyToken => Box::new(reconfigure::Token),
+        Action::SecretsEncrypt(step) => Box::new(reconfigure::Secrets(*step)),
+        Action::Upgrade(what) => Box::new(what.clone()),
+    }
 }

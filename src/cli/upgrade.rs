@@ -4,10 +4,13 @@ use std::fmt::Display;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use clap::{Arg, ArgAction, value_parser};
 
+use super::call::Call;
+use super::failure::Exit;
+use super::failure::Failure;
 use super::options::with_keys;
-use super::{Failure, rollout};
+use super::rollout;
 use k3s_server_appliance::boards::Board;
 use k3s_server_appliance::rollout::Plan;
 use k3s_server_appliance::rollout::upgrade::{FileKind, Key, Signed, Source, Statement, Upgrade};
@@ -19,22 +22,12 @@ use k3s_server_cluster::client::{Connection, block_on};
 use k3s_server_platform::installer::release::{Checksum, Version};
 use k3s_server_platform::installer::{self, InstallError};
 use k3s_server_platform::k3s::worker;
-use k3s_server_settings::config::Config;
 
 const NAME: &str = "upgrade";
 
-/// What is asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Upgrade all boards; whether to follow the rollout.
-    Begin(Wanted, bool),
-    /// Trust a key on this board; without one, print this board's own.
-    Trust(Option<Key>),
-}
-
 /// What is to be installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+enum Wanted {
     /// apt's updates.
     Updates,
     /// A release of K3s.
@@ -43,7 +36,6 @@ pub enum Wanted {
     Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
 }
 
-/// The parser of the command.
 pub(super) fn parser() -> clap::Command {
     let value =
         |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
@@ -88,56 +80,47 @@ fn release_or_file(text: &str) -> Result<String, &'static str> {
     is_one.then(|| text.to_owned()).ok_or("expected a release such as v1.36.3+k3s1, or a file")
 }
 
-/// Reads its arguments. Returns them with those that hold the keys of the configuration.
-pub(super) fn request(matches: &ArgMatches) -> Result<(&ArgMatches, Request), Failure> {
-    if let Some((_, trust)) = matches.subcommand() {
-        return Ok((trust, Request::Trust(trust.get_one("signer").cloned())));
-    }
-    let checksums: Vec<Checksum> =
-        matches.get_many("sha256").into_iter().flatten().cloned().collect();
+/// What the arguments ask to install.
+fn wanted(call: &Call<'_>) -> Result<Wanted, Failure> {
+    let checksums: Vec<Checksum> = call.values("sha256");
     let given = checksums.len();
-    let wanted = match (matches.get_one::<String>("k3s"), matches.get_many::<PathBuf>("deb")) {
+    let wanted = match (call.value::<String>("k3s"), call.values("deb")) {
         (Some(text), _) => match text.parse() {
             Ok(version) => Wanted::Release(version),
             Err(_) => Wanted::Files(FileKind::K3s, vec![text.into()], checksums),
         },
-        (None, Some(files)) => Wanted::Files(FileKind::Deb, files.cloned().collect(), checksums),
-        (None, None) => Wanted::Updates,
+        (None, files) if files.is_empty() => Wanted::Updates,
+        (None, files) => Wanted::Files(FileKind::Deb, files, checksums),
     };
     let files = if let Wanted::Files(_, files, _) = &wanted { files.len() } else { 0 };
     if given != 0 && given != files {
         let text = format!("found {given} of --sha256 for {files} files, expected one for each");
-        return Err(Failure { exit: super::Exit::Usage, text, fix: None });
+        return Err(Failure { exit: Exit::Usage, text, fix: None });
     }
-    Ok((matches, Request::Begin(wanted, rollout::waits(matches))))
+    Ok(wanted)
 }
 
-/// Does it.
-pub(super) fn run(config: &Config, request: Request, out: &mut dyn Write) -> Result<(), Failure> {
-    let env = host::env();
-    let needs_root = matches!(request, Request::Trust(_) | Request::Begin(Wanted::Files(..), _));
-    if needs_root && !nix::unistd::geteuid().is_root() {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (wanted, config, env) = (wanted(call)?, call.config()?, host::env());
+    let trusts = call.subcommand().is_some();
+    if (trusts || matches!(wanted, Wanted::Files(..))) && !nix::unistd::geteuid().is_root() {
         return Err(Failure::failed("only root can vouch for a file or a key"));
     }
-    match request {
-        Request::Trust(Some(key)) => {
-            block_on(keys::trust(&env, &key))?.map_err(about(keys::TRUSTED))?;
-            Ok(writeln!(out, "this board installs what {key} has signed")?)
-        }
-        Request::Trust(None) => {
-            let own = block_on(keys::own(&env))?.map_err(about("root's key"))?;
-            Ok(writeln!(out, "{}", begin::trust_remedy(&own.public()))?)
-        }
-        Request::Begin(..) if worker::is_worker(config) => {
-            Err(Failure::failed("this board is a worker; an upgrade begins on a server"))
-        }
-        Request::Begin(wanted, waits) => {
-            let connection = Connection::of(config);
-            let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
-            writeln!(out, "Snapshot {backup} saved.")?;
-            rollout::begin_and_follow(&connection, plan, waits, out)
-        }
+    if let Some(key) = call.value::<Key>("signer") {
+        block_on(keys::trust(&env, &key))?.map_err(about(keys::TRUSTED))?;
+        return Ok(writeln!(call.out, "this board installs what {key} has signed")?);
     }
+    if trusts {
+        let own = block_on(keys::own(&env))?.map_err(about("root's key"))?;
+        return Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?);
+    }
+    if worker::is_worker(&config) {
+        return Err(Failure::failed("this board is a worker; an upgrade begins on a server"));
+    }
+    let connection = Connection::of(&config);
+    let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
+    writeln!(call.out, "Snapshot {backup} saved.")?;
+    rollout::begin_and_follow(&connection, plan, rollout::waits(call), call.out)
 }
 
 fn about<E: Display>(what: impl Display) -> impl Fn(E) -> Failure {

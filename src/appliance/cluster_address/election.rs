@@ -177,7 +177,8 @@ enum Role {
     Holder(Instant),
 }
 
-/// One server's decision whether it holds the cluster address. Each [`Election::step`] is followed by an [`Election::see`].
+/// One server's decision whether it holds the cluster address. Each [`Election::step`] is followed
+/// by an [`Election::see`].
 #[derive(Debug)]
 pub struct Election {
     standing: Standing,

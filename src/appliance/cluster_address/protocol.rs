@@ -1,7 +1,7 @@
 //! What the daemon and the network unit tell each other: lines of JSON on a Unix socket.
 //!
-//! The first line is the address. After that each [`Order`] is answered by a [`UnitAnswer`]. Both ends
-//! are the same program, and the unit ends with the connection.
+//! The first line is the address. After that each [`Order`] is answered by a [`UnitAnswer`]. Both
+//! ends are the same program, and the unit ends with the connection.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Tells Kubernetes what the datastore knows: which board is gone, and which only waits for a card.
 //!
-//! K3s runs with times that outlast a pause of the cards ([`k3s_server_platform::k3s::handover::lease_policy`]). Left alone it
-//! would need a minute to miss a board. So the servers mark a lost board's Node and pods as not
-//! ready, and release the leases of its controllers. docs/decisions.md has the argument why that is
-//! safe.
+//! K3s runs with times that outlast a pause of the cards
+//! ([`k3s_server_platform::k3s::handover::lease_policy`]). Left alone it would need a minute to
+//! miss a board. So the servers mark a lost board's Node and pods as not ready, and release the
+//! leases of its controllers. docs/decisions.md has the argument why that is safe.
 //!
 //! # Shape
 //!

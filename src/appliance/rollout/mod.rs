@@ -5,9 +5,10 @@
 //! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
 //! board that has the turn. The leader moves it on ([`turns`]) by what the boards report
 //! ([`View`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
-//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerDesk`]. [`job_runner`]
-//! does the job, by the [`Work`] of its [`Action`]. The drain of a node is an *errand*: a job for
-//! any server, because workers may not drain, and a board that is off cannot uncordon itself.
+//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerDesk`].
+//! [`job_runner`] does the job, by the [`Work`] of its [`Action`]. The drain of a node is an
+//! *errand*: a job for any server, because workers may not drain, and a board that is off cannot
+//! uncordon itself.
 //!
 //! # Invariants
 //!

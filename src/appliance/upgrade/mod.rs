@@ -3,9 +3,9 @@
 //! # Shape
 //!
 //! A command or the window of `auto-upgrade` (`schedule`) asks for an
-//! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] has what comes before the first turn: the
-//! checks, by what each server has [`Installed`], the backup, and the hold on the data format. In
-//! its turn root does the `work`, with [`apt`] or `k3s`. [`files`] brings a file from the server
+//! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] has what comes before the first turn:
+//! the checks, by what each server has [`Installed`], the backup, and the hold on the data format.
+//! In its turn root does the `work`, with [`apt`] or `k3s`. [`files`] brings a file from the server
 //! that root has handed it to, and [`keys`] says whose files a board takes.
 //!
 //! # Invariants

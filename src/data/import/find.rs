@@ -445,7 +445,8 @@ mod tests {
                 std::fs::write(at(name), text.replace("$D", dir.path().to_str().unwrap())).unwrap();
             }
             let (k3s_file, variables) = (at("k3s/config.yaml"), at("variables"));
-            let places = k3s_server_platform::k3s::Places { k3s_file, units: vec![at("units")], variables };
+            let places =
+                k3s_server_platform::k3s::Places { k3s_file, units: vec![at("units")], variables };
             let reason = unseen(&Effective::read(&places), &places, Path::new(DEFAULT_DATA_DIR));
             assert_eq!(reason.is_some(), is_unseen, "{files:?}");
         }

@@ -26,7 +26,8 @@ const ADDRESSES: u32 = 5;
 /// What K3s and the kubelet tell the cloud controller.
 const HINTS: [&str; 2] = ["k3s.io/internal-ip", "alpha.kubernetes.io/provided-node-ip"];
 
-/// Removes the address, while K3s does not run on this board. Returns the address, if there was such a one.
+/// Removes the address, while K3s does not run on this board. Returns the address, if there was
+/// such a one.
 pub async fn forget_former(
     connection: &Connection,
     node: &str,

@@ -143,7 +143,8 @@ impl Ports {
     }
 }
 
-/// Bootstraps, joins or goes on, and proves to the others that this node has forgotten nothing. Breaks off where another instance has to follow, or none.
+/// Bootstraps, joins or goes on, and proves to the others that this node has forgotten nothing.
+/// Breaks off where another instance has to follow, or none.
 pub(crate) async fn enter(
     config: &Config,
     context: &ProcessContext,

@@ -3,7 +3,8 @@
 //!
 //! K3s gets times that outlast a pause of the cards. The datastore, which knows who is gone and who
 //! only waits, then shortens them case by case: see `failover`. The hand-over leaves it
-//! the [`LeasePolicy`] for that in its runtime directory, because only root can read what K3s is told.
+//! the [`LeasePolicy`] for that in its runtime directory, because only root can read what K3s is
+//! told.
 //!
 //! # Invariants
 //!

@@ -2,12 +2,18 @@
 
 use std::io::{self, Write};
 
+use clap::Arg;
 use serde_json::json;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::admin::{AdminError, majority};
+use super::call::Call;
+use super::failure::Failure;
+use super::options::Format;
+use super::options::{AFTER_HELP, AnyText, formats, on_server};
+use super::rollout;
 use super::table;
-use super::{AdminError, Format, majority};
 use k3s_server_appliance::boards;
 use k3s_server_appliance::reconfigure::{self, Left, plans};
 use k3s_server_appliance::rollout::{RolloutError, State, command};
@@ -16,10 +22,54 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::block_on;
 use k3s_server_platform::k3s::Places;
 use k3s_server_settings::critical_flags::{
     Change, ChangeRefused, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
 };
+
+/// For the shell to offer.
+const CRITICAL: &[&str] = &Flag::NAMES;
+
+pub(super) fn parser() -> clap::Command {
+    clap::Command::new("flags")
+        .about("The flags that are the same on all servers: look at them, change one")
+        .subcommand_required(true)
+        .disable_help_subcommand(true)
+        .subcommand(
+            on_server(clap::Command::new("show"))
+                .about("Print the flags of the cluster: since when, set by whom, and where this server differs")
+                .arg(formats(&["table", "json", "yaml"]))
+                .after_help(AFTER_HELP),
+        )
+        .subcommand(
+            on_server(clap::Command::new("set"))
+                .about("Give a flag another value in the whole cluster")
+                .long_about(
+                    "Give a flag another value in the whole cluster. A rollout writes it into the configuration of every server and \
+                     restarts K3s, one board at a time. Without systemd or K3s the command prints the steps. Networks, DNS address and domain of a living cluster cannot change.",
+                )
+                .arg(Arg::new("flag").required(true).value_name("FLAG").value_parser(AnyText(CRITICAL)).help("Its name"))
+                .arg(
+                    Arg::new("value")
+                        .required(true)
+                        .value_name("VALUE")
+                        .allow_hyphen_values(true)
+                        .help("As on the command line of server; \"\" for the default"),
+                )
+                .arg(rollout::no_wait())
+                .after_help(AFTER_HELP),
+        )
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let connection = call.connection()?;
+    if call.subcommand() == Some("show") {
+        return Ok(block_on(show(&connection, call.format(), call.out))??);
+    }
+    let (flag, value, waits) = (call.word("flag"), call.word("value"), rollout::waits(call));
+    Ok(block_on(set(&connection, &flag, &value, waits, call.out))??)
+}
 
 /// What a server knows of the flags.
 pub struct Known {
@@ -58,7 +108,7 @@ pub async fn ask(channel: Channel) -> Result<Known, AdminError> {
 }
 
 /// `flags show`
-pub async fn show(
+async fn show(
     connection: &Connection,
     format: Format,
     out: &mut dyn Write,
@@ -69,7 +119,7 @@ pub async fn show(
 
 fn print(known: &Known, format: Format, out: &mut dyn Write) -> io::Result<()> {
     match format {
-        Format::Table => print_table(known, out),
+        Format::Text => print_table(known, out),
         Format::Json => writeln!(out, "{:#}", as_json(known)),
         Format::Yaml => {
             writeln!(out, "# what every server of the cluster must be configured with")?;
@@ -147,7 +197,7 @@ fn as_json(known: &Known) -> serde_json::Value {
 }
 
 /// `flags set`
-pub async fn set(
+async fn set(
     connection: &Connection,
     flag: &str,
     value: &str,
@@ -290,7 +340,7 @@ mod tests {
 
     #[test]
     fn table_shows_the_record_and_where_the_answering_server_differs() {
-        let table = printed(Format::Table);
+        let table = printed(Format::Text);
         let rows: Vec<&str> = table.lines().skip(1).filter(|line| !line.starts_with('+')).collect();
         expect![[r#"
             | FLAG                        | CLUSTER       | SINCE      | SET BY  | ON pi-2 |

@@ -3,19 +3,27 @@
 //! The membership is one server's answer. Whether a member is alive, and how far behind, only
 //! itself can say: all are asked at once.
 
+mod node;
+
 use std::fmt;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use clap::{Arg, ArgAction};
 use futures_util::future::join_all;
 use serde_json::json;
-use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::member_node::NodeOfMember;
+use self::node::NodeOfMember;
+use super::admin::MemberError;
+use super::admin::{AdminError, majority};
+use super::call::Call;
+use super::call::confirm;
+use super::failure::Failure;
+use super::options::Format;
+use super::options::{AFTER_HELP, formats, on_server};
 use super::table;
-use super::{AdminError, Confirm, Format, majority};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -23,24 +31,52 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::block_on;
 
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Which member is meant cannot be told.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum MemberError {
-    /// No member has that name or id.
-    #[error("no member is called {0:?}, and none has it as its id")]
-    Unknown(String),
-    /// Several have that name.
-    #[error("several members are called {name:?}: use an id, {}", ids.join(" or "))]
-    Ambiguous {
-        /// The name.
-        name: String,
-        /// The member that has it.
-        ids: Vec<String>,
-    },
+pub(super) fn parser() -> clap::Command {
+    let member = || Arg::new("member").required(true).value_name("MEMBER").help("Its name or id");
+    clap::Command::new("member")
+        .about("The servers of the cluster: list them, remove or promote one")
+        .subcommand_required(true)
+        .disable_help_subcommand(true)
+        .subcommand(
+            on_server(clap::Command::new("list"))
+                .about("Print the members: who leads, who answers, how far behind, and how many may fail")
+                .arg(formats(&["table", "json"]))
+                .after_help(AFTER_HELP),
+        )
+        .subcommand(
+            on_server(clap::Command::new("remove"))
+                .about("Remove a member for good, with its Node and its containers; its card can join again as a new one")
+                .arg(member())
+                .arg(
+                    Arg::new("yes")
+                        .long("yes")
+                        .short('y')
+                        .action(ArgAction::SetTrue)
+                        .help("Do not ask"),
+                )
+                .after_help(AFTER_HELP),
+        )
+        .subcommand(
+            on_server(clap::Command::new("promote"))
+                .about("Give a learner its vote now; the leader does this by itself when the learner has caught up")
+                .arg(member())
+                .after_help(AFTER_HELP),
+        )
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (connection, member) = (call.connection()?, call.word("member"));
+    let done = match call.subcommand() {
+        Some("remove") => block_on(remove(&connection, &member, call.flag("yes"), call.out)),
+        Some("promote") => block_on(promote(&connection, &member, call.out)),
+        _ => block_on(list(&connection, call.format(), call.out)),
+    };
+    Ok(done??)
 }
 
 /// What a member says of itself.
@@ -224,7 +260,7 @@ async fn ask(connection: &Connection, member: &pb::Member) -> Option<Answer> {
 }
 
 /// `member list`
-pub async fn list(
+async fn list(
     connection: &Connection,
     format: Format,
     out: &mut dyn Write,
@@ -232,7 +268,7 @@ pub async fn list(
     let roll = Roll::gather(connection, connection.open().await?).await?;
     match format {
         Format::Json | Format::Yaml => writeln!(out, "{:#}", as_json(&roll))?,
-        Format::Table => print(&roll, out)?,
+        Format::Text => print(&roll, out)?,
     }
     Ok(())
 }
@@ -329,10 +365,10 @@ pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
 }
 
 /// `member remove`
-pub async fn remove(
+async fn remove(
     connection: &Connection,
     wanted: &str,
-    confirm: Confirm<'_>,
+    is_sure: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
@@ -346,7 +382,7 @@ pub async fn remove(
         "{numbers}\n{} cannot come back with its data, only join as a new member. Remove it?",
         row.name()
     );
-    if !confirm(&question) {
+    if !is_sure && !confirm(&question) {
         return Err(AdminError::NotConfirmed);
     }
     let after = roll.without(row.id());
@@ -389,7 +425,7 @@ fn refused(status: &Status, numbers: &str) -> AdminError {
 }
 
 /// `member promote`
-pub async fn promote(
+async fn promote(
     connection: &Connection,
     wanted: &str,
     out: &mut dyn Write,

@@ -1,17 +1,23 @@
-//! The command line of `etcd-snapshot`: K3s' own, so that scripts go on working.
+//! `etcd-snapshot`, with K3s' own command line, so that scripts go on working.
+
+mod requests;
 
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 
+use self::requests::{Order, Task};
+use super::call::Call;
+use super::failure::Failure;
+use super::failure::failed;
+use super::options::SERVER;
 use super::options::{AFTER_HELP, formats, on_server, with_keys};
-use crate::admin::backups::{Order, Task};
+use k3s_server_base::env::host;
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::restore;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Key, S3Texts, kinds};
-
-/// K3s' name for the server to ask.
-pub(super) const SERVER: &str = "etcd-server";
 
 const VERIFY: &str = "verify";
 const DIR: &str = "etcd-snapshot-dir";
@@ -66,13 +72,6 @@ fn strict(command: clap::Command, subcommand: &'static str) -> clap::Command {
     })
 }
 
-/// K3s asks its supervisor, which is at another port than the datastore.
-pub(super) fn without_supervisor(endpoint: &str) -> String {
-    endpoint
-        .strip_suffix(":6443")
-        .map_or_else(|| endpoint.to_owned(), |host| format!("{host}:2379"))
-}
-
 fn name_flag(help: &'static str) -> Arg {
     Arg::new("name")
         .long("name")
@@ -83,7 +82,6 @@ fn name_flag(help: &'static str) -> Arg {
         .help(help)
 }
 
-/// The parser of these commands.
 pub(super) fn parser() -> clap::Command {
     let s3 = || KEYS.iter().filter(|key| key.name.starts_with("etcd-s3"));
     let subcommand = |name: &'static str| {
@@ -152,17 +150,29 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-/// The backup to verify, if that is asked for.
-pub(super) fn to_verify(matches: &ArgMatches) -> Option<(&ArgMatches, PathBuf)> {
-    let (_, matches) = matches.subcommand().filter(|(name, _)| *name == VERIFY)?;
-    Some((matches, matches.get_one::<PathBuf>("backup").cloned().unwrap_or_default()))
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    if call.subcommand() == Some(VERIFY) {
+        let (config, backup) =
+            (call.config()?, call.value::<PathBuf>("backup").unwrap_or_default());
+        let said = block_on(restore::verify(&config, &host::env(), &backup))?;
+        let said = said.map_err(|error| failed(&error).remedied(error.remedy()))?;
+        return Ok(writeln!(call.out, "{said}")?);
+    }
+    let order =
+        Order { s3: s3(call), ..order(call.subcommand().unwrap_or_default(), call.matches) };
+    Ok(block_on(requests::run(&call.connection()?, &order, call.format(), call.out))??)
 }
 
-/// What was asked for, and the rest of its arguments.
-pub(super) fn order(matches: &ArgMatches) -> (&ArgMatches, Order) {
-    let Some((name, matches)) = matches.subcommand() else {
-        unreachable!("clap asks for a subcommand of etcd-snapshot")
-    };
+/// What this command knows of S3, for the server that is to use it; as in K3s.
+fn s3(call: &Call<'_>) -> S3Texts {
+    let flags = call.given.iter().filter_map(|given| Some((given.key.name, given.items.last()?)));
+    let flags = S3Texts::new(flags.map(|(name, item)| (name, &item.text)));
+    // Without a readable configuration, as on a PC, there are the flags.
+    call.config().map_or(flags, |config| config.backups.s3.clone())
+}
+
+/// What the subcommand of this name asks for.
+fn order(name: &str, matches: &ArgMatches) -> Order {
     let last = |name| matches.get_many::<String>(name).into_iter().flatten().last();
     let series = || last(NAME).or_else(|| last("name")).cloned().unwrap_or_default();
     let task = match name {
@@ -187,7 +197,7 @@ pub(super) fn order(matches: &ArgMatches) -> (&ArgMatches, Order) {
         |wanted| KEYS.iter().filter(move |key| effect(key, name) == wanted).map(|key| key.name);
     let needless = keys(Effect::Needless).chain([TOKEN]).filter(is_given).collect();
     let s3_flags = S3Texts::given(keys(Effect::Obeyed).filter_map(|key| Some((key, last(key)?))));
-    (matches, Order { dir, task, s3: S3Texts::default(), s3_flags, needless })
+    Order { dir, task, s3: S3Texts::default(), s3_flags, needless }
 }
 
 #[cfg(test)]
@@ -197,7 +207,8 @@ mod tests {
     fn parsed(line: &str) -> Result<Order, String> {
         let words = ["etcd-snapshot"].into_iter().chain(line.split(' '));
         let matches = parser().try_get_matches_from(words).map_err(|error| error.to_string())?;
-        Ok(order(&matches).1)
+        let (name, matches) = matches.subcommand().unwrap();
+        Ok(order(name, matches))
     }
 
     #[test]

@@ -1,16 +1,13 @@
-//! Prints what `check` and `config show` found, for people and for programs.
+//! Prints what `check` has found, for people and for programs.
 
 use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{
-    Config, FIRST_STEPS, Key, Kind, Loaded, Origin, Problem, Problems, REDACTED, Role, Severity,
-};
+use k3s_server_settings::config::{FIRST_STEPS, Loaded, Origin, Problem, Problems, Severity};
 
-use super::{Format, Show};
-use crate::admin::check::{Compared, Verdict};
+use super::verdict::{Compared, Verdict};
+use crate::cli::options::Format;
 use k3s_server_cluster::join::Plan;
 use k3s_server_settings::critical_flags::{FlagsError, Mismatch};
 
@@ -168,7 +165,7 @@ fn problem(problem: &Problem) -> Json {
     })
 }
 
-fn origin(origin: &Origin) -> Json {
+pub fn origin(origin: &Origin) -> Json {
     match origin {
         Origin::File(position) => json!({
             "source": "file",
@@ -182,60 +179,58 @@ fn origin(origin: &Origin) -> Json {
     }
 }
 
-/// The merged configuration. Its text form is itself a configuration file, apart from the secrets.
-pub fn config(config: &Config, show: Show, out: &mut dyn Write) -> io::Result<()> {
-    let rows: Vec<(&'static Key, Json)> = KEYS
-        .iter()
-        .filter(|key| !matches!(key.role, Role::Renamed(_)) && key.name != "config")
-        .filter(|key| show.all || !config.settings().items(key.name).is_empty())
-        .map(|key| (key, value(key, config)))
-        .collect();
-    match show.format {
-        Format::Json => {
-            let keys: serde_json::Map<String, Json> = rows
-                .into_iter()
-                .map(|(key, value)| {
-                    let entry =
-                        json!({ "value": value, "origin": origin(&config.origin(key.name)) });
-                    (key.name.to_owned(), entry)
-                })
-                .collect();
-            writeln!(out, "{:#}", json!({ "files": config.files(), "keys": keys }))
-        }
-        Format::Text => {
-            for file in config.files() {
-                writeln!(out, "# read: {file}")?;
-            }
-            for (key, value) in rows {
-                writeln!(out, "{}: {value}  # {}", key.name, config.origin(key.name))?;
-            }
-            Ok(())
-        }
-    }
-}
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
 
-fn value(key: &Key, config: &Config) -> Json {
-    let one = |text: &str| {
-        if key.is_secret() && !text.is_empty() {
-            json!(REDACTED)
-        } else if key.kind == Kind::Bool {
-            json!(config.boolean(key.name))
-        } else if let (Kind::Int(..), Ok(number)) = (key.kind, text.parse::<i64>()) {
-            json!(number)
-        } else {
-            json!(text)
-        }
-    };
-    let network = &config.network;
-    match key.name {
-        "cluster-cidr" => json!(texts(&network.cluster_cidrs)),
-        "service-cidr" => json!(texts(&network.service_cidrs)),
-        "cluster-dns" => json!(texts(&network.cluster_dns)),
-        _ if key.is_list() => config.texts(key.name).into_iter().map(one).collect(),
-        _ => one(config.text(key.name)),
-    }
-}
+    use super::*;
+    use crate::cli::check::verdict::NotAsked;
+    use k3s_server_settings::config::{self, Host, Paths, Request, Source, Variables};
+    use k3s_server_settings::critical_flags::CriticalFlags;
 
-fn texts<T: ToString>(items: &[T]) -> Vec<String> {
-    items.iter().map(ToString::to_string).collect()
+    fn loaded(text: &str) -> Loaded {
+        let file = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
+        let (command_line, environment) = (Vec::new(), Variables::new());
+        let request = Request { command_line, environment, host, paths: Paths::default() };
+        config::resolve(&[file], Problems::default(), &request).unwrap()
+    }
+
+    fn printed(text: &str, flags: Compared, format: Format) -> String {
+        let (refusals, doubts, mut out) = (Problems::default(), Problems::default(), Vec::new());
+        let plan = Ok(Plan::Continue { ignored: Vec::new() });
+        let verdict = Verdict { plan, token: None, refusals, doubts, flags };
+        check(&Ok(loaded(text)), Some(&verdict), format, &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn every_flag_that_differs_is_shown_with_the_line_to_write() {
+        let founder = loaded("disable: traefik\ncluster-domain: k8s.local\n").config;
+        let founded = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
+        let cluster = CriticalFlags::of(&founder).found(founded, "pi-1").0;
+        let compared = |text, format| {
+            let result = CriticalFlags::of(&loaded(text).config).matches(&cluster).map(drop);
+            let source = "the server that runs here (pi-2)".to_owned();
+            printed(
+                text,
+                Compared::With { source, result: result.map_err(FlagsError::Differ) },
+                format,
+            )
+        };
+        let both = [Format::Text, Format::Json]
+            .map(|format| compared("debug: true\ndisable: [servicelb]\n", format));
+        let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/check-differs.txt");
+        expect_test::expect_file![golden].assert_eq(&both.join("\n"));
+
+        let fixed = compared("disable: [traefik]\ncluster-domain: k8s.local\n", Format::Text);
+        assert!(fixed.ends_with("are those of the server that runs here (pi-2)\n"), "{fixed}");
+    }
+
+    #[test]
+    fn server_that_cannot_be_asked_is_named() {
+        let (source, reason) = ("pi-1".to_owned(), NotAsked::for_now("refused"));
+        let said = printed("", Compared::Unavailable { source, reason }, Format::Text);
+        assert!(said.ends_with("critical flags not compared: pi-1 cannot be asked: refused\n"));
+    }
 }

@@ -1,4 +1,4 @@
-//! `etcd-snapshot`: makes, lists and removes backups, and says so in K3s' words.
+//! Makes, lists and removes backups, and says so in K3s' words.
 //!
 //! A backup is made on the server that is asked, or on another one if that has no room. Lists and
 //! removals go to all members.
@@ -11,7 +11,8 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value as Json, json};
 
-use super::{AdminError, Format};
+use crate::cli::admin::AdminError;
+use crate::cli::options::Format;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -40,7 +41,7 @@ pub struct Order {
     pub needless: Vec<&'static str>,
 }
 
-/// See [`Order`].
+/// What to do with backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
     /// Make one.
@@ -86,7 +87,7 @@ impl Order {
     }
 }
 
-/// Does it.
+/// Asks the servers, and prints their answers.
 pub(super) async fn run(
     connection: &Connection,
     order: &Order,
@@ -184,7 +185,7 @@ async fn everywhere(connection: &Connection, order: &Order) -> Result<Gathered, 
 
 fn print(files: &[BackupFile], format: Format, out: &mut dyn Write) -> io::Result<()> {
     match format {
-        Format::Table => table(files, out),
+        Format::Text => table(files, out),
         Format::Json => {
             let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
             let mut serializer = serde_json::Serializer::with_formatter(&mut *out, formatter);

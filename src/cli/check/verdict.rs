@@ -1,4 +1,4 @@
-//! `check`: whether a server with this configuration would start and be admitted, without a
+//! Decides whether a server with this configuration would start and be admitted, without a
 //! restart.
 //!
 //! Compared with the first of these that there is: a cluster named on the command line, the running
@@ -15,7 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{AdminError, rights};
+use super::rights;
+use crate::cli::admin::AdminError;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::{BACKUPS, TOKEN};
 use k3s_server_base::proto::node::FlagsRequest;

@@ -4,16 +4,23 @@
 //! member for the membership. The state of this board is read here. For a server that does not
 //! answer, its last phase, systemd's view of its unit and its identity on disk are shown.
 
+mod overview;
+
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use clap::Arg;
 use serde_json::{Value as Json, json};
 
-use super::members::{self, Roll};
-use super::{AdminError, Format, overview};
+use super::admin::AdminError;
+use super::call::Call;
+use super::failure::Failure;
+use super::member::{self, Roll};
+use super::options::Format;
+use super::options::{formats, on_server};
 use k3s_server_appliance::boards;
 use k3s_server_appliance::conditions::Overview;
 use k3s_server_appliance::conditions::words::{micros, size, to_the_minute};
@@ -91,25 +98,48 @@ struct Disk {
     identity: Result<Option<Identity>, String>,
 }
 
-/// Prints it, with `again` over and over. Returns whether the server serves, or the worker works.
-pub fn run(
-    config: &Config,
-    connection: &Connection,
-    format: Format,
-    again: Option<Duration>,
-    out: &mut dyn Write,
-) -> Result<bool, AdminError> {
+pub(super) fn parser() -> clap::Command {
+    on_server(clap::Command::new("status"))
+        .about("Show the status of this server: cluster, log, card, what the board lacks; also when it does not run")
+        .long_about(
+            "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
+             the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. Then \
+             all boards, and every condition of the cluster with what helps. When \
+             the server does not answer, what it said last and what its disk says.",
+        )
+        .arg(formats(&["table", "json"]))
+        .arg(
+            Arg::new("watch")
+                .long("watch")
+                .short('w')
+                .value_name("SECONDS")
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_missing_value("2")
+                .value_parser(clap::value_parser!(u64).range(1..=3600))
+                .help("Print it again and again, every 2 s unless told otherwise"),
+        )
+        .after_help("Exit status: 0 it serves, 1 it does not, 64 wrong usage, 78 wrong configuration.")
+}
+
+/// Prints the status, with `--watch` over and over. Fails unless the server serves, or the worker
+/// works.
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (config, connection) = (call.config()?, call.connection()?);
     client::block_on(async {
         loop {
-            let page = Page::gather(config, connection).await;
-            match format {
-                Format::Json | Format::Yaml => writeln!(out, "{:#}", page.as_json())?,
-                Format::Table => page.print(out)?,
+            let page = Page::gather(&config, &connection).await;
+            match call.format() {
+                Format::Json | Format::Yaml => writeln!(call.out, "{:#}", page.as_json())?,
+                Format::Text => page.print(call.out)?,
             }
-            out.flush()?;
-            let Some(pause) = again else { return Ok(page.is_well()) };
-            tokio::time::sleep(pause).await;
-            writeln!(out)?;
+            call.out.flush()?;
+            let Some(seconds) = call.value("watch") else {
+                // What is wrong was printed.
+                return if page.works() { Ok(()) } else { Err(Failure::failed("")) };
+            };
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            writeln!(call.out)?;
         }
     })?
 }
@@ -178,7 +208,7 @@ impl Page {
         }
     }
 
-    fn is_well(&self) -> bool {
+    fn works(&self) -> bool {
         match self.worker_of {
             Some(_) => self.k3s.as_ref().is_some_and(|k3s| k3s.unit.is_running()),
             None => self.serves(),
@@ -192,7 +222,7 @@ impl Page {
                 write!(out, "{}", self.surroundings())?;
                 writeln!(out)?;
                 match roll {
-                    Some(roll) => members::print(roll, out)?,
+                    Some(roll) => member::print(roll, out)?,
                     None => writeln!(out, "the members: ask a server that has a vote")?,
                 }
             }
@@ -288,7 +318,7 @@ impl Page {
         let server = match &self.server {
             Ok((status, roll)) => {
                 let mut json = server_json(status);
-                json["members"] = roll.as_ref().map_or(Json::Null, members::as_json);
+                json["members"] = roll.as_ref().map_or(Json::Null, member::as_json);
                 json
             }
             Err(why) => json!({ "error": why }),
@@ -745,10 +775,10 @@ mod tests {
         page.worker_of = Some("https://pi-1:6443".to_owned());
         expect!["this board is a worker of https://pi-1:6443, and holds no datastore\n"]
             .assert_eq(&page.stopped("a worker holds no datastore"));
-        assert!(!page.is_well());
+        assert!(!page.works());
         assert!(page.surroundings().contains("K3s         none on this board"));
         page.k3s = Some(K3s { version: None, unit: unit("active") });
-        assert!(page.is_well() && !page.serves());
+        assert!(page.works() && !page.serves());
         assert!(!page.surroundings().contains("none on this board"));
     }
 

@@ -1,43 +1,53 @@
-//! The commands that keep Nodes and boards in step: the handover's part, the labels, and the file
-//! of a new board.
+//! `config show` and `config new-board`.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
-use std::path::Path;
-use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::{Arg, ArgAction};
+use serde_json::{Value as Json, json};
 
-use super::Failure;
-use super::options::with_keys;
-use crate::admin::flags;
-use crate::server;
+use super::call::Call;
+use super::check::origin;
+use super::failure::Failure;
+use super::flags;
+use super::options::{Format, output, with_keys};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::kubectl::Kubectl;
 use k3s_server_platform::k3s::owner_file::problems_of;
+use k3s_server_platform::k3s::server_file;
 use k3s_server_platform::k3s::token::take;
-use k3s_server_platform::k3s::{Places, own_address, program, server_file, units};
 use k3s_server_platform::nodes::new_board::NewBoard;
-use k3s_server_platform::nodes::{address, members, password};
-use k3s_server_settings::config::{self, Config, ServerUrl};
-
-/// How often the node is looked for, and the pause in between.
-const LABEL_TRIES: u32 = 50;
-const LABEL_PAUSE: Duration = Duration::from_secs(5);
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{Config, Key, Kind, REDACTED, Role, ServerUrl};
 
 /// Arguments of `config new-board`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+struct Order {
     name: Option<String>,
     host: Option<String>,
     is_worker: bool,
 }
 
-/// `config new-board`
 pub(super) fn parser() -> clap::Command {
+    clap::Command::new("config")
+                .about("Look at the configuration, or print that of a new board")
+                .subcommand_required(true)
+                .disable_help_subcommand(true)
+                .subcommand(
+                    with_keys(clap::Command::new("show"), false)
+                        .about("Print the merged configuration and where each value comes from, without secrets")
+                        .arg(output())
+                        .arg(
+                            Arg::new("all")
+                                .long("all")
+                                .action(ArgAction::SetTrue)
+                                .help("Show defaults too"),
+                        ),
+                )
+                .subcommand(new_board_parser())
+}
+
+fn new_board_parser() -> clap::Command {
     with_keys(clap::Command::new("new-board"), false)
         .about("Print the configuration file of a new board or card, with the token and the cluster's flags")
         .long_about(
@@ -60,17 +70,15 @@ pub(super) fn parser() -> clap::Command {
         )
 }
 
-pub(super) fn order(matches: &ArgMatches) -> Order {
-    let text = |name| matches.get_one::<String>(name).cloned();
-    Order { name: text("board"), host: text("host"), is_worker: matches.get_flag("worker") }
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    if call.subcommand() == Some("show") {
+        return Ok(show(&call.config()?, call.format(), call.flag("all"), call.out)?);
+    }
+    let (name, host, is_worker) = (call.value("board"), call.value("host"), call.flag("worker"));
+    new_board(&call.config_of_k3s()?, &Order { name, host, is_worker }, call.out)
 }
 
-/// `config new-board`
-pub(super) fn new_board(
-    config: &Config,
-    order: &Order,
-    out: &mut dyn Write,
-) -> Result<(), Failure> {
+fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| {
         Failure::failed(error.to_string())
             .fix("run this as root, on a server where k3s-server and K3s are running")
@@ -117,68 +125,60 @@ fn server_url(config: &Config, order: &Order) -> Result<String, Failure> {
     Ok(format!("https://{host}:{port}"))
 }
 
-/// Stops a K3s whose address is gone, and notes the one that it finds at its next start.
-pub(super) fn follow_address(
-    config: &Config,
-    effective: &Effective,
-    unit: &str,
-    runtime_dir: &Path,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    let is_set = |key| !config.settings().items(key).is_empty() || effective.all.one(key).is_some();
-    let found = match config.text("flannel-iface") {
-        _ if is_set("node-ip") => None,
-        "" => server::address_of_default_route(),
-        name => config::address_of_interface(&server::addresses_of_interfaces(), name),
-    };
-    if units::runs(unit) {
-        let Some((lost, found)) = own_address::has_lost(runtime_dir).zip(found) else {
-            return Ok(());
-        };
-        writeln!(
-            out,
-            "K3s is restarted: this board has the address {found}, and no longer {lost}"
-        )?;
-        units::stop(unit, runtime_dir)?;
-    }
-    own_address::note(runtime_dir, found)
-}
-
-/// Takes from the datastore what this server's Node has of a former address or card.
-pub(super) fn forget_former(
-    config: &Config,
-    effective: &Effective,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    let (connection, node) = (Connection::of(config), program::own_node(config, effective));
-    let directory = Path::new(password::DIRECTORY);
-    if client::block_on(password::forget_former(&connection, directory, &node))?? {
-        writeln!(out, "the node password of the former card of {node} is deleted")?;
-    }
-    if units::runs(units::SERVER) {
-        return Ok(());
-    }
-    let former = client::block_on(address::forget_former(&connection, &node))?;
-    match former.map_err(io::Error::other)? {
-        Some(former) => writeln!(out, "the Node {node} no longer has the address {former}"),
-        None => Ok(()),
-    }
-}
-
-/// What `k3s-server-role.service` runs. K3s is ready some time before its node is registered.
-pub(super) fn settle(config: &Config, places: &Places, out: &mut dyn Write) -> Result<(), Failure> {
-    // Without a kubelet there is no node.
-    let own = program::own_node(config, &Effective::read(places));
-    let own = (!config.boolean("disable-agent")).then_some(&*own);
-    let (connection, kubectl) = (Connection::of(config), Kubectl::of(config));
-    let tell = &mut |node: &str| drop(writeln!(out, "{node} is deleted: its member was removed"));
-    let mut last = String::new();
-    for _ in 0..LABEL_TRIES {
-        match members::settle(&connection, &kubectl, own, tell) {
-            Ok(()) => return Ok(()),
-            Err(error) => last = error.to_string(),
+/// The merged configuration. Its text form is itself a configuration file, apart from the secrets.
+fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::Result<()> {
+    let rows: Vec<(&'static Key, Json)> = KEYS
+        .iter()
+        .filter(|key| !matches!(key.role, Role::Renamed(_)) && key.name != "config")
+        .filter(|key| all || !config.settings().items(key.name).is_empty())
+        .map(|key| (key, value(key, config)))
+        .collect();
+    match format {
+        Format::Json => {
+            let keys: serde_json::Map<String, Json> = rows
+                .into_iter()
+                .map(|(key, value)| {
+                    let entry =
+                        json!({ "value": value, "origin": origin(&config.origin(key.name)) });
+                    (key.name.to_owned(), entry)
+                })
+                .collect();
+            writeln!(out, "{:#}", json!({ "files": config.files(), "keys": keys }))
         }
-        std::thread::sleep(LABEL_PAUSE);
+        Format::Text | Format::Yaml => {
+            for file in config.files() {
+                writeln!(out, "# read: {file}")?;
+            }
+            for (key, value) in rows {
+                writeln!(out, "{}: {value}  # {}", key.name, config.origin(key.name))?;
+            }
+            Ok(())
+        }
     }
-    Err(Failure::failed(format!("this node cannot be labelled with its role: {last}")))
+}
+
+fn value(key: &Key, config: &Config) -> Json {
+    let one = |text: &str| {
+        if key.is_secret() && !text.is_empty() {
+            json!(REDACTED)
+        } else if key.kind == Kind::Bool {
+            json!(config.boolean(key.name))
+        } else if let (Kind::Int(..), Ok(number)) = (key.kind, text.parse::<i64>()) {
+            json!(number)
+        } else {
+            json!(text)
+        }
+    };
+    let network = &config.network;
+    match key.name {
+        "cluster-cidr" => json!(texts(&network.cluster_cidrs)),
+        "service-cidr" => json!(texts(&network.service_cidrs)),
+        "cluster-dns" => json!(texts(&network.cluster_dns)),
+        _ if key.is_list() => config.texts(key.name).into_iter().map(one).collect(),
+        _ => one(config.text(key.name)),
+    }
+}
+
+fn texts<T: ToString>(items: &[T]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use clap::{Arg, ArgAction, value_parser};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
 use k3s_server_base::systemd::phase::{self, Report};
@@ -17,17 +17,10 @@ use k3s_server_platform::installer::{self, Change, Request};
 use k3s_server_platform::k3s::units::WORKER;
 use k3s_server_settings::config::FIRST_STEPS;
 
-use super::Failure;
+use crate::cli::call::Call;
+use crate::cli::failure::Failure;
+use crate::cli::server::is_configured;
 
-/// What is asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
-    request: Request,
-    /// How long K3s' start is waited for; `None`: it is not started.
-    wait: Option<Duration>,
-}
-
-/// The parser of the command.
 pub(super) fn parser() -> clap::Command {
     let value =
         |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
@@ -71,27 +64,22 @@ fn mirror(text: &str) -> Result<String, &'static str> {
     is_one.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
 }
 
-/// Reads its arguments.
-pub(super) fn order(matches: &ArgMatches) -> Order {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let request = Request {
-        file: matches.get_one("file").cloned(),
-        version: matches.get_one("version").copied(),
-        checksum: matches.get_one("sha256").cloned(),
-        releases: matches.get_one("mirror").cloned().unwrap_or_else(|| RELEASES.to_owned()),
-        replace: matches.get_flag("replace"),
+        file: call.value("file"),
+        version: call.value("version"),
+        checksum: call.value("sha256"),
+        releases: call.value("mirror").unwrap_or_else(|| RELEASES.to_owned()),
+        replace: call.flag("replace"),
     };
-    let wait = matches.get_one("wait").copied().map(Duration::from_secs);
-    Order { request, wait: wait.filter(|_| !matches.get_flag("no-start")) }
-}
-
-/// Does it.
-pub(super) fn run(order: &Order, is_configured: bool, out: &mut dyn Write) -> Result<(), Failure> {
+    let wait = call.value("wait").map(Duration::from_secs).filter(|_| !call.flag("no-start"));
+    let (is_configured, out) = (is_configured(&call.world.paths), &mut *call.out);
     // A terminal that is gone must not stop an installation half way.
     let mut say = |text: String| drop(writeln!(out, "{text}").and_then(|()| out.flush()));
-    let change = client::block_on(installer::install(&host::env(), &order.request, &mut say))?;
+    let change = client::block_on(installer::install(&host::env(), &request, &mut say))?;
     let change =
         change.map_err(|error| Failure::failed(error.to_string()).remedied(error.remedy()))?;
-    let Some(wait) = order.wait else { return Ok(()) };
+    let Some(wait) = wait else { return Ok(()) };
     let board = hardware::look(Path::new("/"), Path::new("/"));
     let memory = board.missing.iter().find(|missing| missing.is_memory_controller());
     if !is_configured {

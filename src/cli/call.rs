@@ -1,0 +1,191 @@
+//! One call of a command: its arguments, the world around it, and where it prints.
+
+use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::path::PathBuf;
+
+use clap::ArgMatches;
+
+use super::failure::Failure;
+use super::options::{Format, SERVER, given, without_supervisor};
+use super::world::World;
+use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::pki::Paths;
+use k3s_server_platform::k3s::Places;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_settings::config::{self, Config, Given, Loaded, Request};
+
+/// What every command gets.
+pub(super) struct Call<'a> {
+    pub(super) world: &'a World,
+    /// The words after the program's name: `["member", "remove"]`.
+    pub(super) path: Vec<&'a str>,
+    /// The arguments of the last of them.
+    pub(super) matches: &'a ArgMatches,
+    /// The keys that were given as flags. `token --config FILE rotate` means that file, too.
+    pub(super) given: Vec<Given>,
+    pub(super) out: &'a mut dyn Write,
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn new(world: &'a World, all: &'a ArgMatches, out: &'a mut dyn Write) -> Self {
+        let mut call = Self { world, path: Vec::new(), matches: all, given: Vec::new(), out };
+        while let Some((name, matches)) = call.matches.subcommand() {
+            call.path.push(name);
+            call.matches = matches;
+            call.given.extend(given(matches));
+        }
+        call
+    }
+
+    /// The second word, if there is one.
+    pub(super) fn subcommand(&self) -> Option<&'a str> {
+        self.path.get(1).copied()
+    }
+
+    /// The value of an argument, if the command has it and it was given.
+    pub(super) fn value<T: Clone + Send + Sync + 'static>(&self, name: &str) -> Option<T> {
+        self.matches.try_get_one::<T>(name).ok().flatten().cloned()
+    }
+
+    /// The same for an argument that may be repeated.
+    pub(super) fn values<T: Clone + Send + Sync + 'static>(&self, name: &str) -> Vec<T> {
+        self.matches.try_get_many::<T>(name).ok().flatten().into_iter().flatten().cloned().collect()
+    }
+
+    /// The value of an argument that the parser demands.
+    pub(super) fn word(&self, name: &str) -> String {
+        self.value(name).unwrap_or_default()
+    }
+
+    pub(super) fn flag(&self, name: &str) -> bool {
+        self.value(name).unwrap_or(false)
+    }
+
+    pub(super) fn directory(&self) -> PathBuf {
+        self.value("directory").unwrap_or_default()
+    }
+
+    pub(super) fn format(&self) -> Format {
+        match self.word("output").as_str() {
+            "json" => Format::Json,
+            "yaml" => Format::Yaml,
+            _ => Format::Text,
+        }
+    }
+
+    /// Where the configuration comes from.
+    pub(super) fn request(&self) -> Request {
+        Request {
+            command_line: self.given.clone(),
+            environment: self.world.variables.clone(),
+            host: self.world.host.clone(),
+            paths: self.world.paths.clone(),
+        }
+    }
+
+    pub(super) fn load(&self) -> Result<Loaded, Failure> {
+        config::load(&self.request())
+            .map_err(|problems| Failure::configuration(problems.to_string()))
+    }
+
+    pub(super) fn config(&self) -> Result<Config, Failure> {
+        Ok(self.load()?.config)
+    }
+
+    /// The configuration with the data directory that this board's K3s has.
+    pub(super) fn config_of_k3s(&self) -> Result<Config, Failure> {
+        Ok(Effective::read(&self.places()).with_data_dir(&self.config()?))
+    }
+
+    pub(super) fn places(&self) -> Places {
+        Places { k3s_file: self.world.paths.upstream_file.clone(), ..Places::default() }
+    }
+
+    /// The server to ask, and with which files. A configuration that is wrong is no obstacle if
+    /// everything was named.
+    pub(super) fn connection(&self) -> Result<Connection, Failure> {
+        let named = [self.values::<String>("endpoint"), self.values(SERVER)].concat();
+        let named = named.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
+        let endpoints: Vec<String> = named.map(without_supervisor).collect();
+        let files = ["cacert", "cert", "key"].map(|name| self.value::<PathBuf>(name));
+        if let (false, [Some(authority), Some(certificate), Some(key)]) =
+            (endpoints.is_empty(), files.clone())
+        {
+            return Ok(Connection { endpoints, files: Paths { authority, certificate, key } });
+        }
+        let mut connection = Connection::of(&self.config()?);
+        let Paths { authority, certificate, key } = &mut connection.files;
+        for (file, named) in [authority, certificate, key].into_iter().zip(files) {
+            if let Some(named) = named {
+                *file = named;
+            }
+        }
+        if !endpoints.is_empty() {
+            connection.endpoints = endpoints;
+        }
+        Ok(connection)
+    }
+}
+
+/// Asks on the terminal. Where there is none, the answer is no.
+pub(super) fn confirm(question: &str) -> bool {
+    let (input, mut terminal) = (io::stdin(), io::stderr());
+    if !input.is_terminal() {
+        return false;
+    }
+    let mut answer = String::new();
+    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
+    let read = asked.and_then(|()| input.lock().read_line(&mut answer));
+    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::cli::parser;
+    use k3s_server_settings::config::Host;
+
+    /// The server that a line asks, and its files.
+    fn asked(file: &str, line: &str) -> Result<String, Failure> {
+        let dir = tempfile::tempdir().unwrap();
+        let default_file = dir.path().join("config.yaml");
+        std::fs::write(&default_file, file).unwrap();
+        let paths = config::Paths { default_file, upstream_file: dir.path().join("none") };
+        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
+        let variables = config::Variables::new();
+        let world = World { arguments: Vec::new(), variables, host, paths, width: None };
+        let matches = parser(None).get_matches_from(format!("k3s-server {line}").split(' '));
+        let Connection { endpoints, files } =
+            Call::new(&world, &matches, &mut io::sink()).connection()?;
+        let files = [files.authority, files.certificate, files.key];
+        let files = files.map(|path| path.display().to_string());
+        Ok(format!("{} {}\n", endpoints.join(" "), files.join(" ")))
+    }
+
+    #[test]
+    fn commands_to_a_server_know_the_way_from_the_configuration() {
+        let file = "db-dir: /d\nclient-listen: [0.0.0.0:7379, \"[::]:7379\"]\n";
+        let lines = [
+            "flags show",
+            "token --db-dir=/before rotate",
+            "member remove pi-2 --endpoint https://a:1,b:2 --endpoint=c:3",
+            "member promote c1 --cert=/c --key=/k",
+        ];
+        expect![[r#"
+            https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
+            https://127.0.0.1:7379 https://[::1]:7379 /before/tls/ca.crt /before/tls/client.crt /before/tls/client.key
+            https://a:1 b:2 c:3 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
+            https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /c /k
+        "#]].assert_eq(&lines.map(|line| asked(file, line).unwrap()).concat());
+    }
+
+    #[test]
+    fn a_server_named_with_its_files_needs_no_configuration() {
+        let (file, line) =
+            ("cluster-cidr: x\n", "member list --endpoint=x:1 --cacert=/a --cert=/c");
+        assert!(asked(file, line).is_err());
+        assert_eq!(asked(file, &format!("{line} --key=/k")).unwrap(), "x:1 /a /c /k\n");
+    }
+}

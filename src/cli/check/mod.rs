@@ -1,0 +1,110 @@
+//! `check`: whether a server with this configuration would start and be admitted.
+//!
+//! [`verdict`] decides it, with the help of [`rights`], and [`report`] prints it.
+
+mod report;
+mod rights;
+mod verdict;
+
+use std::sync::Arc;
+
+pub(super) use self::report::origin;
+pub(super) use self::verdict::refusal;
+use self::verdict::{NotAsked, Sources, Verdict, ask_cluster};
+use super::call::Call;
+use super::failure::Failure;
+use super::options::{AFTER_HELP, Format, output, with_keys};
+use k3s_server_base::env::host;
+use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::{self, flags};
+use k3s_server_cluster::pki::Owner;
+use k3s_server_cluster::recovery::configured_server::Question;
+use k3s_server_data::data_dir;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::existing::{carry, differences};
+use k3s_server_platform::k3s::worker;
+use k3s_server_settings::config::{self, Config};
+
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("check"), false)
+                .about("Check the configuration, and whether it fits the cluster, without starting; takes the flags of server")
+                .long_about(
+                    "Check the configuration without starting anything; takes the flags of server. If it is right by itself, its \
+                     critical flags are compared with the cluster's: those of the server that runs here, else of the datastore \
+                     on this disk, else of the cluster that `server` and `token` lead to. With --server on the command line, \
+                     that cluster is asked in any case. Nothing is changed anywhere.",
+                )
+                .after_help(AFTER_HELP)
+                .arg(output())
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (mut result, format, places) =
+        (config::load(&call.request()), call.format(), call.places());
+    if let Ok(loaded) = &mut result
+        && worker::is_worker(&loaded.config)
+    {
+        // It has no datastore that could start, and K3s takes the flags from the server that it
+        // calls. A data directory that this user may not read is taken for none.
+        let identity = Identity::load(&host::env(), &loaded.config.db_dir);
+        let obstacle = worker::obstacle(&loaded.config, matches!(identity, Ok(Some(_))));
+        let is_good = obstacle.is_none();
+        loaded.problems.extend(obstacle);
+        report::check(&result, None, format, call.out)?;
+        return if is_good { Ok(()) } else { Err(Failure::configuration("")) };
+    }
+    let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &places));
+    if let Some(carried) = &carried {
+        result = Ok(carried.loaded.clone());
+    }
+    let effective = Effective::read(&places);
+    let is_named = call.given.iter().any(|given| given.key.name == "server");
+    let verdict = result.as_ref().ok().map(|loaded| judge(&loaded.config, &effective, is_named));
+    report::check(&result, verdict.as_ref(), format, call.out)?;
+    if let (Ok(loaded), Format::Text) = (&result, format) {
+        carried.iter().try_for_each(|carried| carried.show(call.out))?;
+        for remark in differences::remarks(&loaded.config, &effective, places.is_handed_over()) {
+            writeln!(call.out, "{remark}")?;
+        }
+    }
+    match verdict {
+        Some(verdict) if verdict.is_good() => Ok(()),
+        Some(verdict) if !verdict.is_configuration() => Err(Failure::failed("")),
+        Some(_) | None => Err(Failure::configuration("")),
+    }
+}
+
+/// With `server_named`, the cluster of `server` is meant, whatever is on disk.
+fn judge(config: &Config, effective: &Effective, server_named: bool) -> Verdict {
+    let identity = Identity::load(&host::env(), &config.db_dir);
+    let on_disk = identity.as_ref().ok().copied().flatten();
+    let disk = || match &identity {
+        Err(error) => Err(NotAsked::for_now(error)),
+        Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(NotAsked::for_now),
+    };
+    let cluster = || ask_cluster(config, Arc::new(join::Network));
+    let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
+    let others = seen.client_urls;
+    let neighbour = || {
+        let identity = on_disk?;
+        let own = Owner { cluster: identity.cluster, node: identity.node };
+        let question = Question::of(config, own)?;
+        block_on(question.ask(&join::Network)).ok().flatten()
+    };
+    let removed = || {
+        let asked = Connection::of(config);
+        block_on(asked.ask_any_removed(&others)).ok().flatten()
+    };
+    let sources = Sources {
+        on_disk,
+        others: others.clone(),
+        disk: &disk,
+        cluster: &cluster,
+        neighbour: &neighbour,
+        removed: &removed,
+        objection: &|| differences::objection(config, effective),
+        named: server_named,
+    };
+    verdict::check(config, &sources)
+}

@@ -1,0 +1,50 @@
+//! `health`: whether this release works on this server, for systems that go back otherwise.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Arg;
+
+use super::call::Call;
+use super::failure::Failure;
+use k3s_server_base::env::host;
+use k3s_server_base::systemd::health::{self, Health};
+use k3s_server_base::systemd::phase;
+use k3s_server_cluster::client::block_on;
+
+pub(super) fn parser() -> clap::Command {
+    clap::Command::new("health")
+        .about("Tell, after an update, whether this release works on this server")
+        .long_about(
+            "Tell, after an update, whether this release works on this server: for systems that go back to the old image \
+             otherwise (see k3s-server-health.service). A configuration that is refused, a log or a state that does not open, \
+             certificates that cannot be used are this release's fault. Other servers that are down are not: a server that has \
+             its own in order and waits for them is well.",
+        )
+        .arg(
+            Arg::new("timeout")
+                .long("timeout")
+                .value_name("SECONDS")
+                .value_parser(clap::value_parser!(u64).range(1..=86_400))
+                .help("Seconds to wait for the server to become healthy before it counts as broken [default: 300]"),
+        )
+        .arg(
+            Arg::new("runtime-dir")
+                .long("runtime-dir")
+                .value_name("DIR")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("The unit's runtime directory [default: /run/k3s-server]"),
+        )
+        .after_help("Exit status: 0 it works, or waits for other servers; 1 it is broken; 64 wrong usage.")
+}
+
+/// Exit status 0: this release may stay on this server. 1: it is what is broken.
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let directory: PathBuf = call.value("runtime-dir").unwrap_or_else(|| phase::DIRECTORY.into());
+    let patience = call.value("timeout").map_or(health::PATIENCE, Duration::from_secs);
+    match block_on(health::watch(&directory, &*host::env().clock, patience))? {
+        Health::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
+        Health::Broken(why) => Err(Failure::failed(format!("broken: {why}"))
+            .fix("`journalctl -u k3s-server -b` has the details; an image with two slots goes back to the other one")),
+    }
+}

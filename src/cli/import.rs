@@ -1,0 +1,103 @@
+//! `import`, and the part of it that a child does as the owner of the data directory.
+
+use std::io;
+use std::path::PathBuf;
+
+use clap::Arg;
+
+use super::call::Call;
+use super::failure::{Failure, failed};
+use super::options::{AFTER_HELP, directory_argument, switch, with_keys};
+use k3s_server_data::import::offer::Refusal;
+use k3s_server_data::import::{self, CommandError, Request, TAKE};
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::existing::{carry, differences};
+use k3s_server_settings::config::{Config, Loaded};
+
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("import"), false)
+        .about("Bring in the data of the K3s on this host, or tell what would come")
+        .long_about(
+            "Bring in the data of the K3s on this host: its SQLite datastore, its embedded etcd, or \
+             a snapshot. Keys, revisions and leases stay as they are. Needs root, a stopped K3s and \
+             an empty `db-dir`. The old datastore is only read. An embedded etcd is renamed \
+             afterwards, because K3s would go on with it. The first start with `cluster-init: true` \
+             does all this by itself.",
+        )
+        .arg(
+            Arg::new("source")
+                .value_name("PATH")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("Another datastore: a state.db, an etcd directory, a snapshot (.db or .zip) [default: that of the K3s in data-dir]"),
+        )
+        .arg(switch("dry-run", "Tell what would come, how long it takes, what room it needs and what is odd; change nothing"))
+        .arg(
+            switch("back", "Give K3s the etcd back that an import has set aside")
+                .conflicts_with_all(["source", "dry-run"]),
+        )
+        .arg(switch("before-start", "Leave what is wrong to the start that follows").hide(true))
+        .arg(switch("after-start", "Take K3s' own etcd out of its way").hide(true))
+        .after_help(AFTER_HELP)
+}
+
+pub(super) fn take_parser() -> clap::Command {
+    clap::Command::new(TAKE)
+        .about("The part of an import that the owner of the data directory does")
+        .hide(true)
+        .arg(directory_argument())
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let request = match call.value("source") {
+        _ if call.flag("before-start") => Request::BeforeStart,
+        _ if call.flag("after-start") => Request::AfterStart,
+        _ if call.flag("back") => Request::Back,
+        source if call.flag("dry-run") => Request::DryRun(source),
+        source => Request::Import(source),
+    };
+    let config = match call.load() {
+        Ok(loaded) => carry_over(loaded, &request, call)?,
+        // The start says it.
+        Err(_) if matches!(request, Request::BeforeStart) => return Ok(()),
+        Err(refusal) => return Err(refusal),
+    };
+    let objection = differences::objection(&config, &Effective::read(&call.places()));
+    let objection = objection.map(|(why, fix)| Refusal { why, fix, again: false });
+    import::run(&config, &request, objection, call.out).map_err(not_imported)
+}
+
+/// Converts what root hands over by the pipes of this process.
+pub(super) fn take(call: &mut Call<'_>) -> Result<(), Failure> {
+    import::take(&call.directory()).map_err(not_imported)
+}
+
+/// The configuration for an import: with K3s' settings, which are kept unless it is a dry run.
+fn carry_over(loaded: Loaded, request: &Request, call: &mut Call<'_>) -> Result<Config, Failure> {
+    let (places, out) = (call.places(), &mut *call.out);
+    let Some(carried) = carry::plan(&loaded, &places) else { return Ok(loaded.config) };
+    match request {
+        Request::Back | Request::AfterStart => return Ok(loaded.config),
+        Request::DryRun(_) => carried.show(out)?,
+        Request::Import(_) | Request::BeforeStart => {
+            if let Err(error) = carried.keep(&places, out) {
+                // The import then refuses where the cluster would have other settings.
+                writeln!(out, "these settings cannot be written, and do not count: {error}")?;
+                carried.show(out)?;
+                return Ok(loaded.config);
+            }
+        }
+    }
+    Ok(carried.loaded.config)
+}
+
+fn not_imported(error: CommandError) -> Failure {
+    let remedy = error.remedy();
+    let failure = match error {
+        // Decides itself whether that is one: `| head` has seen enough.
+        CommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Failure::from(error)
+        }
+        CommandError::Io(_) | CommandError::Refused(_) => failed(error),
+    };
+    failure.remedied(remedy)
+}

@@ -1,0 +1,102 @@
+//! `k3s …`: install K3s, take its configuration over or give it back, and what the units run.
+
+mod install;
+mod prepare;
+
+use std::io::Write;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction};
+
+use super::call::Call;
+use super::failure::{Failure, failed};
+use super::options::with_keys;
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_platform::k3s::existing::adopt;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_platform::k3s::token::rotate;
+use k3s_server_platform::k3s::token::store::Tokens as _;
+use k3s_server_platform::k3s::{Places, program};
+use k3s_server_platform::nodes::members;
+use k3s_server_settings::config::Config;
+
+/// How often the node is looked for, and the pause in between.
+const LABEL_TRIES: u32 = 50;
+const LABEL_PAUSE: Duration = Duration::from_secs(5);
+
+pub(super) fn parser() -> clap::Command {
+    let prepare = with_keys(clap::Command::new("prepare"), false)
+        .about("Write K3s' configuration; what k3s-server-handover.service runs")
+        .hide(true)
+        .arg(Arg::new("start").long("start").action(ArgAction::SetTrue));
+    let show_role = with_keys(clap::Command::new("show-role"), false)
+        .about("Label this server's node; what k3s-server-role.service runs")
+        .hide(true);
+    clap::Command::new("k3s")
+            .about("Install K3s, let k3s-server configure it, or give it its own configuration back")
+            .subcommand_required(true)
+            .disable_help_subcommand(true)
+            .subcommand(
+                with_keys(clap::Command::new("adopt"), false)
+                    .about("Run K3s from k3s-server's configuration from now on")
+                    .long_about(
+                        "Run K3s from k3s-server's configuration from now on. For a K3s that was pointed at this datastore by \
+                         its own file. Settings that only K3s' files have are copied to a drop-in of k3s-server; those files get \
+                         another name. K3s keeps its token and goes on until it is restarted.",
+                    ),
+            )
+            .subcommand(
+                with_keys(clap::Command::new("release"), false)
+                    .about("Give K3s its own configuration files back"),
+            )
+            .subcommand(install::parser())
+            .subcommand(prepare)
+            .subcommand(show_role)
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let (places, own_file) = (call.places(), &call.world.paths.default_file);
+    let done = match call.subcommand() {
+        Some("install") => return install::run(call),
+        Some("prepare") => return prepare::run(call),
+        Some("show-role") => return settle(&call.config_of_k3s()?, &places, call.out),
+        Some("adopt") => {
+            let config = call.config_of_k3s()?;
+            let holds = client::block_on(holds_data_of_k3s(&config))??;
+            adopt::adopt(&config, &places, own_file, holds)
+        }
+        _ => adopt::release(&places, own_file),
+    };
+    Ok(write!(call.out, "{}", done.map_err(failed)?)?)
+}
+
+/// Whether the datastore has what K3s on this board has written. A K3s that has never run has
+/// written nothing that could be missing.
+async fn holds_data_of_k3s(config: &Config) -> Result<bool, Failure> {
+    let Some(token) = rotate::token_of_k3s(&config.data_dir) else { return Ok(true) };
+    let seen = Connection::of(config).look().await;
+    let seen = seen.map_err(|error| {
+        Failure::failed(error.to_string())
+            .fix("start the datastore first: systemctl start k3s-server")
+    })?;
+    Ok(seen.bootstrap.opens_with(token.expose()))
+}
+
+/// What `k3s-server-role.service` runs. K3s is ready some time before its node is registered.
+fn settle(config: &Config, places: &Places, out: &mut dyn Write) -> Result<(), Failure> {
+    // Without a kubelet there is no node.
+    let own = program::own_node(config, &Effective::read(places));
+    let own = (!config.boolean("disable-agent")).then_some(&*own);
+    let (connection, kubectl) = (Connection::of(config), Kubectl::of(config));
+    let tell = &mut |node: &str| drop(writeln!(out, "{node} is deleted: its member was removed"));
+    let mut last = String::new();
+    for _ in 0..LABEL_TRIES {
+        match members::settle(&connection, &kubectl, own, tell) {
+            Ok(()) => return Ok(()),
+            Err(error) => last = error.to_string(),
+        }
+        std::thread::sleep(LABEL_PAUSE);
+    }
+    Err(Failure::failed(format!("this node cannot be labelled with its role: {last}")))
+}

@@ -1,0 +1,80 @@
+//! `server`, the daemon of a server or a worker; and `first-steps`, which its unit runs before.
+
+use std::path::Path;
+
+use super::call::Call;
+use super::failure::{Failure, failed};
+use super::options::{AFTER_HELP, with_keys};
+use crate::server;
+use k3s_server_appliance::rollout;
+use k3s_server_base::env::host;
+use k3s_server_base::systemd::{Notifier, Phases};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::listen::Inherited;
+use k3s_server_platform::k3s::worker;
+use k3s_server_settings::config::{self, Loaded};
+
+/// Files of variables that the unit reads.
+const VARIABLES: [&str; 2] =
+    ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
+
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("server"), true)
+                .about("Run the datastore server")
+                .long_about(
+                    "Run the datastore server. Takes the configuration file and the flags of `k3s server`; those \
+                     that concern only K3s are checked, and handed to K3s before it starts.",
+                )
+                .after_help(AFTER_HELP)
+}
+
+pub(super) fn first_steps_parser() -> clap::Command {
+    clap::Command::new("first-steps")
+                .about("Fail, and say what to write, where nothing is configured; for the unit and the package")
+                .hide(true)
+}
+
+/// A start that is refused leaves behind why, for `health` and `status`.
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let loaded = call.load().map_err(|mut refusal| {
+        Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
+        if server::refuse(&refusal.text) {
+            refusal.text.clear();
+        }
+        refusal
+    })?;
+    if worker::is_worker(&loaded.config) {
+        return run_worker(&loaded);
+    }
+    server::run(&loaded).map_err(|server::Ended { error, told }| {
+        let failure = Failure::failed(if told { String::new() } else { error.to_string() });
+        failure.of_configuration_if(error.is_configuration()).remedied(error.remedy())
+    })
+}
+
+/// A board that runs pods and holds no datastore.
+fn run_worker(loaded: &Loaded) -> Result<(), Failure> {
+    let (config, env) = (&loaded.config, host::env());
+    let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
+    if let Some(problem) = worker::obstacle(config, identity.is_some()) {
+        return Err(Failure::configuration(problem.to_string()));
+    }
+    // The server that it was until now listened for clients; a worker does not.
+    drop(Inherited::from_environment());
+    Notifier::from_environment().has_taken_over();
+    worker::run(loaded, &*env.clock, rollout::worker::run(config, &env)).map_err(failed)
+}
+
+/// Keeps the service still until the operator has configured it: a first start bootstraps or joins
+/// a cluster.
+pub(super) fn first_steps(call: &mut Call<'_>) -> Result<(), Failure> {
+    if is_configured(&call.world.paths) { Ok(()) } else { Err(failed(config::FIRST_STEPS)) }
+}
+
+/// An empty file is enough.
+pub(super) fn is_configured(paths: &config::Paths) -> bool {
+    let dropins = paths.default_file.with_added_extension("d");
+    std::fs::read_dir(dropins).is_ok_and(|mut files| files.next().is_some())
+        || paths.default_file.exists()
+        || VARIABLES.iter().any(|file| Path::new(file).exists())
+}

@@ -1,0 +1,130 @@
+//! `token` and `token rotate`.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgAction};
+
+use super::call::Call;
+use super::failure::Failure;
+use super::options::with_keys;
+use super::rollout;
+use k3s_server_appliance::reconfigure;
+use k3s_server_appliance::rollout::RolloutError;
+use k3s_server_base::env::host;
+use k3s_server_base::layout::TOKEN;
+use k3s_server_cluster::client::{self, Connection};
+use k3s_server_platform::k3s::Places;
+use k3s_server_platform::k3s::token::rotate::{self, RotateError};
+use k3s_server_settings::config::Config;
+
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("token"), false)
+        .about("Show the cluster's token or where it is, or rotate it")
+        .arg(
+            Arg::new("show")
+                .long("show")
+                .action(ArgAction::SetTrue)
+                .help("Print the token itself: with it, servers and agents can join"),
+        )
+        .disable_help_subcommand(true)
+        .subcommand(rotate_parser())
+}
+
+fn rotate_parser() -> clap::Command {
+    with_keys(clap::Command::new("rotate"), false)
+        .about("Give the cluster another token, for servers and workers that join from now on")
+        .long_about(
+            "Give the cluster another token, for servers and workers that join from now on. Run it as root on a server whose K3s \
+             runs. A rollout writes it into the configuration of every server and worker and restarts K3s, one board at a time.",
+        )
+        .arg(
+            Arg::new("new-token-file")
+                .long("new-token-file")
+                .value_name("FILE")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("File that holds the new token [default: a random one]"),
+        )
+        .arg(rollout::no_wait())
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    if call.subcommand().is_none() {
+        return token(&call.config()?, call.flag("show"), call.out);
+    }
+    let (file, waits) = (call.value::<PathBuf>("new-token-file"), rollout::waits(call));
+    rotate(&call.config_of_k3s()?, &call.places(), file.as_deref(), waits, call.out)
+}
+
+/// Its place, or itself if that was asked for in so many words.
+fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Failure> {
+    let path = config.db_dir.join(TOKEN);
+    if !show {
+        return Ok(writeln!(out, "{}", path.display())?);
+    }
+    let text = std::fs::read_to_string(&path).map_err(|error| {
+        let fix = if error.kind() == io::ErrorKind::NotFound {
+            "the first start makes it; on a server that runs, check `db-dir`"
+        } else {
+            "run this as root or as the user that runs k3s-server"
+        };
+        Failure::failed(format!("{}: {error}", path.display())).fix(fix)
+    })?;
+    Ok(writeln!(out, "{}", text.trim_end())?)
+}
+
+fn rotate(
+    config: &Config,
+    places: &Places,
+    file: Option<&Path>,
+    waits: bool,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let read = |path: &Path| {
+        let text = fs::read_to_string(path);
+        text.map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+    };
+    let wanted = file.map(read).transpose()?;
+    let env = host::env();
+    let connection = Connection::of(config);
+    let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, places))? {
+        // The rotation says what is wrong with the datastore.
+        Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
+        found => found?,
+    };
+    let rotated = client::block_on(rotate::rotate(&env, config, places, wanted.as_deref()))?;
+    let k3s_too = rotated.map_err(|error| {
+        Failure::failed(error.to_string()).fix(match error {
+            RotateError::Token(_) => {
+                "write another text into the file, or leave --new-token-file out for a random one"
+            }
+            RotateError::Take(_)
+            | RotateError::K3s(_)
+            | RotateError::Io { .. }
+            | RotateError::Store(_)
+            | RotateError::Elsewhere => {
+                "run this as root, on a server where k3s-server and K3s are running"
+            }
+        })
+    })?;
+    writeln!(
+        out,
+        "the cluster has a new token; `k3s-server token --show` prints it in some seconds"
+    )?;
+    if by_rollout {
+        writeln!(
+            out,
+            "workers without k3s-server need it in their configuration before their next start"
+        )?;
+        return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), waits, out);
+    }
+    if k3s_too {
+        writeln!(
+            out,
+            "now, on each of the other servers, one after the other: systemctl restart k3s"
+        )?;
+        writeln!(out, "workers need the new token in their configuration before their next start")?;
+    }
+    Ok(())
+}
