@@ -62,7 +62,7 @@
 # Where to send a message when the cluster needs its owner, and when that is over: ntfy, Gotify, Home Assistant, or any receiver of JSON.
 #notify-url:
 
-# Form of those messages; auto: ntfy if the host in notify-url has ntfy in its name, else json.
+# Form of those messages; auto: by the host in notify-url, and json for one that is not known.
 #notify-format: auto
 
 # Called every minute while all is well, for a service that tells when the calls end.

@@ -6,6 +6,7 @@ pub mod layout;
 pub mod limits;
 pub mod mutants;
 pub mod proto;
+pub mod run_dir;
 pub mod types;
 pub mod versions;
 pub mod wrap;

@@ -4,6 +4,7 @@
 //! the `format.rs` of the module that owns the file.
 
 use std::fmt;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Declares a newtype over an integer: private field, `new`, `get`, ordered, printed as the number.
 macro_rules! number {
@@ -173,4 +174,9 @@ impl fmt::Display for Vote {
         let state = if self.committed { "committed" } else { "asked" };
         write!(f, "T{}-{} {state}", self.term, self.node)
     }
+}
+
+/// Whole seconds since 1970; 0 for a time before that.
+pub fn unix_seconds(wall: SystemTime) -> u64 {
+    wall.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -15,9 +15,10 @@ use k3s_server_appliance::boards::record::{self};
 use k3s_server_appliance::cluster_address::setting::Setting;
 use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
 use k3s_server_base::events::EventId;
-use k3s_server_base::systemd::phase;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{Connection, block_on};
 use k3s_server_platform::k3s::{Places, units};
+use k3s_server_platform::systemctl;
 use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
 /// How often `set` looks for a holder, and the pause in between.
@@ -59,7 +60,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         (_, Some(address)) => block_on(set(&call.config()?, address, call.out))?,
         (Some("remove"), _) => block_on(remove(&call.config()?, call.out))?,
         (Some("hand-over"), _) => {
-            cluster_address::hand_over(Path::new(phase::DIRECTORY));
+            cluster_address::hand_over(Path::new(run_dir::DAEMON));
             Ok(())
         }
         (Some(_), _) => block_on(unit::run())?
@@ -141,7 +142,7 @@ fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), Failure> {
             out,
             "k3s-server configures no K3s here; one that has its own configuration needs {address} in `tls-san`"
         )?;
-    } else if units::runs(units::SERVER) {
+    } else if units::runs(systemctl::K3S) {
         units::hand_over_again().map_err(|error| Failure::failed(error.to_string()))?;
     } else {
         writeln!(

@@ -1,7 +1,7 @@
 //! What the commands that ask a running server have in common: their errors, and the check for a
 //! quorum.
 
-use std::io::{self, Write};
+use std::io;
 
 use thiserror::Error;
 use tonic::Response;

@@ -83,8 +83,9 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// The configuration as the daemon runs with it.
     pub(super) fn load(&self) -> Result<Loaded, Failure> {
-        config::load(&self.request())
+        config::load_to_run(&self.request())
             .map_err(|problems| Failure::configuration(problems.to_string()))
     }
 
@@ -94,7 +95,8 @@ impl<'a> Call<'a> {
 
     /// The configuration with the data directory that this board's K3s has.
     pub(super) fn config_of_k3s(&self) -> Result<Config, Failure> {
-        Ok(Effective::read(&self.places()).with_data_dir(&self.config()?))
+        let config = self.config()?;
+        Ok(Effective::of(&config, &self.places()).with_data_dir(&config))
     }
 
     pub(super) fn places(&self) -> Places {

@@ -18,6 +18,7 @@ use k3s_server_platform::k3s::owner_file::problems_of;
 use k3s_server_platform::k3s::server_file;
 use k3s_server_platform::k3s::token::take;
 use k3s_server_platform::nodes::new_board::NewBoard;
+use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, Key, Kind, REDACTED, Role, ServerUrl};
 
@@ -45,6 +46,12 @@ pub(super) fn parser() -> clap::Command {
                         ),
                 )
                 .subcommand(new_board_parser())
+                .subcommand(
+                    with_keys(clap::Command::new("get"), false)
+                        .about("Print one value as it is written, then its place; for the board's scripts")
+                        .hide(true)
+                        .arg(Arg::new("key").required(true)),
+                )
 }
 
 fn new_board_parser() -> clap::Command {
@@ -73,6 +80,12 @@ fn new_board_parser() -> clap::Command {
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     if call.subcommand() == Some("show") {
         return Ok(show(&call.config()?, call.format(), call.flag("all"), call.out)?);
+    }
+    if call.subcommand() == Some("get") {
+        let (written, key) = (config::written(&call.request()), call.value::<String>("key"));
+        let key = key.as_deref().and_then(config::keys::find).filter(|key| !key.is_secret());
+        let found = key.and_then(|key| written.one(key.name));
+        return Ok(found.map_or(Ok(()), |it| writeln!(call.out, "{}\n{}", it.text, it.origin))?);
     }
     let (name, host, is_worker) = (call.value("board"), call.value("host"), call.flag("worker"));
     new_board(&call.config_of_k3s()?, &Order { name, host, is_worker }, call.out)

@@ -1,6 +1,5 @@
 //! `doctor`: its arguments, and its report as text or JSON.
 
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 

@@ -8,8 +8,8 @@ use clap::Arg;
 use super::call::Call;
 use super::failure::Failure;
 use k3s_server_base::env::host;
+use k3s_server_base::run_dir;
 use k3s_server_base::systemd::health::{self, Health};
-use k3s_server_base::systemd::phase;
 use k3s_server_cluster::client::block_on;
 
 pub(super) fn parser() -> clap::Command {
@@ -40,7 +40,7 @@ pub(super) fn parser() -> clap::Command {
 
 /// Exit status 0: this release may stay on this server. 1: it is what is broken.
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
-    let directory: PathBuf = call.value("runtime-dir").unwrap_or_else(|| phase::DIRECTORY.into());
+    let directory: PathBuf = call.value("runtime-dir").unwrap_or_else(|| run_dir::DAEMON.into());
     let patience = call.value("timeout").map_or(health::PATIENCE, Duration::from_secs);
     match block_on(health::watch(&directory, &*host::env().clock, patience))? {
         Health::Well(why) => Ok(writeln!(call.out, "well: {why}")?),

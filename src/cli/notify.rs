@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use k3s_server_appliance::boards;
-use k3s_server_appliance::notify::{self, Client, Message, Undelivered};
+use k3s_server_appliance::notify::{self, Message, Undelivered};
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_settings::config::{Config, MessageFormat, Receiver};
 
@@ -36,12 +36,12 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
         ));
     }
-    let (client, mut failed) = (Client::default(), Vec::new());
+    let mut failed = Vec::new();
     if let Some(receiver) = &receiver {
-        let sent = message(&client, receiver, config, out)?;
+        let sent = message(receiver, config, out)?;
         failed.extend(sent.err().map(|why| format!("notify-url: {why}")));
     }
-    match heartbeat.map(|url| client.beat(&url)) {
+    match heartbeat.map(|url| notify::beat(&url)) {
         Some(Ok(_)) => writeln!(out, "heartbeat-url: called")?,
         Some(Err(why)) => failed.push(format!("heartbeat-url: {why}")),
         None => {}
@@ -55,17 +55,23 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 }
 
 fn message(
-    client: &Client,
     receiver: &Receiver,
     config: &Config,
     out: &mut dyn Write,
 ) -> Result<Result<(), Undelivered>, Failure> {
-    let delivered = match client.tell(receiver, &Message::test(&config.node_name)) {
+    let delivered = match notify::send(receiver, &Message::test(&config.node_name)) {
         Ok(delivered) => delivered,
         Err(why) => return Ok(Err(why)),
     };
     let is_ntfy = receiver.format == MessageFormat::Ntfy;
-    writeln!(out, "notify-url: delivered, as {}", if is_ntfy { "ntfy's text" } else { "JSON" })?;
+    let form = match receiver.format {
+        MessageFormat::Ntfy => "ntfy's text",
+        MessageFormat::Json => "JSON",
+        MessageFormat::Discord => "a message for Discord",
+        MessageFormat::Slack => "a message for Slack",
+        MessageFormat::Telegram => "a message for Telegram",
+    };
+    writeln!(out, "notify-url: delivered, as {form}")?;
     if delivered.by_ntfy && !is_ntfy {
         writeln!(
             out,

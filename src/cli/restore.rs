@@ -70,7 +70,7 @@ impl From<RestoreError> for Failure {
 
 /// Whether the service is the one that uses this data directory: `--config` may name another.
 fn is_of_the_unit(config: &Config, world: &World) -> bool {
-    let installed = config::load(&config::Request {
+    let installed = config::load_to_run(&config::Request {
         command_line: Vec::new(),
         environment: Variables::default(),
         host: world.host.clone(),

@@ -1,7 +1,6 @@
 //! The command `upgrade`.
 
 use std::fmt::Display;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, value_parser};

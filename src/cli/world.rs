@@ -12,7 +12,7 @@ use k3s_server_settings::config::{Host, Paths, Variables};
 pub struct World {
     /// Arguments, the program's name first.
     pub arguments: Vec<OsString>,
-    /// Environment variables that some key reads.
+    /// Environment variables that some key reads, and those of a proxy.
     pub variables: Variables,
     /// This host.
     pub host: Host,
@@ -28,7 +28,7 @@ impl World {
         let known = |name: &str| KEYS.iter().any(|key| key.environment.contains(&name));
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .filter(|(name, _)| known(name))
+            .filter(|(name, _)| known(name) || name.to_uppercase().ends_with("_PROXY"))
             .collect();
         let host = Host {
             name: nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()),

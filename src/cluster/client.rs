@@ -25,8 +25,9 @@ use k3s_server_base::env::host;
 use k3s_server_base::layout::TLS;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{FlagsReply, FlagsRequest};
+use k3s_server_base::run_dir;
 use k3s_server_base::systemd::Phase;
-use k3s_server_base::systemd::phase::{DIRECTORY, Report};
+use k3s_server_base::systemd::phase::Report;
 use k3s_server_settings::config::Config;
 
 /// A server that is there answers much sooner, also on a slow board.
@@ -85,7 +86,7 @@ impl ConnectionError {
                 "run this as the user that can read {}, or name other files with --cacert, --cert and --key",
                 error.path.display()
             ),
-            Self::Unreachable(_) => match Report::read(Path::new(DIRECTORY)) {
+            Self::Unreachable(_) => match Report::read(Path::new(run_dir::DAEMON)) {
                 // It knows why no client is served yet.
                 Some(report) if report.is_alive() && report.phase != Phase::Ready => {
                     format!("this host's server is {}: {}", report.phase.word(), report.detail)

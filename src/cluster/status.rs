@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 use std::time::{Instant, SystemTime};
 
+use crate::raft::majority;
 use crate::raft::{self, Member, Node, Role};
 use k3s_server_base::env::{Clock, host};
 use k3s_server_base::events::trouble::{self, Trouble};
@@ -143,7 +144,7 @@ impl Outage {
 
     /// How many more have to answer for a quorum.
     fn missing(&self) -> usize {
-        (self.silent.len() + self.voters / 2 + 1).saturating_sub(self.voters)
+        (self.silent.len() + majority(self.voters)).saturating_sub(self.voters)
     }
 
     /// What helps.

@@ -3,8 +3,11 @@
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
 pub mod dbus;
+pub mod requests;
 pub mod supply;
+pub mod systemctl;
 pub mod telemetry;
+pub mod web;
 
 pub mod k3s;
 

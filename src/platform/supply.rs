@@ -5,12 +5,14 @@
 //! the boot, and costs the card nothing.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k3s_server_base::env::Clock;
+use k3s_server_base::env::small_file;
 use k3s_server_base::hardware::VoltageAlarm;
+use k3s_server_base::run_dir;
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "supply.json";
@@ -45,9 +47,7 @@ impl Dips {
     }
 
     fn write(&self, runtime_dir: &Path) -> std::io::Result<()> {
-        let unfinished = runtime_dir.join(FILE).with_extension("new");
-        fs::write(&unfinished, serde_json::to_vec(self)?)?;
-        fs::rename(unfinished, runtime_dir.join(FILE))
+        small_file::publish(&runtime_dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
     }
 
     /// An alarm that stays raised is one dip.
@@ -100,8 +100,7 @@ impl Supply {
 
 /// Samples this board's alarm until it is dropped.
 pub async fn count(clock: &dyn Clock) {
-    let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").filter(|path| !path.is_empty());
-    count_below(Path::new("/"), runtime_dir.map(PathBuf::from).as_deref(), clock).await;
+    count_below(Path::new("/"), run_dir::own(), clock).await;
 }
 
 async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock) {

@@ -12,7 +12,6 @@ use k3s_server_cluster::join::visit::DeskSlot;
 use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::raft::transport::Transport;
 use k3s_server_cluster::token::rotation::Current;
-use k3s_server_platform::k3s::program;
 use k3s_server_platform::nodes;
 use k3s_server_settings::config::Config;
 
@@ -35,7 +34,7 @@ impl Duties<'_> {
         let rollouts = rollout::Coordinator::new(self.node.clone(), boards.clone());
         vec![
             tokio::spawn(boards::exchange(boards.clone(), Arc::clone(transport))),
-            tokio::spawn(K3sWatch::new(config, program::is_installed).run(boards.clone())),
+            tokio::spawn(K3sWatch::new(config).run(boards.clone())),
             tokio::spawn(nodes::members::follow(self.node.clone())),
             self.take_turns(&rollouts),
             tokio::spawn(NodeLifecycle::new(self.node.clone(), boards.clone()).run()),

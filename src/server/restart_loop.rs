@@ -112,7 +112,7 @@ impl<'a> RestartLoop<'a> {
                 return None;
             }
             Err(RunError::Listen(error @ ListenError::InUse { .. })) => {
-                return Some(Err(upstream::explain(error).await));
+                return Some(Err(upstream::explain(error)));
             }
             // An address that was found, and has gone again before it was taken.
             Err(RunError::Listen(ListenError::NoSuchAddress { .. }))

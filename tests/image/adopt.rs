@@ -75,6 +75,26 @@ fn byte_order_mark_and_carriage_returns_are_no_mistake() {
 }
 
 #[test]
+fn name_is_found_in_an_indented_file_and_in_utf_16() {
+    let text = "\u{feff}  cluster-init: true\r\n  node-name: pi-1\r\n";
+    for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
+        let board = Board::new();
+        fs::write(board.path("boot/firmware/k3s-server.yaml"), bytes).unwrap();
+        board.start();
+        assert_eq!(board.read("etc/hostname"), "pi-1\n");
+    }
+}
+
+#[test]
+fn name_that_was_carried_over_from_k3s_renames_no_host() {
+    let board = Board::new();
+    board.put("etc/hostname", "garden\n");
+    board.put("etc/k3s/config.yaml.d/00-from-k3s.yaml", "node-name: master\n");
+    board.start();
+    assert_eq!(board.read("etc/hostname"), "garden\n");
+}
+
+#[test]
 fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
     let board = Board::new();
     board.write("cluster-init: true\nnode-name: pi-1\n");

@@ -4,21 +4,29 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::k3s_probe::Probe;
 use super::reports::{Boards, Section};
-use k3s_server_platform::dbus::units::{self, UnitState};
-use k3s_server_platform::dbus::{self, Connection};
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::run_dir;
+use k3s_server_base::timings::Timings;
+use k3s_server_platform::k3s::installation::Installation;
+use k3s_server_platform::k3s::runs;
 use k3s_server_settings::config::Config;
 
 /// Between two looks at a K3s that is there.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two looks for one that is not, or for the system bus.
+/// Between two looks for one that is not, and at what is installed.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An API server that needs longer for a refusal serves no client either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The kubelet's `/healthz`, on loopback.
+const KUBELET_HEALTH_PORT: u16 = 10248;
 
 /// What the K3s of a board does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,117 +57,122 @@ impl Section for K3sHealth {
     const NAME: &'static str = "k3s";
 }
 
-/// What a unit says without a probe; `None`: the port decides.
-fn by_unit(unit: &UnitState, is_installed: bool) -> Option<K3sState> {
-    match (unit.active.as_str(), unit.sub.as_str()) {
-        ("active" | "reloading", _) => None,
-        ("activating", "auto-restart" | "auto-restart-queued") | ("deactivating", _) => {
-            Some(K3sState::Down)
-        }
-        ("activating", _) => Some(K3sState::Starting),
-        // K3s' installer may have given the unit another name.
-        _ if unit.load == "not-found" => None,
-        _ if unit.load == "loaded" && is_installed => Some(K3sState::Down),
-        _ => Some(K3sState::Absent),
+/// What one look at the board shows.
+#[derive(Clone, Copy, Debug, Default)]
+struct Signs {
+    /// K3s is installed and not masked, or was seen before and is not masked.
+    is_expected: bool,
+    /// Its unit has a run, and whether that is still starting.
+    run: Option<bool>,
+    /// What its port says; `None`: no connection.
+    serves: Option<bool>,
+    /// The port has been open before. If not, K3s' own files may name another one.
+    has_answered: bool,
+}
+
+fn state(Signs { is_expected, run, serves, has_answered }: Signs) -> K3sState {
+    match (run, serves) {
+        (Some(true), _) => K3sState::Starting,
+        (_, Some(true)) => K3sState::Ready,
+        (Some(false), None) if !has_answered => K3sState::Ready,
+        (None, _) if !is_expected => K3sState::Absent,
+        _ => K3sState::Down,
     }
 }
 
-/// Watches the K3s of this board.
+/// Watches the K3s of this board, a server's or a worker's.
 pub struct K3sWatch {
+    is_worker: bool,
     probe: Probe,
-    /// K3s was found at the probe's address. Its own files may name another one.
     has_answered: bool,
-    is_installed: fn() -> bool,
-    bus: Option<Connection>,
-    bus_tried: Option<Instant>,
+    /// What was installed, and when that was looked at.
+    installed: Option<(Instant, Option<Installation>)>,
+    health: K3sHealth,
 }
 
 impl K3sWatch {
-    /// For the K3s that this configuration describes. `is_installed` looks for its program.
-    pub fn new(config: &Config, is_installed: fn() -> bool) -> Self {
+    /// For the K3s that this configuration describes.
+    pub fn new(config: &Config) -> Self {
         let bound = config.text("bind-address").parse().ok();
         let address = bound.filter(|address: &IpAddr| !address.is_unspecified());
         let address = address.or_else(|| config.node_ips.first().copied());
         let port = config.text("https-listen-port").parse().unwrap_or(6443);
         let address = SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
-        let probe = Probe::new(address);
-        Self { probe, has_answered: false, is_installed, bus: None, bus_tried: None }
+        let (is_worker, probe) = (config.boolean("agent"), Probe::new(address));
+        Self {
+            is_worker,
+            probe,
+            has_answered: false,
+            installed: None,
+            health: K3sHealth::default(),
+        }
     }
 
     /// Publishes [`K3sHealth`] for as long as the node runs.
     pub async fn run(mut self, boards: Boards) {
-        let mut health = K3sHealth::default();
         loop {
-            health = self.look(health, boards.clock().now()).await;
+            let health = self.look(boards.clock().now()).await;
             boards.publish(&health);
-            let is_idle = health.state == K3sState::Absent && self.bus.is_some();
-            boards.clock().sleep(if is_idle { ABSENT_INTERVAL } else { INTERVAL }).await;
+            let is_idle = health.state == K3sState::Absent;
+            let pause =
+                if is_idle { Timings::of_process().pause(ABSENT_INTERVAL) } else { INTERVAL };
+            boards.clock().sleep(pause).await;
         }
     }
 
-    async fn look(&mut self, before: K3sHealth, now: Instant) -> K3sHealth {
-        // systemd is not asked while all is well, and is not waited for when that ends.
-        if before.state == K3sState::Ready && self.has_answered {
-            let state = if self.serves(false).await { K3sState::Ready } else { K3sState::Down };
-            return K3sHealth { state, ..before };
-        }
-        let unit = self.unit(now).await;
-        let restarts = unit.as_ref().map_or(before.restarts, |unit| unit.restarts);
-        let was_there = before.state != K3sState::Absent;
-        let is_installed = was_there || (self.is_installed)();
-        let state = match unit.as_ref().and_then(|unit| by_unit(unit, is_installed)) {
-            Some(state) => state,
-            None if self.serves(unit.as_ref().is_some_and(UnitState::is_running)).await => {
-                K3sState::Ready
-            }
-            None if was_there || unit.is_some_and(|unit| unit.is_running()) => K3sState::Down,
-            None => K3sState::Absent,
-        };
-        K3sHealth { state, restarts }
+    /// What K3s does now.
+    pub async fn look(&mut self, now: Instant) -> K3sHealth {
+        let notes = run_dir::of_handover().unwrap_or_default();
+        let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
+        let run = has_run.then(|| runs::is_starting(&notes));
+        let serves = if run == Some(true) { None } else { self.serves(has_run).await };
+        self.has_answered |= serves.is_some();
+        let is_expected = has_run || serves == Some(true) || self.is_expected(now);
+        let state = state(Signs { is_expected, run, serves, has_answered: self.has_answered });
+        let restarts = runs::restarts(&notes).unwrap_or(self.health.restarts);
+        self.health = K3sHealth { state, restarts };
+        self.health
     }
 
-    /// systemd's word counts for a K3s that runs and has never had this port open.
-    async fn serves(&mut self, unit_runs: bool) -> bool {
-        match tokio::time::timeout(PROBE_TIMEOUT, self.probe.serves()).await {
-            Ok(Some(serves)) => {
-                self.has_answered = true;
-                serves
-            }
-            Ok(None) => unit_runs && !self.has_answered,
-            Err(_) => false,
+    /// A worker's K3s has no API server, and tells its unit when it is ready. Only one that was
+    /// started before this package was installed has no run.
+    async fn serves(&mut self, has_run: bool) -> Option<bool> {
+        if !self.is_worker {
+            return timeout(PROBE_TIMEOUT, self.probe.serves()).await.unwrap_or(Some(false));
         }
+        let kubelet = TcpStream::connect((Ipv4Addr::LOCALHOST, KUBELET_HEALTH_PORT));
+        Some(has_run || timeout(PROBE_TIMEOUT, kubelet).await.is_ok_and(|open| open.is_ok()))
     }
 
-    async fn unit(&mut self, now: Instant) -> Option<UnitState> {
-        self.bus.take_if(|bus| bus.is_closed());
-        let is_due = self.bus_tried.is_none_or(|at| ABSENT_INTERVAL <= now.duration_since(at));
-        if self.bus.is_none() && is_due {
-            (self.bus, self.bus_tried) = (dbus::connect().await, Some(now));
+    fn is_expected(&mut self, now: Instant) -> bool {
+        self.installed.take_if(|(at, _)| *at + ABSENT_INTERVAL <= now);
+        let find = || (now, blocking(|| Installation::of_host(self.is_worker)));
+        match &self.installed.get_or_insert_with(find).1 {
+            Some(found) => !found.is_masked,
+            None => self.health.state != K3sState::Absent && !self.is_worker,
         }
-        units::look(self.bus.as_ref()?, units::UPSTREAM).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::K3sState::{Absent, Down, Starting};
+    use super::K3sState::{Absent, Down, Ready, Starting};
     use super::*;
 
     #[test]
-    fn port_is_asked_only_where_systemd_does_not_know_better() {
-        for (load, active, sub, is_installed, expected) in [
-            ("loaded", "active", "running", true, None),
-            ("not-found", "inactive", "dead", true, None),
-            ("loaded", "activating", "start", true, Some(Starting)),
-            ("loaded", "activating", "auto-restart", true, Some(Down)),
-            ("loaded", "deactivating", "stop-sigterm", true, Some(Down)),
-            ("loaded", "inactive", "dead", true, Some(Down)),
-            ("loaded", "inactive", "dead", false, Some(Absent)),
-            ("masked", "inactive", "dead", true, Some(Absent)),
+    fn k3s_is_ready_only_by_its_port_or_by_a_unit_whose_port_is_not_known() {
+        for (is_expected, run, serves, has_answered, expected) in [
+            (false, None, None, false, Absent),
+            (true, None, None, false, Down),
+            (true, None, Some(true), true, Ready),
+            (true, Some(true), None, true, Starting),
+            (true, Some(false), Some(true), true, Ready),
+            (true, Some(false), Some(false), true, Down),
+            (true, Some(false), None, true, Down),
+            (true, Some(false), None, false, Ready),
         ] {
-            let (load, active, sub) = (load.into(), active.into(), sub.into());
-            let unit = UnitState { load, active, sub, ..UnitState::default() };
-            assert_eq!(by_unit(&unit, is_installed), expected, "{unit:?}");
+            let signs = Signs { is_expected, run, serves, has_answered };
+            assert_eq!(state(signs), expected, "{signs:?}");
         }
     }
 }

@@ -11,13 +11,10 @@ use std::sync::Arc;
 use axum::body::{Body, to_bytes};
 use http::header::HOST;
 use http::{Request, StatusCode};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use hyper::client::conn::http1::SendRequest;
 
 use k3s_server_cluster::pki::call_stranger;
+use k3s_server_platform::web;
 
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
@@ -57,14 +54,7 @@ impl Probe {
 }
 
 async fn connect(address: SocketAddr) -> io::Result<SendRequest<String>> {
-    let stream = TcpStream::connect(address).await?;
     let mut config = Arc::unwrap_or_clone(call_stranger().map_err(io::Error::other)?);
     config.alpn_protocols.clear();
-    let name = ServerName::from(address.ip());
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-    let (open, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    // It ends when `open` is dropped.
-    tokio::spawn(connection);
-    Ok(open)
+    web::to_k3s(address, Arc::new(config)).await
 }

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::protocol::{LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want};
 use crate::boards::Section;
 use k3s_server_base::types::NodeId;
+use k3s_server_cluster::raft::majority;
 
 /// Reports and announcements come each second. After this long without one their sender is gone.
 pub const SILENCE: Duration = Duration::from_millis(2500);
@@ -116,7 +117,7 @@ impl View {
     }
 
     fn has_majority(&self) -> bool {
-        self.others.len() + 1 < 2 * (self.near().count() + 1)
+        majority(self.others.len() + 1) <= self.near().count() + 1
     }
 
     fn is_alone(&self) -> bool {

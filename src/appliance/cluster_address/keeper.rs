@@ -6,7 +6,7 @@
 
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::run_dir;
 use k3s_server_cluster::raft::Node;
 
 /// In the runtime directory.
@@ -287,7 +288,7 @@ impl<'a> Term<'a> {
 
 /// Only under systemd, which also stops K3s. The directory is in memory.
 fn listen() -> Option<UnixListener> {
-    let path = PathBuf::from(std::env::var_os("RUNTIME_DIRECTORY")?).join(HANDOVER_SOCKET);
+    let path = run_dir::own()?.join(HANDOVER_SOCKET);
     drop(std::fs::remove_file(&path));
     let tell = |error| tracing::warn!("{}: {error}", path.display());
     UnixListener::bind(&path).map_err(tell).ok()

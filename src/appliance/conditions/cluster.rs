@@ -11,6 +11,7 @@ use super::condition::{Kind, Severity};
 use super::overview::{BoardOverview, Overview};
 use super::tracker::Finding;
 use super::words::span;
+use k3s_server_cluster::raft::majority;
 
 /// The schedule has waited for so long when a backup is old.
 const BACKUP_LATE: Duration = Duration::from_hours(2);
@@ -64,7 +65,7 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
         let silent = voters().filter(|board| !board.answers());
         let silent: Vec<_> = silent.map(|board| (board.name.clone(), board.host.clone())).collect();
         let voters = voters().count();
-        (!silent.is_empty() && voters <= 2 * silent.len()).then_some(Outage {
+        (!silent.is_empty() && voters - silent.len() < majority(voters)).then_some(Outage {
             since: now,
             voters,
             silent,

@@ -11,6 +11,7 @@ use super::sections::{Backup, Verdict, Vitals};
 use super::shared::ClusterOverview;
 use super::words::one_line;
 use crate::boards::{Board, K3sHealth, K3sState};
+use k3s_server_cluster::raft::majority;
 
 /// A server that has been silent for so long is away. Reports come every second.
 pub(super) const AWAY_AFTER: Duration = Duration::from_secs(5);
@@ -198,7 +199,7 @@ fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
     };
     let voters = || boards.iter().filter(|board| board.is_voter);
     let working = voters().filter(|board| board.answers() && !is_out(board)).count();
-    working.saturating_sub(voters().count() / 2 + 1)
+    working.saturating_sub(majority(voters().count()))
 }
 
 #[cfg(test)]

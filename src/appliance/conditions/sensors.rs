@@ -12,6 +12,7 @@ use nix::sys::statvfs::statvfs;
 
 use super::sections::{Backup, Counters, Vitals};
 use super::words::{one_line, unix};
+use k3s_server_base::run_dir;
 use k3s_server_platform::supply::Supply;
 
 /// The kernel counts in sectors of this size, whatever the device has.
@@ -32,7 +33,7 @@ impl Sensors {
     pub(super) fn find(node: &Node, directory: PathBuf) -> Self {
         let hardware::Board { model, card, .. } =
             blocking(|| hardware::look(Path::new("/"), &directory));
-        let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").unwrap_or_default().into();
+        let runtime_dir = run_dir::own().map(PathBuf::from).unwrap_or_default();
         let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
         Self { directory, runtime_dir, model, card, run, started }
     }

@@ -1,7 +1,7 @@
 //! Looks once a second, and carries out what [`Verdict`] decides.
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -19,10 +19,11 @@ use k3s_server_base::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
 };
 use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::{Node, Role, fence};
 use k3s_server_platform::k3s::handover::lease_policy::{self, ELECTED, LEASE_SECONDS};
-use k3s_server_platform::k3s::units::HANDOVER_DIRECTORY;
+use k3s_server_platform::k3s::runs;
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::{Class, Command, lease_id_from};
 use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, View};
@@ -66,10 +67,7 @@ impl NodeLifecycle {
 
     /// Runs for as long as the node does.
     pub async fn run(self) {
-        // The hand-over's directory is beside the daemon's. Without systemd there is neither.
-        let own = std::env::var_os("RUNTIME_DIRECTORY").filter(|path| !path.is_empty());
-        let name = Path::new(HANDOVER_DIRECTORY).file_name().unwrap_or_default();
-        match own.map(|own| PathBuf::from(own).with_file_name(name)) {
+        match run_dir::of_handover() {
             Some(directory) => {
                 tokio::join!(self.report(&directory), self.watch(&directory));
             }
@@ -110,7 +108,7 @@ impl NodeLifecycle {
     async fn look(&self, directory: &Path) -> Option<Look> {
         let status = self.node.status();
         let stored = self.read(move |view| stored(view, status.node)).await?;
-        let run = lease_policy::run_of_k3s(directory).ok()?;
+        let run = runs::current(directory).ok()?;
         let servers = join_all(self.boards.all().into_iter().map(|board| self.server(board))).await;
         Some(Look { leads: self.node.status().role == Role::Leader, servers, stored, run })
     }

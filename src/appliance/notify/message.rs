@@ -2,14 +2,18 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
 
 use super::ledger::Told;
 use crate::conditions::{Condition, Severity};
 use k3s_server_settings::config::MessageFormat;
 
-/// ntfy makes an attachment of a text above 4,096 bytes.
-const TEXT_BYTES_MAX: usize = 4_000;
+/// ntfy makes an attachment of a text above 4,096 bytes, and Telegram refuses it with its title.
+const TEXT_BYTES_MAX: usize = 3_700;
+
+/// Discord refuses a longer `content`.
+const DISCORD_CHARACTERS_MAX: usize = 2_000;
 
 #[derive(Clone, Debug)]
 enum About {
@@ -63,7 +67,7 @@ impl Message {
         text
     }
 
-    pub(super) fn written(&self, format: MessageFormat) -> Written {
+    pub(super) fn written(&self, format: MessageFormat, url: &str) -> Written {
         // ntfy's priority and the tag that it shows as a picture, then Gotify's priority.
         let (state, condition, (ntfy, tag, gotify)) = match &self.about {
             About::Begin(one) if one.severity == Severity::Critical => {
@@ -73,7 +77,26 @@ impl Message {
             About::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
             About::Test => ("test", None, (3, "wave", 4)),
         };
+        let chat = |body: Value| Written {
+            headers: vec![("Content-Type", "application/json".to_owned())],
+            body: body.to_string(),
+        };
+        let whole = format!("{}\n{}", self.title(), self.text());
         match format {
+            // A name in a message must mention no member of a chat, and make no link.
+            MessageFormat::Discord => {
+                let content: String = whole.chars().take(DISCORD_CHARACTERS_MAX).collect();
+                chat(json!({ "content": content, "allowed_mentions": { "parse": [] } }))
+            }
+            MessageFormat::Slack => {
+                let text = whole.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+                chat(json!({ "text": text }))
+            }
+            MessageFormat::Telegram => {
+                let id = url.split(['?', '&']).find_map(|part| part.strip_prefix("chat_id="));
+                let id = percent_decode_str(id.unwrap_or_default()).decode_utf8_lossy();
+                chat(json!({ "chat_id": id, "text": whole }))
+            }
             MessageFormat::Ntfy => Written {
                 headers: vec![
                     ("Content-Type", "text/plain; charset=utf-8".to_owned()),
@@ -123,18 +146,28 @@ mod tests {
             board: Some(name.to_owned()),
             severity: Severity::Warning,
             since: 7,
-            sentence: format!("x{}", "ü".repeat(3_000)),
+            sentence: format!("{}{}", "x".repeat(1_001), "ü".repeat(3_000)),
             remedy: String::new(),
         };
         let message = Message { about: About::Begin(condition), server: "pi-1".to_owned() };
 
-        let Written { headers, body } = message.written(MessageFormat::Ntfy);
+        let Written { headers, body } = message.written(MessageFormat::Ntfy, "");
         let title = headers[1].1.strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();
         assert_eq!(STANDARD.decode(title).unwrap(), format!("K3s warning: {name}").as_bytes());
         assert_eq!(body.len(), TEXT_BYTES_MAX - 1);
 
-        let body = message.written(MessageFormat::Json).body;
+        let body = message.written(MessageFormat::Json, "").body;
         let json: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!((&json["board"], &json["severity"]), (&json!(name), &json!("warning")));
+
+        let chat = |format, url| -> Value {
+            serde_json::from_str(&message.written(format, url).body).unwrap()
+        };
+        let discord = chat(MessageFormat::Discord, "");
+        assert_eq!(discord["content"].as_str().unwrap().chars().count(), DISCORD_CHARACTERS_MAX);
+        assert_eq!(
+            chat(MessageFormat::Telegram, "/sendMessage?chat_id=%40home")["chat_id"],
+            "@home"
+        );
     }
 }

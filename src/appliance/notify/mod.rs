@@ -19,5 +19,5 @@ mod post;
 mod service;
 
 pub use message::Message;
-pub use post::{Client, Delivered, Undelivered};
+pub use post::{Delivered, Undelivered, beat, send};
 pub use service::{Outlook, Sender, Shown, View, run, without_receiver};

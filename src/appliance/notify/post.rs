@@ -1,17 +1,16 @@
 //! Delivers one request. Neither the URL nor the receiver's text, which may repeat it, gets into an
 //! error.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::{Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use thiserror::Error;
-use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Message;
+use k3s_server_platform::web::{self, Trust};
 use k3s_server_settings::config::{Receiver, Secret};
 
 /// For one request as a whole.
@@ -35,6 +34,9 @@ pub enum Undelivered {
     /// It refuses, or sends us elsewhere.
     #[error("the receiver answers {0}")]
     Refused(StatusCode),
+    /// Healthchecks answers with 200 for a check that it does not have, which never alerts.
+    #[error("the receiver answers \"OK (not found)\": it does not know this check")]
+    UnknownCheck,
     /// There is no answer.
     #[error("the receiver is not reached: {0}")]
     Unreached(String),
@@ -57,52 +59,38 @@ impl From<ureq::Error> for Undelivered {
 }
 
 fn of_tls(error: &rustls::Error) -> String {
-    if matches!(error, rustls::Error::General(_)) {
-        return "this board has no CAs, which the package ca-certificates brings".to_owned();
+    if let rustls::Error::General(no_authorities) = error {
+        return no_authorities.clone();
     }
     let is_certificate = matches!(error, rustls::Error::InvalidCertificate(_));
     let why = "its certificate is not valid for its name, by this board's CAs and clock";
     if is_certificate { why } else { "it does not speak TLS" }.to_owned()
 }
 
-/// Blocks for up to 15 s in each call. Clones share the host's CAs, once they are read.
-#[derive(Clone)]
-pub struct Client(Agent);
-
-impl Default for Client {
-    fn default() -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(provider)
-            .root_certs(RootCerts::PlatformVerifier);
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            .user_agent(concat!("k3s-server/", env!("CARGO_PKG_VERSION")))
-            .http_status_as_error(false)
-            // A redirected POST becomes a GET, which a receiver answers without taking anything.
-            .max_redirects(0)
-            .max_redirects_will_error(false)
-            .max_idle_connections(0)
-            .timeout_global(Some(TIMEOUT));
-        Self(config.build().new_agent())
-    }
+/// Blocks for up to 15 s. Each call reads the board's CAs again: the owner may have added one.
+fn client(url: &Secret) -> Agent {
+    let settings = web::settings(url.expose())
+        .http_status_as_error(false)
+        // A redirected POST becomes a GET, which a receiver answers without taking anything.
+        .max_redirects(0)
+        .max_redirects_will_error(false)
+        .timeout_global(Some(TIMEOUT));
+    web::client(settings, Trust::Board)
 }
 
-impl Client {
-    /// Sends a message.
-    pub fn tell(&self, receiver: &Receiver, message: &Message) -> Result<Delivered, Undelivered> {
-        let written = message.written(receiver.format);
-        let mut request = signed_in(self.0.post(receiver.url.expose()));
-        for (name, value) in written.headers {
-            request = request.header(name, value);
-        }
-        judge(request.send(written.body)?)
+/// Sends a message.
+pub fn send(receiver: &Receiver, message: &Message) -> Result<Delivered, Undelivered> {
+    let written = message.written(receiver.format, receiver.url.expose());
+    let mut request = signed_in(client(&receiver.url).post(receiver.url.expose()));
+    for (name, value) in written.headers {
+        request = request.header(name, value);
     }
+    judge(request.send(written.body)?)
+}
 
-    /// Calls the heartbeat. Uptime Kuma before 2.0 takes only GET, and all others take it, too.
-    pub fn beat(&self, url: &Secret) -> Result<Delivered, Undelivered> {
-        judge(signed_in(self.0.get(url.expose())).call()?)
-    }
+/// Calls the heartbeat. Uptime Kuma before 2.0 takes only GET, and all others take it, too.
+pub fn beat(url: &Secret) -> Result<Delivered, Undelivered> {
+    judge(signed_in(client(url).get(url.expose())).call()?)
 }
 
 /// ureq would send a password as the URL has it, with `%23` for `#`.
@@ -127,8 +115,13 @@ fn judge(mut answer: Response<Body>) -> Result<Delivered, Undelivered> {
         return Err(Undelivered::Refused(status));
     }
     let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
-    let json: serde_json::Value =
-        serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
+    let text = text.unwrap_or_default();
+    match text.trim_ascii() {
+        b"OK (not found)" => return Err(Undelivered::UnknownCheck),
+        b"OK (rate limited)" => return Err(Undelivered::TooMany(None)),
+        _ => {}
+    }
+    let json: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     Ok(Delivered { by_ntfy: json["event"] == "message" && json["topic"].is_string() })
 }
 
@@ -139,7 +132,7 @@ mod tests {
     #[test]
     fn password_is_sent_without_the_escapes_of_its_url() {
         let sent = |url| {
-            let request = signed_in(Client::default().0.get(url));
+            let request = signed_in(Agent::new_with_defaults().get(url));
             let value = request.headers_ref()?.get("authorization")?.to_str().ok()?;
             String::from_utf8(BASE64_STANDARD.decode(value.strip_prefix("Basic ")?).ok()?).ok()
         };

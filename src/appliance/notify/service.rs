@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::ledger::{Ledger, Teller};
 use super::message::Message;
-use super::post::{Client, Delivered, Undelivered};
+use super::post::{self, Delivered, Undelivered};
 use crate::boards::{Board, Boards, K3sHealth, Section};
 use crate::conditions::{self, Condition, Kind, Monitor};
 use k3s_server_base::announce;
@@ -175,11 +175,10 @@ impl Service {
                 self.clock.sleep(LOOK).await;
                 continue;
             };
-            // A new client reads the host's CAs again, to which the owner may have added one.
-            let (client, receiver) = (Client::default(), receiver.clone());
+            let receiver = receiver.clone();
             let message = Message::of(&told, &self.name);
             let what = format!("\"{}\" ({})", message.title(), told.condition.id);
-            match apart(move || client.tell(&receiver, &message)).await {
+            match apart(move || post::send(&receiver, &message)).await {
                 Ok(_) => {
                     tracing::info!("told the owner {what}");
                     teller.delivered(told);
@@ -234,7 +233,7 @@ impl Service {
     }
 
     async fn call_heartbeat(&self, url: Secret) -> Option<()> {
-        let (mut client, mut failures, mut not_before) = (Client::default(), 0, self.clock.now());
+        let (mut failures, mut not_before) = (0, self.clock.now());
         loop {
             self.clock.sleep(LOOK).await;
             let View::Boards(boards) = self.outlook.view() else { continue };
@@ -249,11 +248,8 @@ impl Service {
                 continue;
             }
             not_before = self.clock.now() + self.timings.pause(HEARTBEAT);
-            if 0 < failures {
-                client = Client::default();
-            }
-            let (client, url) = (client.clone(), url.clone());
-            match apart(move || client.beat(&url)).await {
+            let url = url.clone();
+            match apart(move || post::beat(&url)).await {
                 Ok(_) => failures = 0,
                 Err(why) if failures == 0 => {
                     announce!(EventId::MessageUndelivered, "the heartbeat is not delivered: {why}");

@@ -11,7 +11,8 @@ use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::join::flags;
 use k3s_server_platform::k3s::token::store::StoreError;
 use k3s_server_platform::k3s::token::take;
-use k3s_server_platform::k3s::{Places, owner_file, server_file, units};
+use k3s_server_platform::k3s::{Places, owner_file, server_file};
+use k3s_server_platform::systemctl;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
 
@@ -81,7 +82,8 @@ impl Work for Flags {
         })?;
         if record.agrees_with(&running).is_err() {
             (context.progress)("restarts its datastore");
-            units::systemctl(&["restart", units::STORE]).map_err(|error| error.to_string())?;
+            systemctl::run(&["restart", systemctl::DATASTORE])
+                .map_err(|error| error.to_string())?;
         }
         Ok(then())
     }

@@ -19,9 +19,10 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::Connection;
 use k3s_server_platform::installer::release::Checksum;
 use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::program::PROGRAM;
+use k3s_server_platform::k3s::program;
 use k3s_server_platform::k3s::token::store::StoreError;
-use k3s_server_platform::k3s::{Places, objects, server_file, units};
+use k3s_server_platform::k3s::{Places, objects, server_file};
+use k3s_server_platform::systemctl;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 
@@ -119,11 +120,11 @@ fn has_rotated(context: &Context<'_>) -> bool {
 
 fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
     let server = format!("https://127.0.0.1:{}", config.text("https-listen-port"));
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(program::path());
     command.args(["secrets-encrypt", subcommand, "--server", &server, "--data-dir"]);
     // The unit's variables may have a former token; K3s' own file has the right one.
     command.arg(&config.data_dir).env_remove("K3S_TOKEN").stdin(Stdio::null());
-    let output = command.output().map_err(|error| format!("{PROGRAM}: {error}"))?;
+    let output = command.output().map_err(|error| format!("k3s: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
@@ -135,7 +136,7 @@ fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
 fn enable(config: &Config) -> Result<(), String> {
     k3s(config, "enable").or_else(|error| {
         providers(config).first().ok_or(error)?;
-        units::systemctl(&["restart", units::SERVER]).map_err(|error| error.to_string())?;
+        systemctl::run(&["restart", systemctl::K3S]).map_err(|error| error.to_string())?;
         until(|| k3s(config, "enable"))
     })
 }

@@ -95,7 +95,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
     use std::time::SystemTime;
 
-    use super::super::job::K3sFacts;
+    use super::super::job::RootFacts;
     use super::*;
     use k3s_server_base::env::host;
     use k3s_server_base::testkit::ManualClock;
@@ -108,7 +108,7 @@ mod tests {
         fn state(&self) -> Option<RootState> {
             let certificates_end = Some(RELEASED + 7 * 86_400);
             Some(RootState {
-                facts: K3sFacts { certificates_end, ..K3sFacts::default() },
+                facts: RootFacts { certificates_end, ..RootFacts::default() },
                 job: None,
             })
         }

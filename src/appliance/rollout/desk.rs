@@ -52,7 +52,7 @@ pub struct WorkerDesk {
 }
 
 fn digest(key: &str) -> String {
-    Sha256::digest(key).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(key))
 }
 
 fn unavailable(error: RecordError) -> Status {

@@ -95,13 +95,15 @@ pub struct JobState {
 /// What only root can read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct K3sFacts {
+pub struct RootFacts {
     /// The board's Node, if it runs pods.
     pub node: Option<NodeName>,
     /// When the first of K3s' certificates ends, in seconds since 1970.
     pub certificates_end: Option<i64>,
     /// The same for K3s' CAs, which no restart renews.
     pub authority_end: Option<i64>,
+    /// The packages whose updates apt has kept back in the last upgrade.
+    pub kept_back: Vec<String>,
 }
 
 /// What root tells the daemon.
@@ -109,7 +111,7 @@ pub struct K3sFacts {
 #[serde(default)]
 pub struct RootState {
     /// As of its last look.
-    pub facts: K3sFacts,
+    pub facts: RootFacts,
     /// Its last job.
     pub job: Option<JobState>,
 }
@@ -125,7 +127,7 @@ pub struct BoardState {
     /// What its K3s does.
     pub k3s: K3sState,
     /// From root.
-    pub facts: K3sFacts,
+    pub facts: RootFacts,
     /// Its last job.
     pub job: Option<JobState>,
     /// By its own clock and configuration, K3s' certificates are to be renewed.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::action::{Action, Context, FollowUp, NodeName, Work};
 use super::certificates;
 use super::drain::{drain, uncordon};
-use super::job::{JobState, K3sFacts, Order, Outcome, RootState, Task};
+use super::job::{JobState, Order, Outcome, RootFacts, RootState, Task};
 use super::mailbox::Files;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
@@ -28,8 +28,9 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
 use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::units::{self, property, systemctl};
 use k3s_server_platform::k3s::{Places, program};
+use k3s_server_platform::requests::Request;
+use k3s_server_platform::systemctl;
 use k3s_server_settings::config::Config;
 
 /// Root's own, with the job that is under way and the state of the last one.
@@ -108,7 +109,7 @@ impl<'a> JobRunner<'a> {
 
     /// Looks at K3s' files, and does the job if there is one. After an error it is to run again.
     pub fn run(&self) -> io::Result<()> {
-        self.files.remove_look()?;
+        Request::Look.take()?;
         let last: Option<JobState> = read(LAST);
         let has_ended = |order: &Order| last.as_ref().is_some_and(|last| last.id == order.id);
         let unfinished = read::<Unfinished>(UNFINISHED)
@@ -193,16 +194,19 @@ impl<'a> JobRunner<'a> {
         drop(self.files.show(&state));
     }
 
-    fn facts(&self) -> K3sFacts {
+    fn facts(&self) -> RootFacts {
+        let kept_back = super::upgrade::kept_back();
         if self.k3s_unit().is_none() {
-            return K3sFacts::default();
+            return RootFacts { kept_back, ..RootFacts::default() };
         }
-        let node =
-            program::own_node(self.config, &Effective::read(&Places::default())).parse().ok();
-        K3sFacts {
+        let node = program::own_node(self.config, &Effective::of(self.config, &Places::default()))
+            .parse()
+            .ok();
+        RootFacts {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             certificates_end: certificates::end(self.config),
             authority_end: certificates::authority_end(self.config),
+            kept_back,
         }
     }
 
@@ -259,14 +263,14 @@ impl<'a> JobRunner<'a> {
     fn follow(&self, then: FollowUp, with_node: bool) -> Result<(), String> {
         if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
             // A K3s that never becomes ready would hold a call that waits.
-            systemctl(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
+            systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
         self.wait_until_ready()?;
         if with_node { self.wait_for_node() } else { Ok(()) }
     }
 
     fn is_node_ready(&self) -> bool {
-        let node = program::own_node(self.config, &Effective::read(&Places::default()));
+        let node = program::own_node(self.config, &Effective::of(self.config, &Places::default()));
         Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
     }
 
@@ -289,7 +293,7 @@ impl<'a> JobRunner<'a> {
 
     /// The shutdown ends this process.
     fn reboot(&self) -> Result<(), String> {
-        systemctl(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
+        systemctl::run(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
         std::thread::sleep(Timings::usual().turn_patience);
         Err("the board has not rebooted".to_owned())
     }
@@ -312,8 +316,9 @@ impl<'a> JobRunner<'a> {
 
     /// `None` on a board without K3s, or where its owner has masked it.
     fn k3s_unit(&self) -> Option<&'static str> {
-        let unit = if self.config.boolean("agent") { units::WORKER } else { units::SERVER };
-        let is_loaded = || property("LoadState", unit).is_ok_and(|state| state == "loaded");
+        let unit = if self.config.boolean("agent") { systemctl::K3S_AGENT } else { systemctl::K3S };
+        let is_loaded =
+            || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
         (program::is_installed() && is_loaded()).then_some(unit)
     }
 
@@ -323,7 +328,7 @@ impl<'a> JobRunner<'a> {
         let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
         let steady = Duration::from_secs(seconds.unwrap_or_default());
         let began = self.env.clock.now();
-        let units: Vec<&str> = [units::STORE].into_iter().chain(self.k3s_unit()).collect();
+        let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
         let mut shown = String::new();
         loop {
             let mut ages = units.iter().map(|unit| (unit, ready_for(unit)));
@@ -348,7 +353,7 @@ impl<'a> JobRunner<'a> {
 
 /// How long a unit has been active; `None` if it is not, or a restart waits.
 fn ready_for(unit: &str) -> Option<Duration> {
-    let of = |name| property(name, unit).ok();
+    let of = |name| systemctl::property(name, unit).ok();
     if !of("Job")?.is_empty() || of("ActiveState")? != "active" {
         return None;
     }

@@ -15,15 +15,15 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::job::{JobState, Order, RootState};
-use k3s_server_base::systemd::phase;
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
 use k3s_server_platform::k3s::token::take::read_below;
+use k3s_server_platform::requests::Request;
 
-/// The daemon's files.
+/// The daemon's file.
 const ORDER: &str = "order";
-const LOOK: &str = "look";
 
-/// Root's directory, and its file there.
-const ROOT_DIRECTORY: &str = "/run/k3s-server-turn";
+/// Root's file.
 const STATE: &str = "state";
 
 /// The daemon's end.
@@ -47,13 +47,12 @@ pub(super) struct Files {
 impl Files {
     /// For the daemon.
     pub(super) fn of_daemon() -> Self {
-        let daemon = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-        Self { daemon, root: ROOT_DIRECTORY.into() }
+        Self { daemon: run_dir::own().map(PathBuf::from), root: run_dir::TURN.into() }
     }
 
     /// For root.
     pub(super) fn of_root() -> Self {
-        Self { daemon: Some(phase::DIRECTORY.into()), root: ROOT_DIRECTORY.into() }
+        Self { daemon: Some(run_dir::DAEMON.into()), root: run_dir::TURN.into() }
     }
 
     fn daemon(&self) -> io::Result<&Path> {
@@ -67,12 +66,7 @@ impl Files {
 
     /// Root has taken the order, or refuses it.
     pub(super) fn remove_order(&self) -> io::Result<()> {
-        remove(&self.daemon()?.join(ORDER))
-    }
-
-    /// Root is about to look.
-    pub(super) fn remove_look(&self) -> io::Result<()> {
-        remove(&self.daemon()?.join(LOOK))
+        small_file::withdraw(&self.daemon()?.join(ORDER)).map(drop)
     }
 
     /// Shows root's state to the daemon.
@@ -100,20 +94,10 @@ impl Mailbox for Files {
     }
 
     fn ask_facts(&self) -> io::Result<()> {
-        fs::write(self.daemon()?.join(LOOK), "")
+        Request::Look.make()
     }
 }
 
 fn replace(path: &Path, value: &impl Serialize, mode: u32) -> io::Result<()> {
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(value)?)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
-    fs::rename(new, path)
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    small_file::publish(path, &serde_json::to_vec(value)?, mode)
 }

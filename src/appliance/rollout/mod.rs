@@ -42,7 +42,7 @@ pub use board_agent::BoardAgent;
 pub use coordinator::Coordinator;
 pub use desk::WorkerDesk;
 pub use error::{RolloutError, STOPPED_REMEDY};
-pub use job::{BoardState, Job, JobState, K3sFacts, Order, Outcome, RootState, Task};
+pub use job::{BoardState, Job, JobState, Order, Outcome, RootFacts, RootState, Task};
 pub use mailbox::Mailbox;
 pub use plan::{Pass, Plan, Rollout, Scope, Stage, State, Step, Workers};
 pub use view::{Report, RolloutBoard, View};

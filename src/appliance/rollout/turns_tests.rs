@@ -1,7 +1,7 @@
 //! The decisions of a rollout, on pictures of boards that are made by hand.
 
 use super::super::action::NodeName;
-use super::super::job::{BoardState, JobState, K3sFacts};
+use super::super::job::{BoardState, JobState, RootFacts};
 use super::super::plan::Pass;
 use super::*;
 
@@ -15,7 +15,7 @@ struct Scene {
 
 fn boards() -> View {
     let board = |name: &str| {
-        let facts = K3sFacts { node: name.parse().ok(), ..K3sFacts::default() };
+        let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
         let state = Some(BoardState { k3s: K3sState::Ready, facts, ..BoardState::default() });
         let (is_worker, leads) = (name == "w", name == "a");
         RolloutBoard { name: name.to_owned(), is_worker, leads, state, ..RolloutBoard::default() }

@@ -13,14 +13,12 @@ use tonic::Code;
 use super::board_agent::BoardAgent;
 use super::desk::{Answer, Question};
 use super::job::BoardState;
-use crate::boards::K3sState;
+use crate::boards::K3sWatch;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::visit::{Visit, VisitError};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
-use k3s_server_platform::dbus::{self, Connection};
-use k3s_server_platform::k3s::{program, units};
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 
 /// In the data directory.
@@ -65,9 +63,9 @@ struct Worker<'a> {
 pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
-    let (mut bus, mut complaint) = (None, None);
+    let (mut k3s, mut complaint) = (K3sWatch::new(config), None);
     loop {
-        let state = local.state(k3s_state(&mut bus).await);
+        let state = local.state(k3s.look(env.clock.now()).await.state);
         let answer = worker.report(&state).await;
         let why_not = answer.as_ref().err().cloned();
         if complaint.replace(why_not.is_some()) != Some(why_not.is_some()) {
@@ -83,22 +81,6 @@ pub async fn run(config: &Config, env: &Env) {
         }
         let pause = if answer.is_busy { BUSY_INTERVAL } else { INTERVAL };
         env.clock.sleep(Timings::of_process().pause(pause)).await;
-    }
-}
-
-/// A worker's K3s has no API server to ask, and tells systemd when it is ready.
-async fn k3s_state(bus: &mut Option<Connection>) -> K3sState {
-    if !program::is_installed() {
-        return K3sState::Absent;
-    }
-    if bus.as_ref().is_none_or(Connection::is_closed) {
-        *bus = dbus::connect().await;
-    }
-    let Some(bus) = bus else { return K3sState::Down };
-    match dbus::units::look(bus, units::WORKER).await {
-        Some(unit) if unit.active == "active" => K3sState::Ready,
-        Some(unit) if unit.load != "loaded" => K3sState::Absent,
-        Some(_) | None => K3sState::Down,
     }
 }
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::rollout::upgrade::KEPT_BACK;
 use k3s_server_base::timings::Timings;
 
 /// Packages ask for a reboot with this file.
@@ -31,8 +32,6 @@ const AT_BOOT: [&str; 8] = [
     "systemd",
     "dbus",
 ];
-
-const KERNEL_PARTS: [&str; 3] = ["linux-image-", "linux-headers-", "linux-kbuild-"];
 
 const KEEP_FILES: [&str; 2] = ["--force-confdef", "--force-confold"];
 
@@ -59,7 +58,7 @@ pub(super) fn install_updates(progress: &dyn Fn(&str)) -> Result<(), String> {
     progress("installs apt's updates");
     run(apt().args(["upgrade", "--with-new-pkgs", "--fix-broken"]), progress)?;
     remove_old_kernels(progress);
-    Ok(())
+    note_kept_back().map_err(|error| format!("{KEPT_BACK}: {error}"))
 }
 
 /// Each kernel is a package of its own, so weekly upgrades would fill the card. apt chooses them,
@@ -73,16 +72,34 @@ fn remove_old_kernels(progress: &dyn Fn(&str)) {
     let Ok(simulated) = removing().args(["autoremove", "--simulate"]).output() else { return };
     let said = String::from_utf8_lossy(&simulated.stdout);
     let unused = said.lines().filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
-    let is_kernel = |name: &&str| KERNEL_PARTS.iter().any(|part| name.starts_with(part));
     // apt's own protection is a file in /etc, which may be gone.
     let running = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let kernels = unused.filter(is_kernel).filter(|name| !name.contains(running.trim()));
-    let kernels: Vec<&str> = kernels.collect();
+    let kernels: Vec<&str> = unused.filter(|name| is_of_other_kernel(name, &running)).collect();
     if !kernels.is_empty()
         && let Err(why) = run(removing().arg("remove").args(kernels), progress)
     {
         tracing::warn!("old kernels stay: {why}");
     }
+}
+
+/// The packages of a kernel have its version in their names: `linux-modules-6.8.0-1010-raspi`,
+/// `linux-raspi-headers-6.8.0-1010`, `linux-base-6.18.1+rpt-rpi-v8`.
+fn is_of_other_kernel(package: &str, running: &str) -> bool {
+    let begins_version =
+        |at: &usize| package[at + 1..].starts_with(|one: char| one.is_ascii_digit());
+    let at = package.match_indices('-').map(|(at, _)| at).find(begins_version);
+    let version = at.map(|at| &package[at + 1..]).filter(|version| version.contains('.'));
+    package.starts_with("linux-") && version.is_some_and(|it| !running.trim().starts_with(it))
+}
+
+fn note_kept_back() -> std::io::Result<()> {
+    let said = apt().args(["upgrade", "--with-new-pkgs", "--simulate"]).output()?.stdout;
+    fs::write(KEPT_BACK, listed_as_kept_back(&String::from_utf8_lossy(&said)))
+}
+
+fn listed_as_kept_back(said: &str) -> String {
+    let list = said.lines().skip_while(|line| !line.ends_with("have been kept back:")).skip(1);
+    list.take_while(|line| line.starts_with(' ')).collect()
 }
 
 /// Installs these packages, and no update that they do not need.
@@ -220,6 +237,26 @@ fn reason(said: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_part_of_an_old_kernel_goes_and_none_of_the_one_that_runs() {
+        let goes = |name| is_of_other_kernel(name, "6.8.0-1011-raspi\n");
+        let old = [
+            "linux-modules-6.8.0-1010-raspi",
+            "linux-raspi-headers-6.8.0-1010",
+            "linux-base-6.18.1+rpt-rpi-v8",
+        ];
+        assert_eq!(old.map(goes), [true; 3]);
+        let others =
+            ["linux-raspi-headers-6.8.0-1011", "linux-image-rpi-2712", "linux-base", "libc-2.36"];
+        assert_eq!(others.map(goes), [false; 4]);
+    }
+
+    #[test]
+    fn packages_that_are_kept_back_are_read_from_their_list() {
+        let said = "The following packages have been kept back:\n  a b\n  c\n0 upgraded\n  d\n";
+        assert_eq!(listed_as_kept_back(said), "  a b  c");
+    }
 
     #[test]
     fn reason_names_the_package_and_what_has_failed() {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use k3s_server_base::env::Clock;
 use super::{k3s, keys};
 use crate::boards::{Boards, Section};
 use crate::rollout::upgrade::Key;
+use k3s_server_base::env::threads::blocking;
 use k3s_server_platform::installer::release::Version;
-use k3s_server_platform::k3s::program::PROGRAM;
+use k3s_server_platform::k3s::program;
 
 /// Between two looks at the files.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
@@ -35,17 +37,17 @@ impl Section for Installed {
 impl Installed {
     /// Publishes it for as long as the node runs.
     pub async fn publish(boards: Boards, clock: Arc<dyn Clock>) {
-        let stamp = |path: &str| {
+        let stamp = |path: &Path| {
             let file = fs::metadata(path).ok()?;
             Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
         };
-        let look = || Self { k3s: k3s::version_of(PROGRAM), keys: keys::trusted() };
+        let look = || Self { k3s: k3s::version_of(&program::path()), keys: keys::trusted() };
         let mut known = [None, None];
-        if stamp(PROGRAM).is_none() {
+        if !blocking(program::is_installed) {
             boards.publish(&Self::default());
         }
         loop {
-            let stamps = [PROGRAM, keys::TRUSTED].map(stamp);
+            let stamps = blocking(|| [&program::path(), Path::new(keys::TRUSTED)].map(stamp));
             if stamps != known
                 && let Ok(installed) = tokio::task::spawn_blocking(look).await
             {

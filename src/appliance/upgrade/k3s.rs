@@ -2,8 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - [`FORMER`] is there from before the program is replaced until the turn is over. So after a
-//!   power cut it tells a new program that has yet to start from one that has long been running.
+//! - The [`former`] program is there from before the program is replaced until the turn is over. So
+//!   after a power cut it tells a new program that has yet to start from one that has long been
+//!   running.
 
 use std::fs;
 use std::io;
@@ -18,14 +19,16 @@ use crate::rollout::upgrade::Source;
 use crate::rollout::{Context, FollowUp};
 use k3s_server_platform::installer::release::{RELEASES, Version};
 use k3s_server_platform::installer::{self, InstallError, Request};
-use k3s_server_platform::k3s::program::{self, PROGRAM};
+use k3s_server_platform::k3s::program;
 
 /// After a power cut the turn goes on before the board has its network.
 const DOWNLOAD_ATTEMPTS: u32 = 6;
 const DOWNLOAD_PAUSE: Duration = Duration::from_secs(10);
 
-/// A second name of the program that ran before.
-const FORMER: &str = "/usr/local/bin/.k3s.former";
+/// A second name of the program that ran before, beside the program.
+fn former() -> PathBuf {
+    program::path().with_file_name(".k3s.former")
+}
 
 /// What a board does about K3s.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +50,7 @@ fn step(
         (Source::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
         (Source::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
-        (_, None) => Err(format!("{PROGRAM} names no release of K3s")),
+        (_, None) => Err(format!("{} names no release of K3s", program::path().display())),
     }
 }
 
@@ -65,8 +68,8 @@ fn may_go_back(former: Version, new: Version, is_worker: bool) -> bool {
 }
 
 /// The release in this file.
-pub(super) fn version_of(path: &str) -> Option<Version> {
-    program::version_of(Path::new(path))?.parse().ok()
+pub(super) fn version_of(path: &Path) -> Option<Version> {
+    program::version_of(path)?.parse().ok()
 }
 
 /// Replaces the program where that is due: by what `file` brings, else by a download.
@@ -79,8 +82,8 @@ pub(super) fn replace(
     if !program::is_installed() {
         return Ok(FollowUp::Nothing);
     }
-    let present = version_of(PROGRAM);
-    match step(to, source, present, Path::new(FORMER).exists())? {
+    let present = version_of(&program::path());
+    match step(to, source, present, former().exists())? {
         // A former program of an earlier turn must not come back in this one.
         Step::Leave => return forget_former(context.env).map(|()| FollowUp::Nothing),
         Step::Finish => return Ok(FollowUp::RestartK3s),
@@ -88,10 +91,10 @@ pub(super) fn replace(
     }
     let file = file()?;
     forget_former(context.env)?;
-    let linked = fs::hard_link(PROGRAM, FORMER).and_then(|()| sync(context.env));
-    linked.map_err(|error| format!("{FORMER}: {error}"))?;
+    let linked = fs::hard_link(program::path(), former()).and_then(|()| sync(context.env));
+    linked.map_err(|error| format!("{}: {error}", former().display()))?;
     let installed = install(context, to, file);
-    if installed.is_err() && version_of(PROGRAM) == present {
+    if installed.is_err() && version_of(&program::path()) == present {
         // The first error says more than a second one.
         drop(forget_former(context.env));
     }
@@ -117,27 +120,31 @@ fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<
 
 /// Puts the former program back where that is safe.
 pub(super) fn put_back(context: &Context<'_>, new: Version) -> Result<FollowUp, String> {
-    let Some(former) = version_of(FORMER) else { return Ok(FollowUp::Nothing) };
+    let kept = former();
+    let Some(former) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
     if !may_go_back(former, new, context.is_worker) {
         return Err(format!(
             "K3s {new} stays, because {former} may not read what it has stored; that program is \
-             kept as {FORMER}"
+             kept as {}",
+            kept.display()
         ));
     }
-    let then = install(context, former, Some(FORMER.into()))?;
+    let then = install(context, former, Some(kept))?;
     forget_former(context.env).map(|()| then)
 }
 
 /// Ends the turn's way back.
 pub(super) fn forget_former(env: &Env) -> Result<(), String> {
-    match fs::remove_file(FORMER) {
+    match fs::remove_file(former()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync(env)).map_err(|error| format!("{FORMER}: {error}")),
+        removed => removed
+            .and_then(|()| sync(env))
+            .map_err(|error| format!("{}: {error}", former().display())),
     }
 }
 
 fn sync(env: &Env) -> io::Result<()> {
-    env.disk.sync_dir(Path::new(FORMER).parent().unwrap_or(Path::new("/")))
+    env.disk.sync_dir(former().parent().unwrap_or(Path::new("/")))
 }
 
 #[cfg(test)]

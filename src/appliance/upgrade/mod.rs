@@ -22,7 +22,6 @@ mod installed;
 mod k3s;
 pub mod keys;
 mod schedule;
-mod unpacked;
 mod work;
 
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! - A window is tried once, by one server: that server first claims it in the datastore.
 //! - Every server that has the key acts on it, leader or not, so the key is never without effect.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,7 @@ use crate::boards::Boards;
 use crate::boards::record::{self, Record, RecordError};
 use crate::rollout::upgrade::{Source, Upgrade};
 use crate::rollout::{Coordinator, Rollout, turns};
+use k3s_server_base::types::unix_seconds;
 use k3s_server_platform::installer::newest_patch;
 use k3s_server_platform::installer::release::CHANNELS;
 
@@ -45,10 +46,6 @@ impl Record for Claim {
     const NAME: &'static str = NAME;
 }
 
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 /// Whether the clock may decide. Without a time server it may still show the time of the last
 /// shutdown, so it has to wait for one first.
 fn is_believed(wall: SystemTime, is_synchronized: Option<bool>, has_waited: bool) -> bool {
@@ -58,7 +55,7 @@ fn is_believed(wall: SystemTime, is_synchronized: Option<bool>, has_waited: bool
 /// The window that is open and was not tried. Windows of several servers that overlap count as one.
 /// A claim from further ahead was made by a wrong clock.
 fn due(window: &Window, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
-    let opened = seconds(window.opened(now, LENGTH)?);
+    let opened = unix_seconds(window.opened(now, LENGTH)?);
     claimed.is_none_or(|claimed| LENGTH.as_secs() <= claimed.abs_diff(opened)).then_some(opened)
 }
 
@@ -122,7 +119,8 @@ impl Schedule {
         let (last, view) = (record::get::<Rollout>(&self.node)?.value, self.rollouts.view());
         // It would go on at any hour at which the missing board comes back.
         if let Some(waiting) = last.as_ref().filter(|last| last.name == NAME)
-            && claimed.is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= seconds(now))
+            && claimed
+                .is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= unix_seconds(now))
             && let Some(why) = view.unwell(None)
             && self.rollouts.cancel_between_turns(waiting.id).await
         {
@@ -172,6 +170,8 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
 
     const HOUR: u64 = 3_600;

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use k3s_server_cluster::client::block_on;
 
-use super::{apt, files, k3s, keys, unpacked};
+use super::{apt, files, k3s, keys};
 use crate::rollout::upgrade::{FileKind, Signed, Source, Upgrade};
 use crate::rollout::{Context, FollowUp, Work};
+use k3s_server_platform::k3s::unpacked;
 
 impl Work for Upgrade {
     fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
@@ -22,12 +23,7 @@ impl Work for Upgrade {
                     Source::File(file) => fetch(context, file, FileKind::K3s).map(Some),
                     Source::Release | Source::Patch => Ok(None),
                 };
-                let then = k3s::replace(context, *version, source, file)?;
-                if then == FollowUp::RestartK3s {
-                    let unpacked = unpacked::unpack(&context.config.data_dir);
-                    unpacked.map_err(|error| format!("K3s was not unpacked: {error}"))?;
-                }
-                return Ok(then);
+                return k3s::replace(context, *version, source, file);
             }
         }
         Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })

@@ -1,6 +1,9 @@
-//! Reads and atomically replaces the small files of a data directory.
+//! Reads and atomically replaces the small files: those of a data directory, of K3s, and below
+//! `/run`.
 
-use std::io;
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::env::{Disk, Env, Open};
@@ -68,15 +71,44 @@ async fn replace_by_spare(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()
 }
 
 async fn replace_by_new(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(&*env.disk, path, bytes, |_| Ok(())).await
+}
+
+/// As [`replace`], without a spare. `prepare` gives the new file another owner or mode before it is
+/// made durable.
+pub async fn replace_with(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes: &[u8],
+    prepare: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    remove_unfinished(disk, path)?;
     let temporary = unfinished(path);
-    if env.disk.exists(&temporary)? {
-        env.disk.remove(&temporary)?;
-    }
-    let file = env.disk.open(&temporary, Open::Create)?;
+    let file = disk.open(&temporary, Open::Create)?;
     file.write_at(bytes, 0)?;
+    prepare(&temporary)?;
     file.sync().await?;
-    env.disk.rename(&temporary, path)?;
-    env.disk.sync_dir(dir_of(path))
+    disk.rename(&temporary, path)?;
+    disk.sync_dir(dir_of(path))
+}
+
+/// Replaces a file in memory, such as one below `/run`, at once and without an fsync.
+pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let temporary = unfinished(path);
+    let mut options = fs::OpenOptions::new();
+    let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+    file.write_all(bytes)?;
+    // The unit's umask must not hide it from the other side.
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
+    fs::rename(temporary, path)
+}
+
+/// Removes such a file. Returns whether it was there.
+pub fn withdraw(path: &Path) -> io::Result<bool> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true),
+    }
 }
 
 /// The file's bytes; `None` if there is no such file.

@@ -72,7 +72,17 @@ pub(super) fn memory_controller(root: &Path) -> Option<bool> {
 
 /// Where a Raspberry Pi's kernel command line is, by age of the system.
 pub(super) fn command_line(root: &Path) -> Option<PathBuf> {
-    first_existing(root, &["boot/firmware/cmdline.txt", "boot/cmdline.txt"])
+    if is_hidden(root) {
+        return Some("/boot/firmware/cmdline.txt".into());
+    }
+    let slot = "boot/firmware/current/cmdline.txt";
+    first_existing(root, &[slot, "boot/firmware/cmdline.txt", "boot/cmdline.txt"])
+}
+
+/// The board's package hides the boot partition from the daemon, after it has written that file.
+fn is_hidden(root: &Path) -> bool {
+    let listed = fs::read_dir(root.join("boot/firmware"));
+    listed.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
 /// Whether that file switches the memory controller on, and the running kernel was not told so.
@@ -86,7 +96,8 @@ pub(super) fn awaits_reboot(root: &Path) -> bool {
             .flat_map(str::split_whitespace)
             .any(|word| word == "cgroup_enable=memory")
     };
-    command_line(root).is_some_and(|file| enables(&file)) && !enables(Path::new("/proc/cmdline"))
+    let is_written = is_hidden(root) || command_line(root).is_some_and(|file| enables(&file));
+    is_written && !enables(Path::new("/proc/cmdline"))
 }
 
 /// Decides.

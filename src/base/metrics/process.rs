@@ -4,13 +4,14 @@
 //! sandbox (`ProtectProc=`, `ProcSubset=pid`). What cannot be read is left out of the page.
 
 use std::fs;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::page::Page;
+use crate::types::unix_seconds;
 
 /// The collector. See the module documentation.
 #[derive(Debug)]
@@ -77,7 +78,7 @@ impl Collector for Process {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let mut page = Page::new(encoder);
         let reading = read();
-        let started = self.started.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let started = unix_seconds(self.started);
         let gauges = [
             (
                 "process_resident_memory_bytes",

@@ -7,6 +7,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::types::unix_seconds;
+
 const DAY: u64 = 24 * 60 * 60;
 
 /// This process.
@@ -47,7 +49,7 @@ impl Today {
 
     /// How much it is by now. `total` is the count since the start, which only grows.
     pub fn look(&self, wall: SystemTime, total: u64) -> Written {
-        let seconds = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let seconds = unix_seconds(wall);
         let day = seconds / DAY;
         let mut mark = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let first = Mark { day, before: 0, since: wall };

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Where systemd puts the unit's runtime directory.
-pub const DIRECTORY: &str = "/run/k3s-server";
+use crate::env::small_file;
+use crate::run_dir;
 
 const FILE: &str = "phase.json";
 
@@ -105,9 +105,7 @@ pub struct Phases {
 impl Phases {
     /// Told in the directory that systemd made, if it did.
     pub fn from_environment() -> Self {
-        // Several directories of one unit are separated by colons; ours has one.
-        let directory = std::env::var_os("RUNTIME_DIRECTORY").filter(|path| !path.is_empty());
-        Self::new(directory.map(PathBuf::from))
+        Self::new(run_dir::own().map(PathBuf::from))
     }
 
     /// Told in this directory.
@@ -146,9 +144,7 @@ impl Phases {
 }
 
 fn write(directory: &Path, report: &Report) -> io::Result<()> {
-    let aside = directory.join(format!("{FILE}.new"));
-    fs::write(&aside, serde_json::to_vec(report)?)?;
-    fs::rename(aside, directory.join(FILE))
+    small_file::publish(&directory.join(FILE), &serde_json::to_vec(report)?, 0o600)
 }
 
 #[cfg(test)]

@@ -1,25 +1,28 @@
 //! `k3s install`: its arguments, and what follows the installation until `kubectl` works.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, value_parser};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
-use k3s_server_base::systemd::phase::{self, Report};
+use k3s_server_base::systemd::phase::Report;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
-use k3s_server_platform::dbus::units::OWN;
 use k3s_server_platform::installer::release::{Checksum, PINNED, RELEASES, Version};
 use k3s_server_platform::installer::start::{self, Start};
 use k3s_server_platform::installer::{self, Change, Request};
-use k3s_server_platform::k3s::units::WORKER;
 use k3s_server_settings::config::FIRST_STEPS;
 
 use crate::cli::call::Call;
 use crate::cli::failure::Failure;
 use crate::cli::server::is_configured;
+use k3s_server_base::run_dir;
+use k3s_server_platform::installer::InstallError;
+use k3s_server_platform::systemctl;
+
+const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 
 pub(super) fn parser() -> clap::Command {
     let value =
@@ -76,13 +79,19 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let (is_configured, out) = (is_configured(&call.world.paths), &mut *call.out);
     // A terminal that is gone must not stop an installation half way.
     let mut say = |text: String| drop(writeln!(out, "{text}").and_then(|()| out.flush()));
-    let change = client::block_on(installer::install(&host::env(), &request, &mut say))?;
-    let change =
-        change.map_err(|error| Failure::failed(error.to_string()).remedied(error.remedy()))?;
+    let failed = |error: InstallError| Failure::failed(error.to_string()).remedied(error.remedy());
+    let env = host::env();
+    let change = client::block_on(installer::install(&env, &request, &mut say))?.map_err(failed)?;
+    let proxy = client::block_on(installer::keep_proxy(&env, &call.world.variables))?;
+    if let Some(file) = proxy.map_err(failed)? {
+        say(format!("K3s uses the same proxy: see {}", file.display()));
+    }
     let Some(wait) = wait else { return Ok(()) };
     let board = hardware::look(Path::new("/"), Path::new("/"));
     let memory = board.missing.iter().find(|missing| missing.is_memory_controller());
-    if !is_configured {
+    if !is_configured && Path::new(ON_BOOT_PARTITION).exists() {
+        say(format!("next: reboot; the board then adopts {ON_BOOT_PARTITION}"));
+    } else if !is_configured {
         say(hanging("next: ", FIRST_STEPS));
     }
     if let Some(memory) = memory {
@@ -91,7 +100,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     if !is_configured || memory.is_some() {
         return Ok(());
     }
-    if !Path::new("/run/systemd/system").is_dir() {
+    if !systemctl::is_booted() {
         say("systemd does not run here; K3s starts when this system boots".to_owned());
         return Ok(());
     }
@@ -103,15 +112,15 @@ fn start(change: Change, wait: Duration, say: &mut dyn FnMut(String)) -> Result<
     start::begin(change == Change::Replaced).map_err(failed)?;
     say(format!("waiting up to {} s for K3s", wait.as_secs()));
     let of_store = || {
-        let report = Report::read(Path::new(phase::DIRECTORY));
+        let report = Report::read(Path::new(run_dir::DAEMON));
         report.map_or(String::new(), |report| format!("; k3s-server says: {}", report.detail))
     };
     match start::wait(&*host::env().clock, wait).map_err(failed)? {
-        Start::Runs(WORKER) => say("K3s runs as a worker".to_owned()),
+        Start::Runs(systemctl::K3S_AGENT) => say("K3s runs as a worker".to_owned()),
         Start::Runs(_) => say("K3s runs; see `sudo kubectl get nodes`".to_owned()),
         Start::Pending => say(format!("K3s is not ready yet, and goes on starting{}", of_store())),
         Start::Failed(unit) => {
-            let said = if unit == OWN { of_store() } else { String::new() };
+            let said = if unit == systemctl::DATASTORE { of_store() } else { String::new() };
             return Err(Failure::failed(format!("K3s is installed, but {unit} has failed{said}"))
                 .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
         }

@@ -2,6 +2,8 @@
 
 mod install;
 mod prepare;
+mod uninstall;
+mod units;
 
 use std::io::Write;
 use std::time::Duration;
@@ -34,7 +36,7 @@ pub(super) fn parser() -> clap::Command {
         .about("Label this server's node; what k3s-server-role.service runs")
         .hide(true);
     clap::Command::new("k3s")
-            .about("Install K3s, let k3s-server configure it, or give it its own configuration back")
+            .about("Install or remove K3s, let k3s-server configure it, or give it its own files back")
             .subcommand_required(true)
             .disable_help_subcommand(true)
             .subcommand(
@@ -51,15 +53,20 @@ pub(super) fn parser() -> clap::Command {
                     .about("Give K3s its own configuration files back"),
             )
             .subcommand(install::parser())
+            .subcommand(uninstall::parser())
             .subcommand(prepare)
-            .subcommand(show_role)
+            .subcommand(show_role).subcommands(units::parsers())
 }
 
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let (places, own_file) = (call.places(), &call.world.paths.default_file);
     let done = match call.subcommand() {
         Some("install") => return install::run(call),
+        Some("uninstall") => return uninstall::run(call),
         Some("prepare") => return prepare::run(call),
+        Some("locate") => return units::locate(call),
+        Some("alias") => return units::alias(call),
+        Some("unpack") => return units::unpack(call),
         Some("show-role") => return settle(&call.config_of_k3s()?, &places, call.out),
         Some("adopt") => {
             let config = call.config_of_k3s()?;

@@ -1,7 +1,7 @@
 //! `k3s prepare`: what `k3s-server-handover.service` does before every start of K3s.
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use crate::cli::call::Call;
@@ -9,14 +9,18 @@ use crate::cli::failure::{Exit, Failure};
 use crate::server;
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{self, Connection, block_on};
 use k3s_server_platform::k3s::existing::differences;
 use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::k3s::handover::files::{Handover, Outcome};
+use k3s_server_platform::k3s::handover::variables;
 use k3s_server_platform::k3s::handover::{finalizers, lease_policy, settings};
 use k3s_server_platform::k3s::worker::{self, mdns};
 use k3s_server_platform::k3s::{Places, own_address, program, units};
 use k3s_server_platform::nodes::{address, password};
+use k3s_server_platform::systemctl;
+use k3s_server_settings::config::Variables;
 use k3s_server_settings::config::{self, Config, Given};
 
 /// How long K3s' start waits for the removal of finalizers.
@@ -27,45 +31,45 @@ const FINALIZERS_PATIENCE: Duration = Duration::from_secs(15);
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let (config, places, start) = (call.config_of_k3s()?, call.places(), call.flag("start"));
     if !worker::is_worker(&config) {
-        return prepare(&config, &places, start, call.out);
+        return prepare(&config, &places, &call.world.variables, start, call.out);
     }
     let failed = |error: io::Error| Failure::failed(format!("the server's address: {error}"));
     let found = block_on(mdns::look_up(&config))?;
     if let Some((key, found)) = config::keys::find("server").zip(found.as_ref()) {
         writeln!(call.out, "{found}")?;
         if start && mdns::has_moved(found, &places) {
-            units::stop(units::WORKER, Path::new(units::HANDOVER_DIRECTORY)).map_err(failed)?;
+            units::stop(systemctl::K3S_AGENT, Path::new(run_dir::HANDOVER)).map_err(failed)?;
         }
         call.given.retain(|given| given.key.name != key.name);
         call.given.push(Given::new(key, &found.url()));
     }
     block_on(mdns::remember(&host::env(), &config, found.as_ref()))?.map_err(failed)?;
-    prepare(&call.config_of_k3s()?, &places, start, call.out)?;
+    prepare(&call.config_of_k3s()?, &places, &call.world.variables, start, call.out)?;
     found.filter(|_| start).map_or(Ok(()), |found| mdns::confirm(&found).map_err(failed))
 }
 
 fn prepare(
     config: &Config,
     places: &Places,
+    own: &Variables,
     start: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let env = host::env();
     let address = server::address_of_default_route;
     let connection = Connection::of(config);
-    let runs = &|| units::runs(units::SERVER);
+    let runs = &|| units::runs(systemctl::K3S);
     let store = &connection;
-    let directory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let directory = directory.unwrap_or_else(|| units::HANDOVER_DIRECTORY.into());
+    let directory = run_dir::own().unwrap_or(Path::new(run_dir::HANDOVER));
     let failed = |error: io::Error| Failure::failed(format!("{}: {error}", directory.display()));
     if start && !places.is_handed_over() {
-        units::start_next(&directory).map_err(failed)?;
+        units::start_next(directory).map_err(failed)?;
     }
     if start && !config.boolean("agent") {
         let noted = password::note_new_card(Path::new(password::DIRECTORY));
         noted.map_err(|error| Failure::failed(format!("{}: {error}", password::DIRECTORY)))?;
     }
-    let stop = &|| units::stop(units::SERVER, &directory);
+    let stop = &|| units::stop(systemctl::K3S, directory);
     // A datastore that does not answer is reported by the handover.
     let cluster_address = client::block_on(setting::ask(config))?.unwrap_or(config.cluster_address);
     let address = &address;
@@ -84,42 +88,50 @@ fn prepare(
         }
     }
     if directory.is_dir() {
-        leave_terms(config, places, &outcome, &directory).map_err(failed)?;
+        leave_terms(config, places, own, &outcome, directory).map_err(failed)?;
     }
     if outcome != Outcome::Worker {
         remove_finalizers(&connection, out)?;
     }
     let unit = match outcome {
-        Outcome::Server | Outcome::OwnToken(_) => units::SERVER,
-        Outcome::Worker => units::WORKER,
-        Outcome::Left(_) if start => return units::forget(&directory).map_err(failed),
+        Outcome::Server | Outcome::OwnToken(_) => systemctl::K3S,
+        Outcome::Worker => systemctl::K3S_AGENT,
+        Outcome::Left(_) if start => return units::cancel_start(directory).map_err(failed),
         Outcome::Left(_) => return Ok(()),
     };
     if !start {
         return Ok(());
     }
-    let effective = Effective::read(places);
-    let mut fitted = follow_address(config, &effective, unit, &directory, out);
-    if unit == units::SERVER {
+    let effective = Effective::of(config, places);
+    let mut fitted = follow_address(config, &effective, unit, directory, out);
+    if unit == systemctl::K3S {
         fitted = fitted.and_then(|()| forget_former(config, &effective, out));
     }
     // K3s starts all the same, and the unit tries again.
-    units::start(unit, &directory).and(fitted).map_err(|error| Failure::failed(error.to_string()))
+    units::start(unit, directory).and(fitted).map_err(|error| Failure::failed(error.to_string()))
 }
 
-/// Tells the daemon what it may do when a board is lost.
+/// Tells the daemon what it may do when a board is lost, and K3s' unit its variables.
 fn leave_terms(
     config: &Config,
     places: &Places,
+    own: &Variables,
     outcome: &Outcome,
     directory: &Path,
 ) -> io::Result<()> {
-    let (effective, host) = (Effective::read(places), nix::unistd::gethostname()?);
+    let (effective, host) = (Effective::of(config, places), nix::unistd::gethostname()?);
     let terms = matches!(outcome, Outcome::Server | Outcome::OwnToken(_)).then(|| {
         let owners = settings::owners(config, &settings::elsewhere(&effective));
         owners.terms(&host.to_string_lossy(), &program::own_node(config, &effective))
     });
-    lease_policy::leave(directory, terms.as_ref(), effective.times_own_lease())
+    lease_policy::leave(directory, terms.as_ref())?;
+    let given = match outcome {
+        Outcome::Left(_) => Variables::new(),
+        Outcome::Server | Outcome::OwnToken(_) | Outcome::Worker => {
+            variables::for_k3s(*outcome == Outcome::Worker, &effective.variable_names(), own)
+        }
+    };
+    variables::leave(directory, &given)
 }
 
 /// A failure does not keep K3s from starting: the next hand-over tries again.
@@ -168,7 +180,7 @@ fn forget_former(config: &Config, effective: &Effective, out: &mut dyn Write) ->
     if client::block_on(password::forget_former(&connection, directory, &node))?? {
         writeln!(out, "the node password of the former card of {node} is deleted")?;
     }
-    if units::runs(units::SERVER) {
+    if units::runs(systemctl::K3S) {
         return Ok(());
     }
     let former = client::block_on(address::forget_former(&connection, &node))?;

@@ -32,6 +32,7 @@ use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::raft;
 
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -114,7 +115,7 @@ struct Quorum {
 
 impl Quorum {
     const fn needed(self) -> usize {
-        self.voters / 2 + 1
+        raft::majority(self.voters)
     }
 }
 

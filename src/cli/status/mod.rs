@@ -28,18 +28,19 @@ use k3s_server_base::env::host;
 use k3s_server_base::hardware::{self, Board, Card, Mount, THROTTLING_CELSIUS, Weight};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
-use k3s_server_base::systemd::phase::{DIRECTORY, Report};
+use k3s_server_base::run_dir;
+use k3s_server_base::systemd::phase::Report;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{self, Connection, ConnectionError};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_platform::dbus;
-use k3s_server_platform::dbus::units::{self, UnitState};
+use k3s_server_platform::k3s::installation::Installation;
 use k3s_server_platform::k3s::program;
-use k3s_server_platform::k3s::units::WORKER;
 use k3s_server_platform::k3s::worker::is_worker;
 use k3s_server_platform::nodes::volumes::{self, Volume};
 use k3s_server_platform::supply::{self, Supply};
+use k3s_server_platform::systemctl;
+use k3s_server_platform::systemctl::UnitState;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 const NO_K3S: &str = "none on this board; `k3s-server k3s install` installs and starts it";
@@ -76,10 +77,8 @@ struct K3s {
 }
 
 impl K3s {
-    /// Of the two units that may run it, the one that does.
-    fn of(server: Option<UnitState>, worker: Option<UnitState>) -> Option<Self> {
-        let unit = worker.filter(UnitState::is_running).or(server)?;
-        Some(Self { version: program::version(), unit })
+    fn of(Installation { unit, program, .. }: &Installation) -> Option<Self> {
+        Some(Self { unit: UnitState::of(unit)?, version: program::version_of(program) })
     }
 
     fn sentence(&self) -> String {
@@ -154,18 +153,10 @@ async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), Ad
 
 impl Page {
     async fn gather(config: &Config, connection: &Connection) -> Self {
-        let bus = dbus::connect().await;
-        let unit = match &bus {
-            Some(bus) => units::look(bus, units::OWN).await,
-            None => None,
-        };
-        let has_k3s = program::is_installed();
-        let k3s = match &bus {
-            Some(bus) if has_k3s => {
-                K3s::of(units::look(bus, units::UPSTREAM).await, units::look(bus, WORKER).await)
-            }
-            Some(_) | None => None,
-        };
+        let unit = UnitState::of(systemctl::DATASTORE);
+        let installed = Installation::of_host(is_worker(config));
+        let k3s = installed.as_ref().and_then(K3s::of);
+        let has_k3s = installed.is_some();
         let directory = &config.db_dir;
         let identity = Identity::load(&host::env(), directory).map_err(|error| error.to_string());
         let worker_of = is_worker(config).then(|| config.text("server").to_owned());
@@ -188,15 +179,15 @@ impl Page {
             server,
             overview: reports.filter(|all| !all.is_empty()).map(|all| Overview::of(&all)),
             configured: !config.files().is_empty(),
-            report: Report::read(Path::new(DIRECTORY)),
-            unit: unit.filter(|unit| unit.load == "loaded"),
+            report: Report::read(Path::new(run_dir::DAEMON)),
+            unit,
             k3s,
             has_k3s,
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
             board: hardware::look(Path::new("/"), directory),
             celsius: hardware::temperature(Path::new("/")),
-            supply: Supply::read(Path::new("/"), Path::new(DIRECTORY)),
+            supply: Supply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
             free_bytes: host::env().disk.free_bytes(directory).ok(),
         }
     }
@@ -503,7 +494,7 @@ fn barriers(status: &ServerStatus) -> String {
         return "none yet".to_owned();
     }
     format!(
-        "{}; half took up to {}, 90 % up to {}, 99 % up to {}, the slowest up to {}",
+        "{}; p50 {}, p90 {}, p99 {}, max {}",
         status.barriers,
         micros(status.barrier_p50),
         micros(status.barrier_p90),
@@ -729,8 +720,7 @@ mod tests {
               log         entry 120 committed, 100 applied (20 behind), state on the card up
                           to 90
               datastore   12.4 MiB of 2.0 GiB, revision 5678
-              fsyncs      20123; half took up to 4 ms, 90 % up to 8 ms, 99 % up to 512 ms,
-                          the slowest up to more than 30 s
+              fsyncs      20123; p50 4 ms, p90 8 ms, p99 512 ms, max more than 30 s
               written     312.0 MiB today, since 09:12 UTC
               memory      18.1 MiB
               backup      2027-01-15 08:00 UTC, 12.4 MiB: etcd-snapshot-pi-1-1800000000 on

@@ -47,7 +47,7 @@ enum Knock {
     Refused,
     Opened,
     /// No answer: it proves nothing.
-    QuorumLoss,
+    Silence,
 }
 
 /// Where a node was found before; `None` if it is unknown.
@@ -96,14 +96,14 @@ pub(super) async fn is_off(places: Vec<SocketAddr>) -> bool {
         knock(place, ANSWER_MAX.saturating_sub(when)).await
     });
     let knocks = join_all(knocks).await;
-    !knocks.is_empty() && knocks.iter().all(|knock| *knock == Knock::QuorumLoss)
+    !knocks.is_empty() && knocks.iter().all(|knock| *knock == Knock::Silence)
 }
 
 async fn knock(address: SocketAddr, patience: Duration) -> Knock {
     match timeout(patience, TcpStream::connect(address)).await {
         Ok(Ok(_opened)) => Knock::Opened,
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Knock::Refused,
-        Ok(Err(_)) | Err(_) => Knock::QuorumLoss,
+        Ok(Err(_)) | Err(_) => Knock::Silence,
     }
 }
 
@@ -118,13 +118,13 @@ mod tests {
 
     #[test]
     fn only_a_refusal_without_an_answer_elsewhere_is_proof() {
-        use Knock::{Opened, QuorumLoss, Refused};
+        use Knock::{Opened, Refused, Silence};
         for (knocks, expected) in [
             (&[][..], false),
             (&[Refused], true),
-            (&[Refused, QuorumLoss], true),
+            (&[Refused, Silence], true),
             (&[Refused, Opened], false),
-            (&[QuorumLoss], false),
+            (&[Silence], false),
             (&[Opened], false),
         ] {
             assert_eq!(is_proof(knocks), expected, "{knocks:?}");

@@ -5,14 +5,15 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use k3s_server_base::env::{Disk, Open};
 
 use super::PkiError;
+use k3s_server_base::env::small_file;
 
-/// Ends the name of a file being written.
-const UNFINISHED: &str = "tmp";
+/// End the name of a file being written, by this release and by older ones.
+const UNFINISHED: [&str; 2] = ["new", "tmp"];
 
 /// Far more than any certificate; a larger file is not one.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -26,7 +27,7 @@ fn failed(path: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> PkiErro
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
     disk.create_dir_all(dir).map_err(failed(dir, "created"))?;
     for path in disk.list(dir).map_err(failed(dir, "listed"))? {
-        if path.extension() == Some(OsStr::new(UNFINISHED)) {
+        if UNFINISHED.iter().any(|end| path.extension() == Some(OsStr::new(end))) {
             // Names from the listing may or may not carry the directory.
             let path = dir.join(path.file_name().unwrap_or_default());
             disk.remove(&path).map_err(failed(&path, "removed"))?;
@@ -37,16 +38,7 @@ pub(super) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
 
 /// Replaces the file at `path`. Durable when it returns.
 pub(super) async fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
-    let unfinished = unfinished(path);
-    if disk.exists(&unfinished).map_err(failed(&unfinished, "looked up"))? {
-        disk.remove(&unfinished).map_err(failed(&unfinished, "removed"))?;
-    }
-    let file = disk.open(&unfinished, Open::Create).map_err(failed(&unfinished, "created"))?;
-    file.write_at(bytes, 0).map_err(failed(&unfinished, "written"))?;
-    file.sync().await.map_err(failed(&unfinished, "made durable"))?;
-    disk.rename(&unfinished, path).map_err(failed(path, "replaced"))?;
-    let dir = path.parent().unwrap_or(Path::new("."));
-    disk.sync_dir(dir).map_err(failed(dir, "made durable"))
+    small_file::replace_with(disk, path, bytes, |_| Ok(())).await.map_err(failed(path, "written"))
 }
 
 /// Removes a file, if there is one. Durable after [`sync`].
@@ -60,13 +52,6 @@ pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<(), PkiError> {
 /// Makes the directory's entries durable.
 pub(super) fn sync(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
     disk.sync_dir(dir).map_err(failed(dir, "made durable"))
-}
-
-fn unfinished(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".");
-    name.push(UNFINISHED);
-    PathBuf::from(name)
 }
 
 /// The file's bytes; `None` if there is no such file.

@@ -54,7 +54,7 @@ pub use change::{ChangeError, Leaving};
 pub use leadership::links::{BrokenLink, Link, LinkFault};
 pub use leadership::quorum_loss::QuorumLoss;
 pub use node::{Node, Options, Parts, StartError, StopError};
-pub use quorum::QuorumNumbers;
+pub use quorum::{QuorumNumbers, majority};
 pub use stats::{Progress, Stats};
 pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};

@@ -12,7 +12,7 @@ use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::NodeId;
 
 /// How many of `voters` are a quorum.
-pub(super) const fn majority(voters: usize) -> usize {
+pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use crate::raft::Member;
+use crate::raft::majority;
 use k3s_server_base::types::NodeId;
 
 /// What to tell the operator, if no leader can come of it. `forgot` are voters that surely do not
@@ -22,7 +23,7 @@ pub fn stranded(
     there: &BTreeSet<NodeId>,
 ) -> Option<String> {
     let voters: Vec<&Member> = members.iter().filter(|member| !member.learner).collect();
-    let needed = voters.len() / 2 + 1;
+    let needed = majority(voters.len());
     let intact = |voter: &&&Member| there.contains(&voter.id) && !forgot.contains(&voter.id);
     let gone = |voter: &&&Member| forgot.contains(&voter.id);
     let missing = |voter: &&&Member| !there.contains(&voter.id) && !forgot.contains(&voter.id);

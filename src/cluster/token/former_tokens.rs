@@ -46,5 +46,5 @@ fn read(env: &Env, dir: &Path) -> io::Result<String> {
 }
 
 fn hash(password: &str) -> String {
-    Sha256::digest(password.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(password.as_bytes()))
 }

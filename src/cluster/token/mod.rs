@@ -78,7 +78,7 @@ impl AuthorityHash {
 
 impl fmt::Display for AuthorityHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -97,7 +97,7 @@ impl Password {
     pub fn random(env: &Env) -> Self {
         let mut bytes = [0; 32];
         env.entropy.fill(&mut bytes);
-        Self(Secret::new(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
+        Self(Secret::new(hex::encode(bytes)))
     }
 
     fn check(text: &str) -> Result<Self, TokenError> {

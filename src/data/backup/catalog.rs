@@ -13,6 +13,7 @@ use k3s_server_base::types::ClusterId;
 
 use super::name;
 use crate::etcd_file::label::Label;
+use k3s_server_base::types::unix_seconds;
 
 /// A file or an object, as a listing shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +48,7 @@ impl Place {
 }
 
 fn signed(time: SystemTime) -> i64 {
-    i64::try_from(name::seconds(time)).unwrap_or(i64::MAX)
+    i64::try_from(unix_seconds(time)).unwrap_or(i64::MAX)
 }
 
 /// The backups of all servers.
@@ -87,7 +88,7 @@ impl Catalog {
     /// The serial of a new backup: the time, unless an earlier backup has as much. So it is also
     /// above those that this server cannot see, as long as clocks are right.
     pub(super) fn next_serial(&self, now: SystemTime) -> u64 {
-        self.known().serial.saturating_add(1).max(name::seconds(now))
+        self.known().serial.saturating_add(1).max(unix_seconds(now))
     }
 
     /// Forgets the files of a place that are not among these any more.

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use k3s_server_base::types::unix_seconds;
+
 /// Ends the name of a compressed backup.
 pub(super) const ZIP: &str = ".zip";
 
@@ -14,13 +16,8 @@ pub(super) const ON_DEMAND: &str = "on-demand";
 /// Ends the name of a file that is not whole.
 pub(super) const UNFINISHED: &str = ".unfinished";
 
-/// Seconds since 1970.
-pub(super) fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 pub(super) fn of(series: &str, server: &str, made: SystemTime, compressed: bool) -> String {
-    format!("{series}-{server}-{}{}", seconds(made), if compressed { ZIP } else { "" })
+    format!("{series}-{server}-{}{}", unix_seconds(made), if compressed { ZIP } else { "" })
 }
 
 fn split_time(name: &str) -> Option<(&str, SystemTime)> {

@@ -39,6 +39,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::metrics::Page;
 use k3s_server_base::timings::Timings;
+use k3s_server_base::types::unix_seconds;
 use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
 use k3s_server_store::wal::{OpenError, Wal};
 
@@ -185,7 +186,7 @@ pub async fn run(scrubber: Scrubber) {
         Ok(None) | Err(_) => Last::Never,
     };
     if let Last::At(at) = last {
-        scrubber.progress.last.store(stamp::seconds(at), Ordering::Relaxed);
+        scrubber.progress.last.store(unix_seconds(at), Ordering::Relaxed);
     }
     let line = stamp::read_line(&scrubber.env, &record(&scrubber.path)).unwrap_or_default();
     let damaged = line.strip_prefix(DAMAGED).and_then(|count| count.parse().ok());
@@ -288,7 +289,7 @@ impl Scrubber {
         let wall = self.env.clock.wall();
         self.progress.completed.fetch_add(1, Ordering::Relaxed);
         self.progress.damaged.store(found.damaged, Ordering::Relaxed);
-        self.progress.last.store(stamp::seconds(wall), Ordering::Relaxed);
+        self.progress.last.store(unix_seconds(wall), Ordering::Relaxed);
         let Found { state_bytes, log_bytes, damaged } = *found;
         announce!(
             EventId::ScrubCompleted,

@@ -4,12 +4,9 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use k3s_server_base::env::small_file;
 use k3s_server_base::env::{Env, Open};
-
-/// Seconds since 1970.
-pub fn seconds(wall: SystemTime) -> u64 {
-    wall.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
+use k3s_server_base::types::unix_seconds;
 
 /// What was written last; nothing if that cannot be understood.
 pub fn read(env: &Env, path: &Path) -> io::Result<Option<SystemTime>> {
@@ -30,18 +27,10 @@ pub(super) fn read_line(env: &Env, path: &Path) -> io::Result<String> {
 
 /// Durable when it returns.
 pub async fn write(env: &Env, path: &Path, wall: SystemTime) -> io::Result<()> {
-    write_line(env, path, &seconds(wall).to_string()).await
+    write_line(env, path, &unix_seconds(wall).to_string()).await
 }
 
 /// The same with another line than a time.
 pub(super) async fn write_line(env: &Env, path: &Path, line: &str) -> io::Result<()> {
-    let new = path.with_extension("tmp");
-    if env.disk.exists(&new)? {
-        env.disk.remove(&new)?;
-    }
-    let file = env.disk.open(&new, Open::Create)?;
-    file.write_at(format!("{line}\n").as_bytes(), 0)?;
-    file.sync().await?;
-    env.disk.rename(&new, path)?;
-    env.disk.sync_dir(path.parent().unwrap_or(path))
+    small_file::replace(env, path, format!("{line}\n").as_bytes()).await
 }

@@ -4,10 +4,9 @@
 //! K3s keeps copies of the cluster's keys and passwords in files, and ends if those are newer than
 //! the datastore's. Its controllers have caches of the data that was replaced. The hand-over deals
 //! with both when the file of `known_resets` names another restore than at its last run. It runs as
-//! root, so the daemon cannot start it: `k3s-server-handover.path` does, when [`SIGNAL`] is
-//! written.
+//! root, so the daemon asks for it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -20,9 +19,7 @@ use k3s_server_store::mvcc::Store;
 
 use super::ending::{HealError, Next};
 use super::rejoin::Rejoin;
-
-/// In the unit's runtime directory.
-const SIGNAL: &str = "restored";
+use k3s_server_platform::requests::Request;
 
 /// Gives this node a new id, under which it joins the restored server.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {
@@ -47,9 +44,8 @@ pub async fn note(env: &Env, dir: &Path, store: &Store) {
 
 async fn tell_k3s(env: &Env, dir: &Path, resets: &[Reset]) {
     let mut told = known_resets::keep(env, dir, resets).await;
-    let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    if let Some(runtime_dir) = runtime_dir.filter(|_| resets.iter().any(|one| one.restored)) {
-        told = told.and_then(|()| std::fs::write(runtime_dir.join(SIGNAL), ""));
+    if resets.iter().any(|one| one.restored) {
+        told = told.and_then(|()| Request::Handover.make());
     }
     if let Err(error) = told {
         tracing::warn!(%error, "the restore was not noted for K3s; the next start tries again");

@@ -1,10 +1,10 @@
-//! D-Bus: asks logind and systemd, and answers as `io.k3s.Server1`.
+//! D-Bus: asks logind, and answers as `io.k3s.Server1`.
 //!
 //! # Shape
 //!
 //! [`connect`] gives a connection to the system bus, or nothing where there is none. [`logind`]
-//! gets this node out of the way before a reboot, [`units`] tells what systemd does with other
-//! units, and [`server1`] is our own object. What a method does is behind [`Server`], so all of
+//! gets this node out of the way before a reboot,
+//! and [`server1`] is our own object. What a method does is behind [`Server`], so all of
 //! this runs without a node.
 //!
 //! # Invariants
@@ -20,7 +20,6 @@
 
 pub mod logind;
 pub mod server1;
-pub mod units;
 
 mod authority;
 

@@ -28,6 +28,12 @@ const FEATURES: [(&str, &str); 15] = [
     ("ip_set", "IP_SET"),
 ];
 
+/// K3s' iptables needs one of these pairs. It takes the first where the kernel has it.
+const FILTERS: [[(&str, &str); 2]; 2] = [
+    [("nf_tables", "NF_TABLES"), ("nft_compat", "NFT_COMPAT")],
+    [("ip_tables", "IP_NF_IPTABLES"), ("iptable_nat", "IP_NF_NAT")],
+];
+
 /// The kubelet does not start without these controllers.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
@@ -53,9 +59,11 @@ pub(super) fn features(root: &Path) -> Finding {
             && !root.join("sys/module").join(module).exists()
             && !options.lines().any(|line| line == built_in)
     };
-    let missing: Vec<_> = FEATURES.into_iter().filter(lacks).map(|(module, _)| module).collect();
+    let filter = FILTERS.into_iter().find(|pair| !pair.iter().any(lacks)).unwrap_or(FILTERS[0]);
+    let needed = FEATURES.into_iter().chain(filter);
+    let missing: Vec<_> = needed.filter(lacks).map(|(module, _)| module).collect();
     if missing.is_empty() {
-        let found = format!("has the {} modules that K3s needs", FEATURES.len());
+        let found = format!("has the {} modules that K3s needs", FEATURES.len() + filter.len());
         return Finding::new("kernel", Verdict::Ok, found);
     }
     Finding::new("kernel", Verdict::Failed, format!("lacks {}", missing.join(", ")))
@@ -119,8 +127,13 @@ mod tests {
         tree.write("lib/modules/6.18.1/modules.builtin", "kernel/net/br-netfilter.ko\n");
         tree.write("lib/modules/6.18.2/modules.dep", "kernel/vxlan.ko.xz:\n");
         let found = features(tree.root());
-        assert_eq!((found.verdict, found.found.as_str()), (Verdict::Failed, "lacks veth, vxlan"));
+        assert_eq!(
+            (found.verdict, found.found.as_str()),
+            (Verdict::Failed, "lacks veth, vxlan, nf_tables, nft_compat")
+        );
 
+        tree.write("sys/module/ip_tables/refcnt", "0\n");
+        tree.write("sys/module/iptable_nat/refcnt", "0\n");
         tree.write("sys/module/veth/refcnt", "0\n");
         tree.write("lib/modules/6.18.1/modules.dep", &(listed + "kernel/vxlan.ko:\n"));
         assert_eq!(features(tree.root()).verdict, Verdict::Ok);

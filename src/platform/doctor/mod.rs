@@ -22,10 +22,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k3s_server_base::env::Env;
 use k3s_server_base::hardware::{self, Board, Card};
-use k3s_server_base::systemd::phase;
 
 pub use self::finding::{Finding, Verdict, summary};
 use crate::k3s::program;
+use k3s_server_base::run_dir;
 
 /// Longest time for the card's test, and for the load.
 pub const LENGTH_MAX: Duration = Duration::from_secs(20);
@@ -46,7 +46,7 @@ pub fn run(env: &Env, directory: &Path, length: Duration, tell: &mut dyn FnMut(F
         ("fsync", length, |env, directory, length| vec![fsync::test(env, directory, length)]),
         // After the card's test: a card should not be written to while the supply is strained.
         ("supply", length, |env, _, length| {
-            load::test(env, Path::new("/"), Path::new(phase::DIRECTORY), length)
+            load::test(env, Path::new("/"), Path::new(run_dir::DAEMON), length)
         }),
         ("kernel log", Duration::ZERO, |_, _, _| vec![kernel_log()]),
     ];

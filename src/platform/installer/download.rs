@@ -1,14 +1,13 @@
 //! Fetches the files of a release over HTTP, through the proxy that the environment names.
 
 use std::io::Read;
-use std::sync::Arc;
 use std::time::Duration;
 
-use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
 use super::error::InstallError;
 use super::release::{self, Architecture, Checksum, Version};
+use crate::web::{self, Trust};
 
 /// For a connection, and for each piece of an answer. A slow line may take as long as it needs.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -17,17 +16,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const LIST_BYTES_MAX: u64 = 64 << 10;
 
 fn agent(url: &str) -> Agent {
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .root_certs(RootCerts::PlatformVerifier);
-    let config = Agent::config_builder()
-        .tls_config(tls.build())
+    let config = web::settings(url)
         // A redirection must not leave TLS.
         .https_only(url.starts_with("https:"))
         .timeout_resolve(Some(PATIENCE))
         .timeout_connect(Some(PATIENCE))
         .timeout_per_read(Some(PATIENCE));
-    config.build().new_agent()
+    web::client(config, Trust::Board)
 }
 
 /// The newest patch release of this one's minor version. K3s' server redirects to the page of the

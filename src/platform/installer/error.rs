@@ -60,6 +60,12 @@ pub enum InstallError {
         /// What it is.
         found: String,
     },
+    /// The same for a removal.
+    #[error("{0} is a K3s that k3s-server did not install; it was left as it is")]
+    NotOurs(PathBuf),
+    /// There is nothing to remove.
+    #[error("K3s is not installed")]
+    NotInstalled,
     /// A step that Kubernetes does not support.
     #[error(
         "K3s {from} is installed, and Kubernetes supports no step from there to {to}: it goes \
@@ -85,7 +91,10 @@ impl InstallError {
             Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
                 Some("run this as root: sudo k3s-server k3s install")
             }
-            Self::Io { .. } | Self::Busy => None,
+            Self::Io { .. } | Self::Busy | Self::NotInstalled => None,
+            Self::NotOurs(_) => {
+                Some("remove it the way it came; K3s' installer has left k3s-uninstall.sh")
+            }
             Self::NoRelease
             | Self::Download { .. }
             | Self::Checksum { .. }

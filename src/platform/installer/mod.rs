@@ -3,7 +3,8 @@
 //! # Shape
 //!
 //! [`release`] knows versions and checksums, `download` fetches, `place` replaces the program on
-//! the card. This file decides whether it may be replaced. [`start`] has systemd run it.
+//! the card. This file decides whether it may be replaced. [`start`] has systemd run it, and
+//! [`uninstall`] removes it.
 //!
 //! # Invariants
 //!
@@ -15,6 +16,7 @@ mod error;
 mod place;
 pub mod release;
 pub mod start;
+pub mod uninstall;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
@@ -28,10 +30,14 @@ pub use self::download::newest_patch;
 pub use self::error::InstallError;
 use self::place::{CopyError, Place};
 use self::release::{Architecture, Checksum, PINNED, Version};
-use crate::k3s::program::{self, PROGRAM};
+use crate::k3s::handover::variables;
+use crate::k3s::program;
+use k3s_server_base::env::small_file;
+use k3s_server_settings::config::Variables;
 
 const DIRECTORY: &str = "/usr/local/lib/k3s-server";
 const RECORD: &str = "/usr/local/lib/k3s-server/k3s.sha256";
+const VARIABLES: &str = "/etc/default/k3s";
 const LOCK: &str = "/run/k3s-server-install.lock";
 
 /// K3s goes by the name that it is called with.
@@ -89,7 +95,7 @@ impl Present {
             _ if request.replace => Ok(()),
             (version, _) if !self.is_ours => {
                 let found = version.map_or("a file".to_owned(), |it| format!("a K3s {it}"));
-                Err(InstallError::Foreign { path: PROGRAM.into(), found })
+                Err(InstallError::Foreign { path: program::path(), found })
             }
             (Some(from), Some(to)) if !from.upgrades_to(to) => Err(InstallError::Step { from, to }),
             _ => Ok(()),
@@ -103,11 +109,9 @@ pub async fn install(
     request: &Request,
     say: &mut dyn FnMut(String),
 ) -> Result<Change, InstallError> {
-    let _lock = env.disk.lock(Path::new(LOCK)).map_err(|error| {
-        let is_held = error.kind() == io::ErrorKind::WouldBlock;
-        if is_held { InstallError::Busy } else { InstallError::at(Path::new(LOCK))(error) }
-    })?;
-    let place = Place { env, program: Path::new(PROGRAM), record: Path::new(RECORD) };
+    let _lock = lock(env)?;
+    let program = program::path();
+    let place = Place { env, program: &program, record: Path::new(RECORD) };
     let programs = place.program.parent().unwrap_or(Path::new("/"));
     for directory in [programs, Path::new(DIRECTORY)] {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
@@ -119,9 +123,27 @@ pub async fn install(
     let discarded = place.discard();
     let change = change?;
     discarded?;
-    link(programs, say).map_err(InstallError::at(programs))?;
+    link(place.program, say).map_err(InstallError::at(programs))?;
     env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
     Ok(change)
+}
+
+fn lock(env: &Env) -> Result<impl Sized, InstallError> {
+    env.disk.lock(Path::new(LOCK)).map_err(|error| {
+        let is_held = error.kind() == io::ErrorKind::WouldBlock;
+        if is_held { InstallError::Busy } else { InstallError::at(Path::new(LOCK))(error) }
+    })
+}
+
+/// Gives K3s the proxy of the installation, as K3s' own installer does, unless it has a file of
+/// variables. Returns that file, if it was written.
+pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Path>, InstallError> {
+    let (path, proxy) = (Path::new(VARIABLES), variables::proxy(own));
+    if proxy.is_empty() || path.exists() {
+        return Ok(None);
+    }
+    let written = small_file::replace(env, path, variables::text(&proxy).as_bytes()).await;
+    written.map(|()| Some(path)).map_err(InstallError::at(path))
 }
 
 async fn replace(
@@ -167,7 +189,7 @@ async fn replace(
     }
     let ours = present.as_ref().filter(|present| present.is_ours);
     place.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
-    say(format!("installed K3s {version} as {PROGRAM}\n  SHA-256 {checksum}"));
+    say(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
     let Some(present) = present else { return Ok(Change::New) };
     let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
     say(format!("it replaces {before}"));
@@ -264,14 +286,14 @@ pub fn examine(
 }
 
 /// Makes the commands that K3s provides, unless the board has one of that name.
-fn link(programs: &Path, say: &mut dyn FnMut(String)) -> io::Result<()> {
+fn link(program: &Path, say: &mut dyn FnMut(String)) -> io::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let k3s = fs::canonicalize(PROGRAM)?;
+    let (k3s, programs) = (fs::canonicalize(program)?, program.parent().unwrap_or(program));
     for name in LINKS {
         let directories = std::env::split_paths(&path).chain([programs.to_owned()]);
         let mut places = directories.map(|directory| directory.join(name));
         match places.find(|place| place.symlink_metadata().is_ok()) {
-            None => symlink("k3s", programs.join(name))?,
+            None => symlink(program.file_name().unwrap_or_default(), programs.join(name))?,
             Some(found) if fs::canonicalize(&found).is_ok_and(|target| target == k3s) => {}
             Some(other) => say(format!("{} stays; that of K3s is `k3s {name}`", other.display())),
         }

@@ -89,7 +89,7 @@ pub struct Checksum(String);
 
 impl From<Sha256> for Checksum {
     fn from(hash: Sha256) -> Self {
-        Self(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+        Self(hex::encode(hash.finalize()))
     }
 }
 

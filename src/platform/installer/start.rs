@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use k3s_server_base::env::Clock;
 
-use crate::dbus::units::OWN;
-use crate::k3s::units::{self, HANDOVER_DIRECTORY, SERVER, WORKER, property, systemctl};
-
-/// The unit that configures and starts K3s.
-const HANDOVER: &str = "k3s-server-handover.service";
+use crate::k3s::units;
+use crate::systemctl::{self, DATASTORE, HANDOVER, K3S, K3S_AGENT};
+use k3s_server_base::run_dir;
 
 const POLL: Duration = Duration::from_secs(1);
 
@@ -28,33 +26,33 @@ pub enum Start {
 
 /// Starts whatever does not run; does not wait. With `restart`, a K3s that runs is stopped first.
 pub fn begin(restart: bool) -> io::Result<()> {
-    let mut start = vec!["--no-block", "start", OWN, HANDOVER];
-    for unit in [SERVER, WORKER].into_iter().filter(|unit| restart && units::runs(unit)) {
-        systemctl(&["stop", unit])?;
+    let mut start = vec!["--no-block", "start", DATASTORE, HANDOVER];
+    for unit in [K3S, K3S_AGENT].into_iter().filter(|unit| restart && units::runs(unit)) {
+        systemctl::run(&["stop", unit])?;
         // The handover does not start a K3s that has its owner's configuration.
         start.push(unit);
     }
     // An earlier failure must not pass for that of this start.
-    for unit in [OWN, HANDOVER] {
+    for unit in [DATASTORE, HANDOVER] {
         if is(unit, "failed")? {
-            systemctl(&["reset-failed", unit])?;
+            systemctl::run(&["reset-failed", unit])?;
         }
     }
-    fs::create_dir_all(HANDOVER_DIRECTORY)?;
-    units::start_next(Path::new(HANDOVER_DIRECTORY))?;
-    systemctl(&start)
+    fs::create_dir_all(run_dir::HANDOVER)?;
+    units::start_next(Path::new(run_dir::HANDOVER))?;
+    systemctl::run(&start)
 }
 
 /// Waits for what [`begin`] has begun.
 pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<Start> {
     let end = clock.now() + patience;
     loop {
-        for unit in [OWN, HANDOVER] {
+        for unit in [DATASTORE, HANDOVER] {
             if is(unit, "failed")? {
                 return Ok(Start::Failed(unit));
             }
         }
-        for unit in [SERVER, WORKER] {
+        for unit in [K3S, K3S_AGENT] {
             if is(unit, "active")? {
                 return Ok(Start::Runs(unit));
             }
@@ -67,5 +65,5 @@ pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<Start> {
 }
 
 fn is(unit: &str, state: &str) -> io::Result<bool> {
-    Ok(property("ActiveState", unit)? == state)
+    Ok(systemctl::property("ActiveState", unit)? == state)
 }

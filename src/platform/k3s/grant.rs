@@ -5,13 +5,13 @@ use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
-use std::process::Command;
 
 use nix::unistd::{Uid, User};
 
 use super::Places;
+use crate::systemctl;
 use k3s_server_base::env::account::{Access, Account};
-use k3s_server_base::env::{Open, host, small_file};
+use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_settings::config::Config;
 
@@ -77,14 +77,7 @@ fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result
         open_up(dir, mode | ((mode & 0o444) >> 2))?;
         disk.sync_dir(&dir.join(".."))?;
     }
-    let unfinished = path.with_added_extension("new");
-    small_file::remove_unfinished(&*disk, path)?;
-    let file = disk.open(&unfinished, Open::Create)?;
-    file.write_at(text.as_bytes(), 0)?;
-    open_up(&unfinished, mode)?;
-    block_on(file.sync())??;
-    disk.rename(&unfinished, path)?;
-    disk.sync_dir(dir)
+    block_on(small_file::replace_with(&*disk, path, text.as_bytes(), |new| open_up(new, mode)))?
 }
 
 /// Lets the server write into a directory, and says what was changed for that.
@@ -121,9 +114,5 @@ pub(crate) fn directory(
 
 /// Also counts for a start that is under way.
 fn reload_units() -> io::Result<()> {
-    if !Path::new("/run/systemd/system").exists() {
-        return Ok(());
-    }
-    let status = Command::new("systemctl").arg("daemon-reload").status()?;
-    if status.success() { Ok(()) } else { Err(io::Error::other(format!("systemctl: {status}"))) }
+    if systemctl::is_booted() { systemctl::run(&["daemon-reload"]) } else { Ok(()) }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::program::{self, PROGRAM};
+use super::program;
 use super::{Places, server_file};
 use k3s_server_cluster::client::Connection;
 use k3s_server_settings::config::{Config, Settings, Variables, read_layer};
@@ -49,7 +49,7 @@ impl Kubectl {
 
     /// The same, with an input that it reads to the end before it prints much.
     pub fn run_with(&self, arguments: &[&str], input: &str) -> io::Result<String> {
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(program::path());
         command.arg("kubectl").arg("--kubeconfig").arg(&self.kubeconfig).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;

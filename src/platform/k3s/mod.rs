@@ -2,10 +2,11 @@
 //!
 //! # Shape
 //!
-//! [`handover`] writes K3s' configuration before each of its starts. [`existing`] reads what a K3s
-//! that was there before is told by its unit and its files. [`token`] keeps one token for K3s and
-//! the datastore. [`objects`] reads Kubernetes' objects in the datastore. On a board with
-//! `agent: true` there is no datastore, and K3s becomes a [`worker`].
+//! [`installation`] finds its unit and its program. [`handover`] writes K3s' configuration before
+//! each of its starts. [`existing`] reads what a K3s that was there before is told by its unit and
+//! its files. [`token`] keeps one token for K3s and the datastore. [`objects`] reads Kubernetes'
+//! objects in the datastore. On a board with `agent: true` there is no datastore, and K3s becomes a
+//! [`worker`].
 //!
 //! # Invariants
 //!
@@ -22,14 +23,17 @@
 pub mod existing;
 mod grant;
 pub mod handover;
+pub mod installation;
 pub mod kubeconfig;
 pub mod kubectl;
 pub mod objects;
 pub mod own_address;
 pub mod owner_file;
 pub mod program;
+pub mod runs;
 pub mod token;
 pub mod units;
+pub mod unpacked;
 pub mod worker;
 
 use std::path::{Path, PathBuf};

@@ -2,27 +2,28 @@
 //!
 //! The kubelet and flannel keep that address for their whole life. So the handover notes it
 //! ([`note`]), and the daemon watches the board's addresses ([`follow`]). When they have changed
-//! and that one is gone, the daemon writes a file that `k3s-server-address.path` watches, and the
-//! handover restarts K3s ([`has_lost`]). Pods run on meanwhile.
+//! and that one is gone, the daemon asks for the handover, which
+//! restarts K3s ([`has_lost`]). Pods run on meanwhile.
 //!
 //! # Invariants
 //!
 //! - K3s is not restarted while the board has its address, or has no other one to take.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Permissions};
+use std::fs::{self};
 use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-use super::units::HANDOVER_DIRECTORY;
+use crate::requests::Request;
 use k3s_server_base::env::Clock;
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
 
-/// In the handover's runtime directory the address; in the daemon's, the signal.
+/// In the handover's runtime directory.
 const FILE: &str = "own-address";
 
 /// Between two looks. Addresses count once two looks have found the same.
@@ -55,10 +56,8 @@ pub fn has_lost(runtime_dir: &Path) -> Option<IpAddr> {
 
 /// Notes the address that K3s is about to find; `None` where its owner has written one.
 pub fn note(runtime_dir: &Path, address: Option<IpAddr>) -> io::Result<()> {
-    let path = runtime_dir.join(FILE);
-    fs::write(&path, address.map(|address| address.to_string()).unwrap_or_default())?;
-    // The daemon reads it.
-    fs::set_permissions(path, Permissions::from_mode(0o644))
+    let text = address.map(|address| address.to_string()).unwrap_or_default();
+    small_file::publish(&runtime_dir.join(FILE), text.as_bytes(), 0o644)
 }
 
 /// Decides when the handover is called: once for each set of addresses that lacks K3s' own.
@@ -82,14 +81,14 @@ impl Watch {
 
 /// Runs as long as the daemon does. Without systemd it does nothing.
 pub async fn follow(clock: &dyn Clock) {
-    let Some(own) = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from) else { return };
+    let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
     loop {
         clock.sleep(INTERVAL).await;
-        if let Some(noted) = noted(Path::new(HANDOVER_DIRECTORY))
+        if let Some(noted) = noted(&handover)
             && let Some(now) = addresses()
             && watch.see(noted, now)
-            && let Err(error) = fs::write(own.join(FILE), "")
+            && let Err(error) = Request::Handover.make()
         {
             tracing::warn!(%error, "K3s is not told that this board has lost the address {noted}");
         }

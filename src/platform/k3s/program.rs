@@ -2,18 +2,23 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::existing::effective::Effective;
+use super::installation::{Installation, USUAL_PROGRAM};
 use k3s_server_settings::config::Config;
 
-/// Where K3s' installer and the image put it.
-pub const PROGRAM: &str = "/usr/local/bin/k3s";
+/// The program of this board's K3s, else the place where one is installed.
+pub fn path() -> PathBuf {
+    let found = [false, true].into_iter().filter_map(Installation::of_host);
+    let found = found.min_by_key(|found| !found.is_foreign);
+    found.map_or_else(|| USUAL_PROGRAM.into(), |found| found.program)
+}
 
 /// The release, such as `v1.36.3+k3s1`; `None` where there is no K3s.
 pub fn version() -> Option<String> {
-    version_of(Path::new(PROGRAM))
+    version_of(&path())
 }
 
 /// The same of any file. K3s goes by the name that it is called with.
@@ -49,7 +54,7 @@ fn node_name(config: &Config, theirs: Option<&str>, id: &str) -> String {
 
 /// Whether there is a K3s at all.
 pub fn is_installed() -> bool {
-    Path::new(PROGRAM).exists()
+    path().exists()
 }
 
 #[cfg(test)]

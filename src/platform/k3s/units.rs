@@ -1,19 +1,10 @@
 //! Starts K3s with the store. That it ends with the store is `k3s-server-stop-k3s`' part.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
-/// The unit of the store. That of K3s wants it: whatever starts K3s starts the store.
-pub const STORE: &str = "k3s-server.service";
-
-/// The runtime directory of `k3s-server-handover.service`, which calls [`start`].
-pub const HANDOVER_DIRECTORY: &str = "/run/k3s-server-handover";
-
-/// Units that run K3s, ours or its installer's.
-pub const SERVER: &str = "k3s.service";
-/// The same for a worker.
-pub const WORKER: &str = "k3s-agent.service";
+use crate::systemctl::{self, DATASTORE, HANDOVER, K3S, property};
+use k3s_server_base::env::small_file;
 
 /// How often the store is looked at while it starts: for a minute, which its unit's own timeout
 /// exceeds.
@@ -36,50 +27,47 @@ pub fn start_next(runtime_dir: &Path) -> std::io::Result<()> {
     std::fs::write(runtime_dir.join(STOPPED_TOGETHER), "")
 }
 
-/// Takes that back.
-pub fn forget(runtime_dir: &Path) -> std::io::Result<()> {
-    match std::fs::remove_file(runtime_dir.join(STOPPED_TOGETHER)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+/// Removes the note that K3s is to start with the datastore.
+pub fn cancel_start(runtime_dir: &Path) -> std::io::Result<()> {
+    small_file::withdraw(&runtime_dir.join(STOPPED_TOGETHER)).map(drop)
 }
 
 /// Stops K3s if it runs or is about to. [`start`] then starts it again.
 pub fn stop(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     // Without systemd there is no unit that could run.
-    if !Path::new("/run/systemd/system").is_dir() {
+    if !systemctl::is_booted() {
         return Ok(());
     }
     if matches!(property("ActiveState", unit)?.as_str(), "inactive" | "failed") {
         return Ok(());
     }
     start_next(runtime_dir)?;
-    systemctl(&["stop", unit])
+    systemctl::run(&["stop", unit])
 }
 
 /// Starts K3s where that is due; does not wait for it. `runtime_dir` is the unit's.
 pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     // K3s writes its token when it starts, which begins a handover, too. An operator may have
     // stopped the store since.
-    if unit == SERVER && !is_store_up()? {
+    if unit == K3S && !is_store_up()? {
         return Ok(());
     }
     if starts_too(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists()) {
-        systemctl(&["--no-block", "start", unit])?;
+        systemctl::run(&["--no-block", "start", unit])?;
     }
-    forget(runtime_dir)
+    cancel_start(runtime_dir)
 }
 
 /// Runs the handover now, and waits for it. One that is under way may have read older settings.
 pub fn hand_over_again() -> std::io::Result<()> {
-    systemctl(&["restart", "k3s-server-handover.service"])
+    systemctl::run(&["restart", HANDOVER])
 }
 
 /// A store answers some moments before systemd counts it as started, and one that has failed is
 /// tried again.
 fn is_store_up() -> std::io::Result<bool> {
     for _ in 0..STORE_POLLS {
-        match property("ActiveState", STORE)?.as_str() {
+        match property("ActiveState", DATASTORE)?.as_str() {
             "active" | "reloading" => return Ok(true),
             "activating" => std::thread::sleep(STORE_POLL),
             _ => return Ok(false),
@@ -88,12 +76,9 @@ fn is_store_up() -> std::io::Result<bool> {
     Ok(false)
 }
 
-pub fn systemctl(arguments: &[&str]) -> std::io::Result<()> {
-    let status = Command::new("systemctl").args(arguments).status()?;
-    if status.success() {
-        return Ok(());
-    }
-    Err(std::io::Error::other(format!("systemctl {}: {status}", arguments.join(" "))))
+/// The unit of K3s on a server, or on a worker.
+pub const fn of_k3s(is_worker: bool) -> &'static str {
+    if is_worker { systemctl::K3S_AGENT } else { K3S }
 }
 
 /// Whether it has been active since the board booted.
@@ -108,12 +93,6 @@ pub fn runs(unit: &str) -> bool {
 
 fn is_set(name: &str, unit: &str) -> std::io::Result<bool> {
     Ok(!matches!(property(name, unit)?.as_str(), "" | "0"))
-}
-
-pub fn property(name: &str, unit: &str) -> std::io::Result<String> {
-    let name = format!("--property={name}");
-    let output = Command::new("systemctl").args(["show", "--value", &name, unit]).output()?;
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 #[cfg(test)]

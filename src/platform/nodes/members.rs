@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use crate::k3s::kubectl::Kubectl;
 use crate::k3s::token::store::StoreError;
+use crate::requests::Request;
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
+use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::raft::{Leaving, Node};
@@ -37,7 +39,7 @@ const REMOVED: &str = "removed";
 const INTERVAL: Duration = Duration::from_secs(3);
 
 fn signal(name: &str) -> Option<PathBuf> {
-    Some(PathBuf::from(std::env::var_os("RUNTIME_DIRECTORY")?).join(name))
+    Some(run_dir::own()?.join(name))
 }
 
 /// The members whose Nodes have to go. One that was replaced, resynchronised or left behind by a
@@ -60,7 +62,7 @@ pub async fn follow(node: Node) {
         if let Ok(records) = threads::blocking(|| apply::nodes(&node.store().read()?)) {
             let text = format!("{} {}\n", status.node, removed(&records, &names).join(" "));
             if fs::read_to_string(&path).ok().as_ref() != Some(&text)
-                && let Err(error) = fs::write(&path, text)
+                && let Err(error) = Request::Role.make().and_then(|()| fs::write(&path, text))
             {
                 tracing::debug!(%error, "the Nodes follow the members at the next start of K3s");
             }

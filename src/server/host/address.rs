@@ -19,8 +19,10 @@
 //!   flap.
 //! - Without any address the server stays where it is: the network may come back as it was.
 
-use std::net::{IpAddr, UdpSocket};
+use std::fs;
+use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,7 +36,8 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_data::healing::ending::{Next, stopped};
-use k3s_server_settings::config::{Config, Interfaces, address_of_interface, needs_scope};
+use k3s_server_settings::config::global_addresses;
+use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
 
 /// How often the host is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -88,17 +91,27 @@ impl Follow {
     }
 }
 
-/// The address from which the default route starts. Asking the kernel for a route to an address set
-/// aside for documentation sends nothing.
+/// The address that K3s takes: the first one of the interface with the main table's default route.
+/// A VPN client leaves that route alone, and sends the traffic to a table of its own.
 pub fn of_default_route() -> Option<IpAddr> {
-    let from = |local: &str, remote: &str| {
-        let socket = UdpSocket::bind(local).ok()?;
-        socket.connect(remote).ok()?;
-        Some(socket.local_addr().ok()?.ip())
+    let table = |name| fs::read_to_string(Path::new("/proc/thread-self/net").join(name));
+    let [four, six] = ["route", "ipv6_route"].map(|name| table(name).unwrap_or_default());
+    by_default_route(&four, &six, &of_interfaces())
+}
+
+/// The kernel lists routes to one network by their metric. A router's advertisement gives a route
+/// before it gives an address.
+fn by_default_route(four: &str, six: &str, interfaces: &Interfaces) -> Option<IpAddr> {
+    let is_zero = |number: &str| number.bytes().all(|digit| digit == b'0');
+    let first = |name, is_ipv4| {
+        global_addresses(interfaces, name).into_iter().find(|one| one.is_ipv4() == is_ipv4)
     };
-    // A router's advertisement gives a route before it gives an address.
-    let six = || from("[::]:0", "[2001:db8::1]:9").filter(|address| !needs_scope(address));
-    from("0.0.0.0:0", "192.0.2.1:9").or_else(six)
+    let of_route = |line| match str::split_whitespace(line).collect::<Vec<_>>()[..] {
+        [name, _, _, _, _, _, _, mask, _, _, _] if is_zero(mask) => first(name, true),
+        [_, "00", _, _, gateway, _, _, _, _, name] if !is_zero(gateway) => first(name, false),
+        _ => None,
+    };
+    four.lines().chain(six.lines()).find_map(of_route)
 }
 
 /// The addresses of each interface that is up. What cannot be found out is not known.
@@ -218,6 +231,33 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn address_is_that_of_the_default_route_and_not_of_a_tunnel() {
+        let route =
+            |name, mask| format!("{name}\t00000000\t0101A8C0\t0003\t0\t0\t0\t{mask}\t0\t0\t0\n");
+        let six = |name, gateway: &str| format!("0 00 0 00 {gateway:0<32} 400 1 0 3 {name}\n");
+        let all = [
+            ("eth0", "fd00::5"),
+            ("eth0", "192.168.1.5"),
+            ("eth0", "192.168.1.6"),
+            ("eth1", "169.254.0.1"),
+            ("vpn", "10.64.0.7"),
+            ("vpn", "fd64::7"),
+        ];
+        let mut interfaces = Interfaces::new();
+        for (name, address) in all {
+            interfaces.entry(name.to_owned()).or_default().push(address.parse().unwrap());
+        }
+        let found = |four: &[String], six: &[String]| {
+            by_default_route(&four.concat(), &six.concat(), &interfaces).map(|it| it.to_string())
+        };
+        let four = [route("vpn", "00000080"), route("eth1", "00000000"), route("eth0", "00000000")];
+        let six = [six("vpn", "0"), six("eth0", "fe80")];
+        assert_eq!(found(&four, &six).as_deref(), Some("192.168.1.5"));
+        assert_eq!(found(&four[..2], &six).as_deref(), Some("fd00::5"));
+        assert_eq!(found(&[], &six[..1]), None);
+    }
 
     fn ip(last: u8) -> IpAddr {
         IpAddr::from([192, 168, 1, last])

@@ -17,8 +17,8 @@ pub const fn needs_scope(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(six) if six.is_unicast_link_local())
 }
 
-/// Those that K3s considers, IPv4 first.
-fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
+/// The addresses of an interface that K3s considers, IPv4 first.
+pub fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
     let is_global = |address: &IpAddr| {
         let is_link_local = matches!(address, IpAddr::V4(four) if four.is_link_local());
         !(is_link_local || needs_scope(address) || address.is_loopback())

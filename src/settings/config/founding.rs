@@ -5,8 +5,6 @@
 //! cluster of its own, which shows only when pods are missing. So a first start waits until such a
 //! name is mended; later ones only warn.
 
-use super::suggest::distance;
-
 /// Most letters that a slip gets wrong.
 const SLIPS_MAX: usize = 2;
 
@@ -64,8 +62,8 @@ pub fn meant(name: &str) -> Option<&'static str> {
     let plain = plain.strip_prefix("k3s-").unwrap_or(&plain);
     let known = FOUNDING.iter().find(|(key, others)| *key == plain || others.contains(&plain));
     let near = || {
-        let typed: Vec<char> = plain.chars().take(32).collect();
-        let slips = |key: &str| distance(&typed, &key.chars().collect::<Vec<_>>());
+        let typed: String = plain.chars().take(32).collect();
+        let slips = |key: &str| strsim::osa_distance(&typed, key);
         let all = FOUNDING.iter().map(|row| (slips(row.0), row));
         let (slips, row) = all.min_by_key(|(slips, _)| *slips)?;
         (slips <= SLIPS_MAX).then_some(row)

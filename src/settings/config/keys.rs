@@ -73,7 +73,7 @@ pub static KEYS: &[Key] = &[
         .ours(),
     Key::new("notify-url", K::Secret, G::Store, "Where to send a message when the cluster needs its owner, and when that is over: ntfy, Gotify, Home Assistant, or any receiver of JSON")
         .ours(),
-    Key::new("notify-format", K::OneOf(&["auto", "ntfy", "json"]), G::Store, "Form of those messages; auto: ntfy if the host in notify-url has ntfy in its name, else json")
+    Key::new("notify-format", K::OneOf(&["auto", "ntfy", "json", "discord", "slack", "telegram"]), G::Store, "Form of those messages; auto: by the host in notify-url, and json for one that is not known")
         .default("auto")
         .ours(),
     Key::new("heartbeat-url", K::Secret, G::Store, "Called every minute while all is well, for a service that tells when the calls end")

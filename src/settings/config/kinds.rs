@@ -13,7 +13,7 @@ use super::primitives::{decimal, without_zeros};
 use super::problem::Severity;
 use super::schedule::Schedule;
 use super::suggest;
-use super::upgrades::{self, Window};
+use super::upgrades;
 use super::url::ServerUrl;
 
 pub use super::primitives::{Wrong, boolean, duration, integer};
@@ -37,7 +37,7 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Wrong> {
         Kind::ServerUrl => ServerUrl::parse(text).map(drop),
         Kind::Argument => argument(text).map(drop),
         Kind::Schedule => Schedule::parse(text).map(drop),
-        Kind::Window => Window::parse(text).map(drop),
+        Kind::Window => upgrades::window_or_never(text),
         Kind::Mirror => upgrades::mirror(text),
         Kind::Secret => secret(text),
         Kind::Text | Kind::Path => plain(text),

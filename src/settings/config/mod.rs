@@ -44,6 +44,7 @@ mod scalar;
 mod schedule;
 mod secret;
 mod slips;
+mod spare;
 mod suggest;
 mod text;
 mod unknown;
@@ -58,7 +59,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
 
-pub use address::{Interfaces, address_of_interface, needs_scope};
+pub use address::{Interfaces, address_of_interface, global_addresses, needs_scope};
 pub use backups::{Backups, is_file_name};
 pub use cidr::{Cidr, Family, default_dns};
 pub use cluster_address::usable_as_cluster_address;
@@ -128,6 +129,7 @@ pub struct Config {
     settings: Settings,
     files: Vec<String>,
     doubts: Problems,
+    unread: Vec<&'static str>,
 }
 
 impl Deref for Config {
@@ -215,6 +217,11 @@ impl Config {
         &self.doubts
     }
 
+    /// The keys whose values are wrong, and were left out by [`load_to_run`].
+    pub fn unread(&self) -> &[&'static str] {
+        &self.unread
+    }
+
     /// Files that were read, in order.
     pub fn files(&self) -> &[String] {
         &self.files
@@ -265,11 +272,35 @@ pub fn load_carrying(request: &Request, text: &str) -> Result<Loaded, Problems> 
     resolve(&sources, problems, request)
 }
 
+/// What is written, without a check: also of K3s' own files.
+pub fn written(request: &Request) -> Settings {
+    let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
+    let layers: Vec<_> = sources.iter().map(|one| read_layer(&one.name, &one.bytes).0).collect();
+    Settings::merge(&layers, &request.command_line, &request.environment)
+}
+
 /// Checks texts that were already read. Pure.
 pub fn resolve(
     sources: &[Source],
+    problems: Problems,
+    request: &Request,
+) -> Result<Loaded, Problems> {
+    resolve_sparing(sources, problems, request, false)
+}
+
+/// As [`load`], for the daemon and the commands that work on a running cluster: a wrong value of a
+/// key that cannot endanger data is a warning. [`Config::unread`] names those keys.
+pub fn load_to_run(request: &Request) -> Result<Loaded, Problems> {
+    let (sources, problems) =
+        dropins::read(&request.command_line, &request.environment, &request.paths);
+    resolve_sparing(&sources, problems, request, true)
+}
+
+fn resolve_sparing(
+    sources: &[Source],
     mut problems: Problems,
     request: &Request,
+    spares: bool,
 ) -> Result<Loaded, Problems> {
     let mut layers = Vec::new();
     let mut doubts = Problems::default();
@@ -282,14 +313,27 @@ pub fn resolve(
         }
         layers.push(layer);
     }
-    let settings = Settings::merge(&layers, &request.command_line, &request.environment);
-    let (values, found) = validate::validate(&settings, &request.host);
+    let mut settings = Settings::merge(&layers, &request.command_line, &request.environment);
+    let (mut values, mut found) = validate::validate(&settings, &request.host);
+    let mut unread = Vec::new();
+    if spares && (problems.has_errors() || found.has_errors()) {
+        let written = settings.clone();
+        problems = spare::leave_out(&problems, &written, &mut settings, &mut unread, |_| true);
+        let is_error = |problem: &Problem| problem.severity == Severity::Error;
+        let mut spared = spare::leave_out(&found, &written, &mut settings, &mut unread, is_error);
+        if !spared.has_errors() {
+            (values, found) = validate::validate(&settings, &request.host);
+            values.iter_mut().for_each(|it| it.passthrough = validate::passthrough(&written));
+            spared.append(found);
+            found = spared;
+        }
+    }
     problems.append(found);
     let problems = problems.sorted();
     let files = sources.iter().map(|source| source.name.clone()).collect();
     match values {
         Some(values) if !problems.has_errors() => {
-            let config = Config { values, settings, files, doubts };
+            let config = Config { values, settings, files, doubts, unread };
             Ok(Loaded { config, problems, request: request.clone() })
         }
         _ => Err(problems),

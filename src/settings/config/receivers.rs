@@ -13,6 +13,12 @@ pub enum MessageFormat {
     Ntfy,
     /// JSON, with the fields that Gotify and Home Assistant read.
     Json,
+    /// JSON with `content`, for a webhook of Discord.
+    Discord,
+    /// JSON with `text`, for an incoming webhook of Slack or Mattermost.
+    Slack,
+    /// JSON with `text`, for `sendMessage` of a bot whose URL names the chat.
+    Telegram,
 }
 
 /// Where messages go.
@@ -50,8 +56,18 @@ fn host(text: &str) -> Result<String, &'static str> {
 impl Receiver {
     /// From the values of `notify-url` and `notify-format`.
     pub(super) fn of(url: &str, format: &str) -> Option<Self> {
-        let format = match (format, host(url).ok()?.contains("ntfy")) {
-            ("ntfy", _) | ("auto", true) => MessageFormat::Ntfy,
+        let host = host(url).ok()?;
+        let is_at = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
+        let format = match format {
+            "ntfy" => MessageFormat::Ntfy,
+            "discord" => MessageFormat::Discord,
+            "slack" => MessageFormat::Slack,
+            "telegram" => MessageFormat::Telegram,
+            "auto" if host.contains("ntfy") => MessageFormat::Ntfy,
+            // Discord takes Slack's form at a URL of its own.
+            "auto" if is_at("slack.com") || url.ends_with("/slack") => MessageFormat::Slack,
+            "auto" if is_at("discord.com") || is_at("discordapp.com") => MessageFormat::Discord,
+            "auto" if is_at("telegram.org") => MessageFormat::Telegram,
             _ => MessageFormat::Json,
         };
         Some(Self { url: Secret::new(url), format })

@@ -6,7 +6,7 @@ use super::primitives::Wrong;
 use super::schedule::Schedule;
 
 const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\", \"03:00\" for \
-                        every day, or \"Sat,Sun 03:00 Europe/Berlin\"";
+                        every day, \"Sat,Sun 03:00 Europe/Berlin\", or never";
 
 /// The times of the week at which an upgrade may begin, in this host's time zone or a named one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,8 +35,8 @@ fn as_cron(text: &str) -> Option<String> {
     let at = words.iter().position(|word| word.contains(':'))?;
     let is_days = |days: &str| days.chars().all(|c| c.is_ascii_alphabetic() || ",-".contains(c));
     let days = match words[..at] {
-        [] => "*",
-        [days] if is_days(days) => days,
+        [] => "*".to_owned(),
+        [days] if is_days(days) => days.split(',').map(across_sunday).collect::<Vec<_>>().join(","),
         _ => return None,
     };
     let zone = match words[at + 1..] {
@@ -48,6 +48,22 @@ fn as_cron(text: &str) -> Option<String> {
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let is_time = is_number(hour) && is_number(minute) && minute.len() == 2;
     is_time.then(|| format!("{zone}{minute} {hour} * * {days}"))
+}
+
+/// cron's week begins on Sunday, and its ranges do not wrap.
+fn across_sunday(days: &str) -> String {
+    const WEEK: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
+    let place = |day: &str| WEEK.iter().position(|name| name.eq_ignore_ascii_case(day));
+    match days.split_once('-') {
+        Some((from, to)) if place(to) < place(from) => format!("{from}-sat,sun-{to}"),
+        Some(_) | None => days.to_owned(),
+    }
+}
+
+/// Checks a value of `auto-upgrade`: a window, or a word for none.
+pub(super) fn window_or_never(text: &str) -> Result<(), Wrong> {
+    let is_off = ["never", "false", "no", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
+    if is_off { Ok(()) } else { Window::parse(text).map(drop) }
 }
 
 /// A web server's directory. Without a password: the value is shown like any other.
@@ -84,6 +100,9 @@ mod tests {
             ("Sun 03:00 UTC", DAY + 180, None),
             ("03:00 UTC", DAY + 181, Some(DAY + 180)),
             ("Sat,Sun 23:30 UTC", DAY + 30, Some(DAY - 30)),
+            ("Sat-Sun 03:00 UTC", 180, Some(180)),
+            ("Sat-Sun 03:00 UTC", DAY + 180, None),
+            ("Fri-Mon 03:00 UTC", DAY + 180, Some(DAY + 180)),
             ("Mon-Fri 00:05 UTC", 2 * DAY + 5, Some(2 * DAY + 5)),
         ] {
             let opened = Window::parse(text).unwrap().opened(at(now), Duration::from_hours(2));
@@ -96,6 +115,13 @@ mod tests {
         let texts = ["true", "Sun", "Sun 24:00", "Sun 3:5", "Sun *:00", "0 03:00", "Sonntag 03:00"];
         for text in texts.into_iter().chain(["Sun 03:00 Nowhere", "Sun :00", "Sat Sun 03:00"]) {
             assert!(Window::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn upgrades_are_turned_off_in_plain_words() {
+        for text in ["never", "false", "Off"] {
+            assert!(window_or_never(text).is_ok() && Window::parse(text).is_err(), "{text}");
         }
     }
 

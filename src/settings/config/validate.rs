@@ -93,7 +93,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     (ok.then_some(values), check.problems)
 }
 
-fn passthrough(settings: &Settings) -> Passthrough {
+pub(super) fn passthrough(settings: &Settings) -> Passthrough {
     let theirs = |role| matches!(role, Role::Both | Role::Upstream);
     let texts = |items: &[Item]| items.iter().map(|item| item.text.clone()).collect();
     Passthrough(

@@ -7,6 +7,7 @@ use crate::config::{Config, Origin, default_dns};
 
 use super::flag::Flag;
 use super::value::Value;
+use k3s_server_base::types::unix_seconds;
 
 /// Proof that a server's flags are those of its cluster. Made by [`CriticalFlags::found`],
 /// [`CriticalFlags::matches`] and [`ClusterFlags::agrees_with`] only; the code that adds or starts
@@ -253,10 +254,6 @@ impl ClusterFlags {
 /// A time as the record keeps it: whole seconds, not before 1970.
 pub(super) fn whole_seconds(time: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(unix_seconds(time))
-}
-
-pub(super) fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]

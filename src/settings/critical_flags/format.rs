@@ -30,9 +30,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::config::Cidr;
 
-use super::compare::{ClusterFlags, Former, Recorded, unix_seconds};
+use super::compare::{ClusterFlags, Former, Recorded};
 use super::flag::Flag;
 use super::value::Value;
+use k3s_server_base::types::unix_seconds;
 
 const VERSION: u8 = 1;
 const SWITCH: u8 = 1;

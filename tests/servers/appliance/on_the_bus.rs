@@ -1,7 +1,6 @@
 //! `io.k3s.Server1`, and what the daemon does when logind and systemd say something.
 
 use std::io::Read;
-use std::net::TcpListener;
 use std::os::fd::OwnedFd as StdFd;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use nix::sys::signal::Signal;
 use zbus::object_server::SignalEmitter;
-use zbus::{OwnedFd, OwnedObjectPath, fdo, interface};
+use zbus::{OwnedFd, fdo, interface};
 
 use k3s_server::dbus::{ConditionRow, MemberRow};
 
@@ -268,87 +267,6 @@ async fn clock_is_judged_by_the_kernel_and_timedated_is_not_asked() {
     server.program(&["status"]).env("DBUS_SYSTEM_BUS_ADDRESS", &bus.address).output().unwrap();
     assert!(!timedate.was_asked.load(Ordering::Relaxed));
     server.stop();
-}
-
-/// Stands where systemd is, and knows one unit.
-struct Systemd;
-
-#[interface(name = "org.freedesktop.systemd1.Manager")]
-impl Systemd {
-    fn load_unit(&self, name: String) -> OwnedObjectPath {
-        assert_eq!(name, "k3s.service");
-        OwnedObjectPath::try_from("/org/freedesktop/systemd1/unit/k3s_2eservice").unwrap()
-    }
-}
-
-struct Unit;
-
-#[interface(name = "org.freedesktop.systemd1.Unit")]
-impl Unit {
-    #[zbus(property)]
-    fn load_state(&self) -> String {
-        "loaded".to_owned()
-    }
-    #[zbus(property)]
-    fn active_state(&self) -> String {
-        "active".to_owned()
-    }
-    #[zbus(property)]
-    fn sub_state(&self) -> String {
-        "running".to_owned()
-    }
-}
-
-type Exec = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
-
-struct Service {
-    arguments: Vec<String>,
-}
-
-#[interface(name = "org.freedesktop.systemd1.Service")]
-impl Service {
-    #[zbus(property, name = "MainPID")]
-    fn main_pid(&self) -> u32 {
-        4711
-    }
-    #[zbus(property)]
-    fn exec_start(&self) -> Vec<Exec> {
-        vec![("/usr/local/bin/k3s".to_owned(), self.arguments.clone(), false, 0, 0, 0, 0, 0, 0, 0)]
-    }
-    #[zbus(property)]
-    fn environment(&self) -> Vec<String> {
-        Vec::new()
-    }
-}
-
-async fn with_upstream(bus: &Bus, arguments: &str) -> zbus::Connection {
-    let connection = bus.connect().await;
-    let server = connection.object_server();
-    let unit = "/org/freedesktop/systemd1/unit/k3s_2eservice";
-    server.at("/org/freedesktop/systemd1", Systemd).await.unwrap();
-    server.at(unit, Unit).await.unwrap();
-    let arguments = arguments.split(' ').map(str::to_owned).collect();
-    server.at(unit, Service { arguments }).await.unwrap();
-    connection.request_name("org.freedesktop.systemd1").await.unwrap();
-    connection
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn upstream_with_its_own_etcd_on_our_ports_is_refused_by_name_and_not_retried() {
-    for (arguments, status, said) in [
-        ("/usr/local/bin/k3s server --cluster-init", 78, "k3s.service (active, pid 4711)"),
-        ("/usr/local/bin/k3s server --datastore-endpoint https://127.0.0.1:2379", 1, "in use by"),
-    ] {
-        let Some(bus) = Bus::start() else { return };
-        let _systemd = with_upstream(&bus, arguments).await;
-        let mut server = Machine::configured("pi-1", "");
-        let _held = TcpListener::bind(server.at(2379)).unwrap();
-        let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
-        let (ended, printed) = tokio::task::block_in_place(|| server.ended());
-        assert_eq!(ended, status, "{printed}");
-        assert!(printed.contains(said), "{printed}");
-        assert_eq!(printed.contains("datastore-endpoint"), status == 78, "{printed}");
-    }
 }
 
 /// A bus where no service gives locks and no name can be had, and no bus at all: the datastore does

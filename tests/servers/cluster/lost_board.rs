@@ -91,7 +91,6 @@ fn cluster(lan: &Lan) -> Cluster {
         lease_policy::leave(
             &handover,
             Some(&Owners::default().terms(&machine.name, &machine.name)),
-            false,
         )
         .unwrap();
         machine.environment.push(("RUNTIME_DIRECTORY", own.display().to_string().leak()));

@@ -60,6 +60,7 @@ fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
     );
     host.write("/srv/ssd/state.db", datastore());
     host.write("/srv/ssd/k3s/server/token", format!("K10{:064}::server:{PASSWORD}\n", 7));
+    host.shell("ln -s /bin/false /usr/local/bin/k3s");
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
     host.write("/etc/systemd/system/k3s.service.env", "AWS_SECRET_ACCESS_KEY='hush-hush'\n");
     host.write("/etc/rancher/k3s/config.yaml", "disable: servicelb\netcd-snapshot-retention: 28\n");

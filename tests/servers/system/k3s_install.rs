@@ -174,3 +174,34 @@ fn image_pins_the_release_that_the_command_installs() {
     assert_eq!(value("VERSION="), PINNED.to_string());
     assert!(source.contains(value("SHA256=")));
 }
+
+#[test]
+fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    let uninstall =
+        |more: &[&str]| host.command(&[&["k3s-server", "k3s", "uninstall"], more].concat());
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.write("/usr/local/bin/k3s", k3s(NEXT));
+    let (status, said) = uninstall(&[]);
+    assert!(status == 1 && said.contains("remove it the way it came"), "{said}");
+    host.shell("mv /usr/local/bin/k3s /root");
+
+    host.shell("https_proxy=http://10.88.0.9:3128 k3s-server k3s install --file /root/k3s");
+    let variables = host.shell(&format!("cat /proc/{}/environ", property(host, K3S, "MainPID")));
+    assert!(variables.contains("HTTPS_PROXY=http://10.88.0.9:3128\0"), "{variables}");
+
+    let (volume, mounted) =
+        ("/var/lib/rancher/k3s/storage/pvc-1", "/var/lib/kubelet/pods/1/volume");
+    host.write(&format!("{volume}/photo"), "kept");
+    host.shell(&format!("mkdir -p {mounted} && mount --bind {volume} {mounted}"));
+    let (status, said) = uninstall(&[]);
+    assert!(status == 0 && said.contains("the volumes stay"), "{said}");
+    assert_eq!(host.shell(&format!("cat {volume}/photo; ls /usr/local/bin")), "kept");
+    assert_eq!((property(host, K3S, "MainPID"), host.is_active()), ("0".to_owned(), true));
+    assert!(uninstall(&[]).1.contains("K3s is not installed"));
+
+    assert!(install(host, &["--file", "/root/k3s"]).contains("K3s runs"));
+    assert_eq!(uninstall(&["--delete-volumes"]).0, 0);
+    host.shell(&format!("test ! -e {volume}"));
+}

@@ -23,6 +23,7 @@ mod credentials;
 mod forming;
 mod importing;
 mod k3s;
+mod k3s_elsewhere;
 mod k3s_install;
 mod k3s_remedies;
 mod mismatches;

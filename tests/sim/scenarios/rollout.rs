@@ -10,7 +10,7 @@ use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
 use k3s_server::rollout::turns::{self, Wish};
 use k3s_server::rollout::{
-    Action, BoardAgent, Coordinator, JobState, K3sFacts, Mailbox, Order, Outcome, Plan, Rollout,
+    Action, BoardAgent, Coordinator, JobState, Mailbox, Order, Outcome, Plan, Rollout, RootFacts,
     RootState, Scope, State, Task, View,
 };
 use k3s_server::testkit::Random;
@@ -79,7 +79,7 @@ impl Mailbox for Root {
             doing: order.task.to_string(),
             outcome: None,
         });
-        let facts = K3sFacts { node: name.parse().ok(), ..K3sFacts::default() };
+        let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
         Some(RootState { facts, job: working.or_else(|| last.clone()) })
     }
 

@@ -15,6 +15,15 @@ use serde::{Deserialize, Serialize};
 pub use self::signed::{FileKind, Key, KeyPair, Signed, Statement, is_file_name};
 use k3s_server_platform::installer::release::Version;
 
+/// Root's list of the packages whose updates apt has kept back in the last upgrade.
+pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";
+
+pub(super) fn kept_back() -> Vec<String> {
+    let text = std::fs::read_to_string(KEPT_BACK).unwrap_or_default();
+    // Every report carries them.
+    text.split_whitespace().take(20).map(str::to_owned).collect()
+}
+
 /// What every board is to install. The next release reads it in the middle of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

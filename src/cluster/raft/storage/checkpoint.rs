@@ -11,8 +11,9 @@
 //! - The log is purged only up to a checkpoint that *is* durable ([`CheckpointMark`]).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
+use k3s_server_base::types::unix_seconds;
 use k3s_server_base::types::{ByteCount, LogId, LogIndex};
 
 /// When a checkpoint is due.
@@ -42,7 +43,7 @@ const TURN: Duration = Duration::from_secs(2);
 /// their checkpoints would fall together; one after the other, a quorum always has its cards for
 /// the log. Clocks that differ only shift the turns.
 pub(in crate::raft) fn has_turn(wall: SystemTime, place: usize, members: usize) -> bool {
-    let turns = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / TURN.as_secs();
+    let turns = unix_seconds(wall) / TURN.as_secs();
     members < 2 || turns % members as u64 == place as u64
 }
 
@@ -156,6 +157,8 @@ impl CheckpointMark {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
     use k3s_server_base::types::{NodeId, Term};
 

@@ -9,25 +9,25 @@
 //! - A request that fails for a reason that passes is sent again. Every other error is told in the
 //!   storage's own words.
 
-mod tls;
-
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::Timestamp;
 use k3s_server_settings::config::{S3, S3Error};
 use rustls::CertificateError;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use rusty_s3::actions::{CompleteMultipartUploadResponse, CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Bucket as Place, Credentials, S3Action, UrlStyle};
 use thiserror::Error;
 use ureq::http::{Request, Response, StatusCode};
-use ureq::tls::{RootCerts, TlsConfig};
-use ureq::unversioned::resolver::DefaultResolver;
 use ureq::{Agent, Body, BodyReader, Proxy};
 
 use super::catalog::Entry;
+use k3s_server_platform::web::{self, Trust};
 
 /// What one request brings there; S3 takes no smaller parts, but for the last one.
 const PART_BYTES: u64 = 5 << 20;
@@ -177,14 +177,8 @@ pub(super) async fn apart<T: Send + 'static>(
 }
 
 fn agent(s3: &S3) -> Result<Agent, BucketError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::clone(&provider))
-        .root_certs(RootCerts::PlatformVerifier)
-        .disable_verification(!s3.verify);
     let timeout = Some(s3.timeout).filter(|timeout| !timeout.is_zero());
-    let mut config = Agent::config_builder()
-        .tls_config(tls.build())
+    let mut config = web::settings(&s3.endpoint)
         .http_status_as_error(false)
         // A signature counts for one host.
         .max_redirects(0)
@@ -203,11 +197,34 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
         };
         config = config.proxy(proxy);
     }
-    if s3.authorities.is_empty() || !s3.verify {
-        return Ok(config.build().new_agent());
+    let trust = match &s3.authorities[..] {
+        _ if !s3.verify => Trust::Any,
+        [] => Trust::Board,
+        texts => Trust::Only(certificates(texts).map_err(BucketError::Unusable)?),
+    };
+    Ok(web::client(config, trust))
+}
+
+/// The certificates in these texts: each is a PEM file's path, or its content in base64.
+fn certificates(texts: &[String]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let parse = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).flatten().collect::<Vec<_>>();
+    let mut found = Vec::new();
+    // `base64` breaks its lines, and K3s passes over the breaks.
+    let joined = BASE64.decode(texts.concat()).ok().filter(|pem| pem.is_ascii());
+    found.extend(joined.iter().flat_map(|pem| parse(pem)));
+    for text in if found.is_empty() { texts } else { &[] } {
+        // A path such as /etc/nasca12 is valid base64, too.
+        match BASE64.decode(text).ok().filter(|pem| pem.is_ascii()) {
+            Some(pem) => found.extend(parse(&pem)),
+            None => found
+                .extend(parse(&std::fs::read(text).map_err(|error| {
+                    format!("cannot read etcd-s3-endpoint-ca {text}: {error}")
+                })?)),
+        }
     }
-    let connector = tls::connector(&s3.authorities, provider).map_err(BucketError::Unusable)?;
-    Ok(Agent::with_parts(config.build(), connector, DefaultResolver::default()))
+    let none =
+        "etcd-s3-endpoint-ca has no certificate: expected PEM files, or such a file in base64";
+    if found.is_empty() { Err(none.to_owned()) } else { Ok(found) }
 }
 
 /// The text of an XML element, wherever it is. Errors differ between services in everything else.

@@ -75,6 +75,9 @@ pub(crate) fn is_datastores(key: &Key) -> bool {
 
 /// Why the data of K3s cannot go on under this configuration, and what to do.
 pub fn objection(config: &Config, effective: &Effective) -> Option<(String, String)> {
+    if effective.doubt.is_some() {
+        return effective.doubt.clone();
+    }
     if let Some(unread) = effective.unread.first() {
         let why =
             format!("K3s' settings in {} cannot be read: {}", unread.path.display(), unread.why);
@@ -122,6 +125,7 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
         lines.push(format!("K3s on this board follows {whom}"));
     }
     lines.extend(arguments.iter().map(overruled));
+    lines.extend(effective.doubt.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
     if is_handed_over {
         let is_lost =
             |key: &Key| is_datastores(key) && config.settings().items(key.name).is_empty();

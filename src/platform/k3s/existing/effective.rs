@@ -11,13 +11,14 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub use super::service::Unread;
-use super::service::{self, Service};
-use crate::k3s::handover::lease_policy;
+use crate::k3s::installation;
+pub use crate::k3s::installation::service::Unread;
+use crate::k3s::installation::service::{self, Service};
 use crate::k3s::{FILE, Places};
 use k3s_server_settings::config::{
     self, Config, Given, Item, Kind, Layer, Origin, Settings, Severity, Variables, keys,
 };
+use k3s_server_settings::config::{Key, kinds};
 
 /// The settings that this board's K3s runs with.
 #[derive(Clone, Debug, Default)]
@@ -38,16 +39,28 @@ pub struct Effective {
     pub other_file: Option<PathBuf>,
     /// Files that may set more.
     pub unread: Vec<Unread>,
+    /// Why it is not sure that this is the unit that counts, and what to do.
+    pub doubt: Option<(String, String)>,
     /// The file of each variable.
     variables: Vec<(String, PathBuf)>,
 }
 
 impl Effective {
-    /// Reads unit and files. Never fails: what cannot be read is in [`Self::unread`].
+    /// Reads a server's unit and files. Never fails: what cannot be read is in [`Self::unread`].
     pub fn read(places: &Places) -> Self {
-        let service = Service::read(places);
+        Self::of_role(places, false)
+    }
+
+    /// The same for the role that this configuration gives the board.
+    pub fn of(config: &Config, places: &Places) -> Self {
+        Self::of_role(places, config.boolean("agent"))
+    }
+
+    /// The same for a server or a worker.
+    pub fn of_role(places: &Places, is_worker: bool) -> Self {
+        let service = Service::of(places, &installation::unit_of(places, is_worker));
         let environment = service.environment();
-        let Service { file: unit, arguments, variables, mut unread } = service;
+        let Service { file: unit, arguments, variables, mut unread, .. } = service;
         let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
         let (given, stray) = flags(&arguments.unwrap_or_default());
         unread.extend(stray.map(|why| Unread { path: unit.clone(), why }));
@@ -71,6 +84,7 @@ impl Effective {
             is_wrapped,
             other_file,
             unread,
+            doubt: installation::doubt(places, is_worker),
             variables: variables.into_iter().map(|(name, (_, path))| (name, path)).collect(),
         }
     }
@@ -100,9 +114,9 @@ impl Effective {
         }
     }
 
-    /// Whether the owner has set a variable for the lease of K3s' own controllers.
-    pub fn times_own_lease(&self) -> bool {
-        self.variables.iter().any(|(name, _)| lease_policy::is_variable(name))
+    /// The names of the variables that the owner has set for K3s.
+    pub fn variable_names(&self) -> Vec<&str> {
+        self.variables.iter().map(|(name, _)| name.as_str()).collect()
     }
 
     /// K3s' data directory, if it is told one. systemd starts it in `/`, as root.
@@ -171,14 +185,18 @@ fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
 /// The flags of `k3s server`, as Go reads them: one dash or two, and a switch takes a value only
 /// after `=`. Also why the rest cannot be told.
 fn flags(arguments: &[String]) -> (Vec<Given>, Option<String>) {
-    let mut given = Vec::new();
-    let mut words = arguments.iter().skip_while(|word| *word != "server").skip(1).peekable();
+    let (mut given, mut stray) = (Vec::<Given>::new(), None);
+    let mut words =
+        arguments.iter().skip_while(|word| !service::is_command(word)).skip(1).peekable();
     while let Some(word) = words.next() {
         let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-            // Newer releases of K3s stop reading here, older ones go on. The word may be a secret.
-            let why = "a word in `ExecStart=` is neither a flag nor its value, and it depends on \
-                       the release of K3s whether the flags after it count";
-            return (given, words.any(|word| word.starts_with('-')).then(|| why.to_owned()));
+            // Any other word may be a secret.
+            let word =
+                if kinds::boolean(word).is_ok() { format!("`{word}`") } else { "a word".into() };
+            let before =
+                given.last().map_or("the command".into(), |it| format!("--{}", it.key.name));
+            stray.get_or_insert((format!("{word} after {before}"), given.len()));
+            continue;
         };
         let (name, value) = match flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b))) {
             ("", None) => break,
@@ -195,7 +213,22 @@ fn flags(arguments: &[String]) -> (Vec<Given>, Option<String>) {
         });
         given.extend(key.zip(value).map(|(key, value)| Given::new(key, value)));
     }
-    (given, None)
+    // Newer releases of K3s stop reading at such a word, older ones go on. That matters only for
+    // the flags that this program acts on.
+    let why = stray.and_then(|(place, count)| {
+        let key = given[count..].iter().map(|it| it.key).find(|key| is_acted_on(key))?;
+        Some(format!(
+            "{place} in `ExecStart=` is neither a flag nor its value, and it depends on the release \
+             of K3s whether --{} after it counts; a switch takes its value after `=`",
+            key.name
+        ))
+    });
+    (given, why)
+}
+
+fn is_acted_on(key: &Key) -> bool {
+    let of_the_node = ["data-dir", "node-name", "node-ip", "config", "datastore-endpoint"];
+    key.critical || of_the_node.contains(&key.name)
 }
 
 #[cfg(test)]

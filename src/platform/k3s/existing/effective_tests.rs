@@ -127,7 +127,7 @@ fn drop_ins_of_the_unit_count_by_name_and_the_administrators_win() {
 #[test]
 fn unit_and_file_are_found_under_other_names() {
     let board = Board::new(&[
-        ("vendor/k3s.service", &unit("")),
+        ("vendor/k3s.service", include_str!("../../../../systemd/k3s.service")),
         ("units/k3s-agent.service", "[Service]\nExecStart=/usr/local/bin/k3s agent -d /worker\n"),
         ("units/k3s-home.service", &unit("-c $D/home.yaml")),
         ("home.yaml.d/1.yaml", "data-dir: ~/k3s\ntoken: 0123\n"),
@@ -143,7 +143,11 @@ fn what_cannot_be_told_is_not_guessed() {
     let computed = "[Service]\nExecStart=/bin/sh -c 'k3s server $(cat /etc/flags)'\n";
     for (name, text, why) in [
         ("units/k3s.service", &*unit("--disable 'traefik"), "is not closed"),
-        ("units/k3s.service", &unit("--secrets-encryption true --disable a"), "neither a flag"),
+        (
+            "units/k3s.service",
+            &unit("--secrets-encryption true --disable a"),
+            "`true` after --secrets-encryption",
+        ),
         ("units/k3s.service", computed, "a shell computes"),
         ("k3s/config.yaml", "node-name: a\ncluster-cidr: {a: b}\n", "line 2: cluster-cidr"),
     ] {
@@ -153,4 +157,12 @@ fn what_cannot_be_told_is_not_guessed() {
     }
     let wrapped = [("units/k3s.service", "[Service]\nExecStart=/opt/k3s-start.sh\n")];
     assert!(Board::new(&wrapped).read().is_wrapped && !Board::new(&[]).read().is_wrapped);
+}
+
+#[test]
+fn stray_word_is_no_obstacle_where_the_flags_after_it_are_k3s_own_business() {
+    let flags = "--disable servicelb --etcd-expose-metrics true --kubelet-arg max-pods=60";
+    assert_eq!(Board::new(&[("units/k3s.service", &unit(flags))]).read().unread, []);
+    let secret = Board::new(&[("units/k3s.service", &unit("--token= canary --data-dir /ssd"))]);
+    assert!(secret.read().unread[0].why.starts_with("a word after --token in"));
 }

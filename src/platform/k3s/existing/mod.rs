@@ -8,5 +8,3 @@ pub mod adopt;
 pub mod carry;
 pub mod differences;
 pub mod effective;
-mod service;
-mod unit_syntax;

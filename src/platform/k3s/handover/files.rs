@@ -10,7 +10,7 @@ use std::fmt;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -160,11 +160,16 @@ fn authority_before(file: &str) -> Option<&str> {
 impl Handover<'_> {
     /// Writes K3s' files, unless its owner configures it.
     pub async fn run(&self) -> Result<Outcome, HandoverError> {
+        let effective = Effective::of(self.config, self.places);
+        if let Some((why, fix)) = effective.doubt.clone().filter(|_| !self.places.is_handed_over())
+        {
+            return Err(HandoverError::OtherFile(why, fix));
+        }
         if self.config.boolean("agent") {
+            open_data_dir(&self.config.data_dir)?;
             self.worker().await?;
             return Ok(Outcome::Worker);
         }
-        let effective = Effective::read(self.places);
         let found =
             config_owner::look(self.places, &effective, &self.config.data_dir, &self.config.db_dir);
         let imported = found.is_in_doubt() && self.holds_data_of_k3s().await;
@@ -172,7 +177,10 @@ impl Handover<'_> {
             ConfigOwner::Program => {
                 match effective.other_file.as_deref().map(differences::other_file) {
                     Some((why, fix)) => Err(HandoverError::OtherFile(why, fix)),
-                    None => self.server().await,
+                    None => {
+                        open_data_dir(&self.config.data_dir)?;
+                        self.server().await
+                    }
                 }
             }
             theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => Ok(Outcome::Left(theirs)),
@@ -201,6 +209,7 @@ impl Handover<'_> {
         if self.config.text("server").is_empty() {
             return Err(HandoverError::Incomplete);
         }
+        self.wait_for_address().await;
         let file = self.config.data_dir.join("agent/join-token");
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
         self.tell(&[], &settings::agent(self.config, &file)).await
@@ -400,7 +409,7 @@ impl Handover<'_> {
         const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
                             the cluster's flags.";
         let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
-        let last = last_file(&Effective::read(self.places), settings);
+        let last = last_file(&Effective::of(self.config, self.places), settings);
         if let Some((path, again)) = &last {
             write(self.env, path, settings::file(&lines, again).as_bytes()).await?;
         }
@@ -482,6 +491,15 @@ fn unused(server: &Path, authority: &str) -> PathBuf {
 fn io(path: &Path) -> impl FnOnce(io::Error) -> HandoverError {
     let path = path.to_owned();
     move |source| HandoverError::Io { path, source }
+}
+
+/// K3s opens its data directory to all users, whose `kubectl` would else unpack K3s once more.
+fn open_data_dir(path: &Path) -> Result<(), HandoverError> {
+    if path.exists() {
+        return Ok(());
+    }
+    make_dir(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).map_err(io(path))
 }
 
 fn make_dir(path: &Path) -> Result<(), HandoverError> {

@@ -15,17 +15,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+
+use k3s_server_base::env::small_file;
 
 /// For how long a controller holds its lease after a renewal. Kubernetes' default is 15.
 pub const LEASE_SECONDS: u64 = 45;
 
 /// For how long its renewals may fail before K3s ends: a pause of 25 s, the 2 s between two tries,
 /// and some renewals that wait to be batched. Kubernetes' default is 10s.
-const RENEW_DEADLINE: &str = "35s";
+pub(super) const RENEW_DEADLINE: &str = "35s";
 
 /// After how long the controller manager counts a silent node as lost: the 10 s between two reports
 /// of a kubelet, a pause of 25 s, and the 7 s between its tries. The default was 40s until 1.31.
@@ -51,18 +52,8 @@ pub const ELECTED: [(&str, &str); 3] = [
     ("kube-cloud-controller-manager-arg", "k3s-cloud-controller-manager"),
 ];
 
-/// K3s' own controllers hold a fourth lease, of 45 s. Only variables set its times.
-const DEADLINE_VARIABLE: &str = "CATTLE_ELECTION_RENEW_DEADLINE";
-
-/// In the runtime directory: variables for K3s' unit.
-pub(crate) const VARIABLES_FILE: &str = "k3s-lease.env";
-
 /// In the runtime directory: the [`LeasePolicy`].
 const TERMS_FILE: &str = "terms.json";
-
-/// In the runtime directory: systemd's id of the K3s that runs. The drop-in of K3s' unit writes it
-/// before each start, and removes it after each end.
-const RUN_FILE: &str = "k3s.run";
 
 /// What the datastore may do for the K3s of one board.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,44 +138,18 @@ impl Owners {
     }
 }
 
-/// Whether a variable sets a time of K3s' own lease.
-pub(crate) fn is_variable(name: &str) -> bool {
-    name.starts_with("CATTLE_ELECTION_") || name == "CATTLE_DEV_MODE"
-}
-
-/// Leaves the terms in the runtime directory, and the variable for K3s' own lease unless the owner
-/// has set one. Without terms it takes both away.
-pub fn leave(directory: &Path, terms: Option<&LeasePolicy>, has_variables: bool) -> io::Result<()> {
-    let variables = format!("{DEADLINE_VARIABLE}={RENEW_DEADLINE}\n");
-    let variables = (terms.is_some() && !has_variables).then_some(variables);
-    let terms = terms.map(serde_json::to_string).transpose()?;
-    for (name, text) in [(VARIABLES_FILE, variables), (TERMS_FILE, terms)] {
-        let path = directory.join(name);
-        match text {
-            Some(text) => {
-                let new = path.with_added_extension("new");
-                fs::write(&new, text)?;
-                fs::set_permissions(&new, fs::Permissions::from_mode(0o644))?;
-                fs::rename(new, path)?;
-            }
-            None if path.exists() => fs::remove_file(path)?,
-            None => {}
-        }
+/// Leaves the terms in the runtime directory, or takes them away.
+pub fn leave(directory: &Path, terms: Option<&LeasePolicy>) -> io::Result<()> {
+    let path = directory.join(TERMS_FILE);
+    match terms {
+        Some(terms) => small_file::publish(&path, &serde_json::to_vec(terms)?, 0o644),
+        None => small_file::withdraw(&path).map(drop),
     }
-    Ok(())
 }
 
 /// The terms that were left there.
 pub fn read(directory: &Path) -> Option<LeasePolicy> {
     serde_json::from_slice(&fs::read(directory.join(TERMS_FILE)).ok()?).ok()
-}
-
-/// Names the K3s that runs; empty if none does. When it changes, the one before has ended.
-pub fn run_of_k3s(directory: &Path) -> io::Result<String> {
-    match fs::read_link(directory.join(RUN_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        run => Ok(run?.display().to_string()),
-    }
 }
 
 #[cfg(test)]
@@ -223,26 +188,12 @@ mod tests {
     }
 
     #[test]
-    fn terms_and_the_variable_are_there_only_while_they_hold() {
+    fn terms_are_there_only_while_they_hold() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, terms) = (dir.path(), Owners::default().terms("pi-1", "pi-1"));
-        let found = || (read(dir), fs::read_to_string(dir.join(VARIABLES_FILE)).ok());
-        let variable = "CATTLE_ELECTION_RENEW_DEADLINE=35s\n".to_owned();
-
-        leave(dir, Some(&terms), false).unwrap();
-        assert_eq!(found(), (Some(terms.clone()), Some(variable)));
-        leave(dir, Some(&terms), true).unwrap();
-        assert_eq!(found(), (Some(terms), None));
-        leave(dir, None, false).unwrap();
-        assert_eq!(found(), (None, None));
-    }
-
-    #[test]
-    fn unit_of_k3s_names_the_same_files() {
-        let dropin = include_str!("../../../../systemd/k3s.dropin");
-        for name in [VARIABLES_FILE, RUN_FILE] {
-            let path = format!("{}/{name}\n", crate::k3s::units::HANDOVER_DIRECTORY);
-            assert!(dropin.contains(&path), "{path}");
-        }
+        leave(dir, Some(&terms)).unwrap();
+        assert_eq!(read(dir), Some(terms));
+        leave(dir, None).unwrap();
+        assert_eq!(read(dir), None);
     }
 }

@@ -9,3 +9,4 @@ pub mod files;
 pub mod finalizers;
 pub mod lease_policy;
 pub mod settings;
+pub mod variables;

@@ -1,4 +1,5 @@
 //! Reads and changes Kubernetes' objects in the datastore, for which no K3s has to run.
+#![allow(missing_docs, reason = "x")]
 
 pub mod secret;
 

@@ -40,7 +40,7 @@ impl Bootstrap {
 /// The key for a password.
 pub fn name(password: &str) -> String {
     let hash = Sha256::digest(password.as_bytes());
-    let digits = hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let digits = hex::encode(hash);
     format!("{PREFIX}{}", &digits[..HASH_CHARACTERS])
 }
 

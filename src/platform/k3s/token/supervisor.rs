@@ -3,6 +3,7 @@
 //! That program takes tokens as arguments, which every user of the host could read meanwhile.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -10,11 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST};
 use http::{HeaderValue, Request};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
+use crate::web;
 use k3s_server_base::env::host;
 use k3s_server_cluster::pki::{CertificateClock, call_with_authority};
 use k3s_server_settings::config::Secret;
@@ -45,24 +43,16 @@ impl Supervisor<'_> {
     async fn put(&self, path: &str, body: String) -> io::Result<()> {
         let clock = CertificateClock::new(host::env().clock);
         let config = call_with_authority(self.authority, clock).map_err(io::Error::other)?;
-        let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
-        let stream = TcpStream::connect(("127.0.0.1", self.port)).await?;
-        let stream = TokioIo::new(TlsConnector::from(config).connect(name, stream).await?);
-        let handshake = hyper::client::conn::http1::handshake(stream);
-        let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
+        let mut sender = web::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config).await?;
         let request = self.request(path, body).map_err(io::Error::other)?;
-        let call = async move {
-            let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-            let status = answer.status();
-            if status.is_success() {
-                return Ok(());
-            }
-            let told = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
-            let told = String::from_utf8_lossy(&told.unwrap_or_default()).trim().to_owned();
-            Err(io::Error::other(format!("K3s does not take the new token: {told} ({status})")))
-        };
-        // What breaks the connection fails the call.
-        tokio::join!(call, connection).0
+        let answer = sender.send_request(request).await.map_err(io::Error::other)?;
+        let status = answer.status();
+        if status.is_success() {
+            return Ok(());
+        }
+        let told = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
+        let told = String::from_utf8_lossy(&told.unwrap_or_default()).trim().to_owned();
+        Err(io::Error::other(format!("K3s does not take the new token: {told} ({status})")))
     }
 
     fn request(&self, path: &str, body: String) -> http::Result<Request<String>> {

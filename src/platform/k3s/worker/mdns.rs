@@ -2,8 +2,8 @@
 //!
 //! K3s has Go's resolver, which asks DNS and never avahi. So the handover resolves the name before
 //! each start of K3s ([`look_up`]), and the worker's daemon goes on resolving it ([`follow`]). When
-//! the server appears or moves, the daemon writes a file that `k3s-server-address.path` watches,
-//! and the handover restarts K3s with the new address. Pods run on meanwhile.
+//! the server appears or moves, the daemon asks for the handover, which
+//! restarts K3s with the new address. Pods run on meanwhile.
 //!
 //! # Invariants
 //!
@@ -15,19 +15,18 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k3s_server_base::env::{Clock, Env, small_file};
-use k3s_server_base::systemd::phase;
 use k3s_server_cluster::peers::names;
 use k3s_server_settings::config::{Config, ServerUrl};
 use tokio::net::TcpStream;
 
 use crate::k3s::Places;
 use crate::k3s::handover::settings;
-use crate::k3s::units::HANDOVER_DIRECTORY;
+use crate::requests::Request;
+use k3s_server_base::run_dir;
 
 /// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
 const FILE: &str = "server-address";
@@ -49,6 +48,10 @@ pub struct ResolvedServer {
 }
 
 impl ResolvedServer {
+    fn note(&self, runtime_dir: &Path) -> io::Result<()> {
+        small_file::publish(&runtime_dir.join(FILE), format!("{self}\n").as_bytes(), 0o644)
+    }
+
     /// What K3s gets as `server`.
     pub fn url(&self) -> String {
         format!("https://{}", self.address)
@@ -101,7 +104,7 @@ impl Server {
 pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
     let server = Server::of(config)?;
     let found = server.resolve().await;
-    let found = found.or_else(|| server.noted_in(&Path::new(phase::DIRECTORY).join(FILE)));
+    let found = found.or_else(|| server.noted_in(&Path::new(run_dir::DAEMON).join(FILE)));
     found.or_else(|| server.noted_in(&note(config)))
 }
 
@@ -147,16 +150,13 @@ pub async fn remember(
 
 /// Tells the daemon what K3s was given.
 pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
-    let path = Path::new(HANDOVER_DIRECTORY).join(FILE);
-    fs::write(&path, format!("{found}\n"))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o644))
+    found.note(Path::new(run_dir::HANDOVER))
 }
 
 /// Resolves the name again and again, until it is dropped. A new address is reported until the
-/// handover confirms it: systemd misses a change while the handover runs.
+/// handover confirms it.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
-    let runtime_dir = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let (Some(server), Some(runtime_dir)) = (Server::of(config), runtime_dir) else { return };
+    let (Some(server), Some(runtime_dir)) = (Server::of(config), run_dir::own()) else { return };
     let mut last = None;
     loop {
         let found = server.resolve().await;
@@ -169,11 +169,11 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
                 ),
             }
         }
-        let given = server.noted_in(&Path::new(HANDOVER_DIRECTORY).join(FILE));
+        let given = server.noted_in(&Path::new(run_dir::HANDOVER).join(FILE));
         // A board with cable and Wi-Fi answers with either address, and both work.
         if let Some(found) = found.filter(|found| given.as_ref() != Some(found))
             && !accepts(given.as_ref(), clock).await
-            && let Err(error) = fs::write(runtime_dir.join(FILE), format!("{found}\n"))
+            && let Err(error) = found.note(runtime_dir).and_then(|()| Request::Handover.make())
         {
             tracing::debug!(%error, "the server's address was not reported");
         }

@@ -11,6 +11,21 @@ type Followed = (&'static str, &'static str, &'static str);
 
 const BY_OTHER_TESTS: &[Followed] = &[
     (
+        "remove it the way it came",
+        "tests/servers/system/k3s_install.rs",
+        "k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes",
+    ),
+    (
+        "keep one unit of K3s: run",
+        "tests/servers/system/k3s_elsewhere.rs",
+        "unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without_dbus",
+    ),
+    (
+        "run `systemctl disable --now k3s-server && mv ",
+        "tests/servers/system/k3s_elsewhere.rs",
+        "unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line",
+    ),
+    (
         "check its power and its cable",
         "tests/servers/system/rollouts.rs",
         "worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten",

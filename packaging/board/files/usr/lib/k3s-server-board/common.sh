@@ -7,8 +7,11 @@ ROOT=${BOARD_ROOT:-}
 STATE=$ROOT/var/lib/k3s-server-board
 CLOUD_NAME=$ROOT/etc/cloud/cloud.cfg.d/90-k3s-server-board.cfg
 
-# rpi-image-gen mounts its configuration partition elsewhere.
+PROGRAM=${ADOPT_PROGRAM:-/usr/bin/k3s-server}
+
+# Older systems mount the boot partition at /boot, and rpi-image-gen has a partition for the configuration.
 BOOT=$ROOT/boot/firmware
+[ -d "$BOOT" ] || [ ! -f "$ROOT/boot/config.txt" ] || BOOT=$ROOT/boot
 [ ! -f "$ROOT/bootfs/k3s-server.yaml" ] || BOOT=$ROOT/bootfs
 
 WORK=$(mktemp -d)
@@ -26,12 +29,6 @@ replace() { # from, to, mode, group
     sync "$2.new" && mv "$2.new" "$2" && sync "${2%/*}"
 }
 
-# The last value of a top-level key in a configuration file and its drop-ins.
-setting() { # key, file
-    awk 1 "$2" 2>/dev/null >"$WORK/settings" || true
-    for part in "$2.d"/*.yaml "$2.d"/*.yml; do
-        [ ! -f "$part" ] || awk 1 "$part" >>"$WORK/settings"
-    done
-    sed -n "s/^[\"']\?$1[\"']\?[[:space:]]*:[[:space:]]*//p" "$WORK/settings" | tail -n 1 |
-        sed -e 's/\(^\|[[:space:]]\)#.*//' -e 's/[[:space:]]*$//' -e "s/^[\"']\(.*\)[\"']\$/\1/"
-}
+# The value of a key in a configuration file and its drop-ins; on a second line, where it is written.
+written() { "$PROGRAM" config get "$1" --config "$2" 2>/dev/null || true; } # key, file
+setting() { written "$@" | head -n 1; }

@@ -1,4 +1,4 @@
-//! Finds out with which arguments and variables systemd starts the K3s server of this board: its
+//! Finds out with which arguments and variables systemd starts a K3s: its
 //! unit, the unit's drop-ins, and their environment files.
 
 use std::collections::BTreeMap;
@@ -8,10 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::unit_syntax as syntax;
 use crate::k3s::Places;
-use crate::k3s::handover::lease_policy;
+use crate::k3s::handover::variables;
 use k3s_server_settings::config::Variables;
-
-const UNIT: &str = "k3s.service";
 
 /// A file whose settings cannot be told.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +25,8 @@ pub struct Unread {
 pub(crate) struct Service {
     /// The file whose `ExecStart=` counts.
     pub(crate) file: PathBuf,
+    /// K3s' program, as the command line names it.
+    pub(super) program: Option<String>,
     /// What follows the program's name. `None`: the unit runs another program, or there is none.
     pub(crate) arguments: Option<Vec<String>>,
     /// Each with the file that sets it.
@@ -35,26 +35,17 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn read(places: &Places) -> Self {
-        let has_own = places.units.first().is_some_and(|dir| dir.join(UNIT).exists());
-        // With `INSTALL_K3S_NAME` K3s' installer calls its unit `k3s-NAME.service`.
-        let named =
-            places.units.iter().take(1).flat_map(|dir| matching(&dir.join("k3s-*.service")));
-        let named = named.filter(|_| !has_own);
-        let mut named =
-            named.filter_map(|path| Some(Self::of(places, path.file_name()?.to_str()?)));
-        named.find(Self::is_server).unwrap_or_else(|| Self::of(places, UNIT))
-    }
-
-    fn is_server(&self) -> bool {
-        self.arguments.iter().flatten().any(|word| word == "server")
+    /// Whether it runs K3s as a worker; `None` if it is not seen to run K3s.
+    pub(super) fn is_worker(&self) -> Option<bool> {
+        let mut words = self.arguments.iter().flatten();
+        words.find(|word| is_command(word)).map(|word| word == "agent")
     }
 
     pub(crate) fn environment(&self) -> Variables {
         self.variables.iter().map(|(name, (value, _))| (name.clone(), value.clone())).collect()
     }
 
-    fn of(places: &Places, unit: &str) -> Self {
+    pub(crate) fn of(places: &Places, unit: &str) -> Self {
         let host = nix::unistd::gethostname().unwrap_or_default();
         let filled = |text: &str| syntax::with_specifiers(text, unit, &host.to_string_lossy());
         let mut service = Self::default();
@@ -62,7 +53,7 @@ impl Service {
         let files = unit_files(places, unit);
         if files.is_empty() {
             // Where the unit of K3s' installer looks, once it is there again.
-            let beside = places.units.iter().take(1).map(|dir| dir.join("k3s.service.env"));
+            let beside = places.units.iter().take(1).map(|dir| dir.join(format!("{unit}.env")));
             environment_files.extend([places.variables.clone()].into_iter().chain(beside));
         }
         for path in files {
@@ -84,14 +75,14 @@ impl Service {
             }
         }
         // They win over `Environment=`, wherever that stands. One is the hand-over's own.
-        environment_files.retain(|path| !path.ends_with(lease_policy::VARIABLES_FILE));
+        environment_files.retain(|path| !path.ends_with(variables::FILE));
         for path in environment_files {
             for (name, value) in syntax::environment_file(&service.text(&path)) {
                 service.variables.insert(name, (value, path.clone()));
             }
         }
         match arguments(&command, &service.environment()) {
-            Ok(arguments) => service.arguments = arguments,
+            Ok(found) => (service.program, service.arguments) = found.unzip(),
             Err(why) => service.unread.push(Unread { path: service.file.clone(), why: why.into() }),
         }
         service
@@ -126,7 +117,7 @@ fn unit_files(places: &Places, unit: &str) -> Vec<PathBuf> {
 }
 
 /// The files that a path names, sorted. Its last part may have one `*`.
-fn matching(pattern: &Path) -> Vec<PathBuf> {
+pub(super) fn matching(pattern: &Path) -> Vec<PathBuf> {
     let name = pattern.file_name().unwrap_or_default().to_string_lossy();
     let (Some((start, end)), Some(dir)) = (name.split_once('*'), pattern.parent()) else {
         return vec![pattern.to_owned()];
@@ -141,8 +132,11 @@ fn matching(pattern: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// What `ExecStart=` gives to the program `k3s`, also by way of `env` or `sh -c`.
-fn arguments(command: &str, variables: &Variables) -> Result<Option<Vec<String>>, &'static str> {
+/// The program `k3s` of an `ExecStart=` and its arguments, also by way of `env` or `sh -c`.
+fn arguments(
+    command: &str,
+    variables: &Variables,
+) -> Result<Option<(String, Vec<String>)>, &'static str> {
     const UNCLOSED: &str = "a quote in `ExecStart=` is not closed";
     let program = command.trim_start_matches(['-', '@', ':', '+', '!']);
     let is_literal = command[..command.len() - program.len()].contains(':');
@@ -160,7 +154,16 @@ fn arguments(command: &str, variables: &Variables) -> Result<Option<Vec<String>>
         }
         words = syntax::with_variables(&syntax::words(script).ok_or(UNCLOSED)?, variables);
     }
-    let at = words.iter().position(|word| name(word).starts_with("k3s") && !word.contains('='));
-    let is_command = |word: &String| word == "server" || word == "agent";
-    Ok(at.map(|at| words.split_off(at + 1)).filter(|rest| rest.iter().any(is_command)))
+    let is_k3s = |word: &String| {
+        let name = name(word);
+        name.starts_with("k3s") && !name.starts_with("k3s-server") && !word.contains('=')
+    };
+    let found =
+        words.iter().position(is_k3s).map(|at| (words[at].clone(), words.split_off(at + 1)));
+    Ok(found.filter(|(_, rest)| rest.iter().any(|word| is_command(word))))
+}
+
+/// Whether a word says in which role K3s runs.
+pub(crate) fn is_command(word: &str) -> bool {
+    matches!(word, "server" | "agent")
 }

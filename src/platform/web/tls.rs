@@ -1,4 +1,4 @@
-//! TLS to a storage whose certificates `etcd-s3-endpoint-ca` names.
+//! TLS to a server of the owner's, by the board's CAs or by named ones.
 //!
 //! A NAS often has one self-signed certificate, which says `CA:TRUE`. curl and K3s accept a server
 //! whose certificate is itself trusted; rustls does not, and `ureq` takes no other verifier. So
@@ -7,12 +7,9 @@
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
@@ -24,32 +21,14 @@ use ureq::unversioned::transport::{
     SocksConnector, TcpConnector, Transport, TransportAdapter,
 };
 
-/// The certificates in these texts: each is a PEM file's path, or its content in base64.
-fn certificates(texts: &[String]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let parse = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).flatten().collect::<Vec<_>>();
-    let mut found = Vec::new();
-    for text in texts {
-        // A path such as /etc/nasca12 is valid base64, too.
-        match BASE64.decode(text).ok().filter(|pem| pem.is_ascii()) {
-            Some(pem) => found.extend(parse(&pem)),
-            None => found
-                .extend(parse(&std::fs::read(text).map_err(|error| {
-                    format!("cannot read etcd-s3-endpoint-ca {text}: {error}")
-                })?)),
-        }
-    }
-    Ok(found)
-}
-
 /// Connects as ureq does, and trusts these CAs.
 pub(super) fn connector(
-    authorities: &[String],
+    authorities: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
-) -> Result<impl Connector + use<>, String> {
-    let verifier = Verifier::new(certificates(authorities)?, Arc::clone(&provider))?;
+) -> Result<impl Connector + use<>, Error> {
+    let verifier = Verifier::new(authorities, Arc::clone(&provider));
     let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
+        .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
@@ -60,20 +39,21 @@ pub(super) fn connector(
 #[derive(Debug)]
 struct Verifier {
     trusted: Vec<CertificateDer<'static>>,
-    usual: Arc<WebPkiServerVerifier>,
+    /// `None` without a CA. Plain HTTP works all the same.
+    usual: Option<Arc<WebPkiServerVerifier>>,
 }
 
 impl Verifier {
-    fn new(
-        trusted: Vec<CertificateDer<'static>>,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Self, String> {
+    fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let none =
-            "etcd-s3-endpoint-ca has no certificate: expected PEM files, or such a file in base64";
-        Ok(Self { trusted, usual: usual.map_err(|_no_root| none)? })
+        Self { trusted, usual: usual.ok() }
+    }
+
+    fn usual(&self) -> Result<&WebPkiServerVerifier, Error> {
+        let none = "this board has no CAs, which the package ca-certificates brings";
+        self.usual.as_deref().ok_or_else(|| Error::General(none.to_owned()))
     }
 }
 
@@ -86,7 +66,7 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual.verify_server_cert(leaf, chain, name, ocsp, now) {
+        match self.usual()?.verify_server_cert(leaf, chain, name, ocsp, now) {
             // `Other` is the refusal of a CA as a server. The dates are checked before either.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::UnknownIssuer,
@@ -104,7 +84,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, certificate, signature)
+        self.usual()?.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -113,11 +93,13 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, certificate, signature)
+        self.usual()?.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        rustls::crypto::ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -207,7 +189,7 @@ mod tests {
     #[test]
     fn a_certificate_that_is_itself_trusted_needs_the_right_name_and_date() {
         let (trusted, provider) = (self_signed(), rustls::crypto::ring::default_provider());
-        let verifier = Verifier::new(vec![trusted.clone()], Arc::new(provider)).unwrap();
+        let verifier = Verifier::new(vec![trusted.clone()], Arc::new(provider));
         let accepts = |certificate: &CertificateDer<'_>, name: &'static str, year: u64| {
             let midyear = Duration::from_secs(((year - 1970) * 365 + 200) * 86_400);
             let (name, now) = (name.try_into().unwrap(), UnixTime::since_unix_epoch(midyear));

@@ -1,0 +1,47 @@
+//! The files below `/run` by which the daemon and root's units tell each other things.
+//!
+//! ```text
+//! /run/k3s-server/           the daemon's
+//!     phase.json             how far its start is
+//!     supply.json            under-voltage since the boot
+//!     hand-over-address      a socket: K3s' unit asks for the cluster address to move
+//!     server-address         on a worker, where the `.local` name of its server leads
+//!     members                its own id, and those of removed members
+//!     handover, role, look   requests to root; see `k3s_server_platform::requests`
+//!     order, abort           a job for root, and the id of a drain that is to end
+//!     removed                why the cluster has removed this server
+//!     farewell               root's: the board is shutting down
+//! /run/k3s-server-handover/  root's, around K3s
+//!     terms.json             what the datastore may do when this board is lost
+//!     k3s-lease.env          variables for K3s' unit
+//!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit keeps
+//!     own-address, server-address           what K3s has started with
+//!     stopped-together       K3s starts with the datastore
+//! /run/k3s-server-turn/state root's facts, and its last job
+//! ```
+
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// Where systemd puts the daemon's runtime directory.
+pub const DAEMON: &str = "/run/k3s-server";
+
+/// That of `k3s-server-handover.service`.
+pub const HANDOVER: &str = "/run/k3s-server-handover";
+
+/// Where root shows the state of this board's turn.
+pub const TURN: &str = "/run/k3s-server-turn";
+
+static OWN: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+    std::env::var_os("RUNTIME_DIRECTORY").filter(|path| !path.is_empty()).map(PathBuf::from)
+});
+
+/// The runtime directory of this process' unit; `None` where systemd has not started it.
+pub fn own() -> Option<&'static Path> {
+    OWN.as_deref()
+}
+
+/// [`HANDOVER`], for the daemon: beside its own directory.
+pub fn of_handover() -> Option<PathBuf> {
+    Some(own()?.with_file_name(Path::new(HANDOVER).file_name()?))
+}

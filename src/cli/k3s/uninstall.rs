@@ -1,0 +1,49 @@
+//! `k3s uninstall`: the way out.
+
+use clap::{Arg, ArgAction};
+
+use crate::cli::call::{Call, confirm};
+use crate::cli::failure::Failure;
+use crate::cli::options::with_keys;
+use k3s_server_base::env::host;
+use k3s_server_platform::installer::{InstallError, uninstall};
+
+pub(super) fn parser() -> clap::Command {
+    with_keys(clap::Command::new("uninstall"), false)
+        .about("Stop this board's pods, and remove the K3s that `k3s install` has put here")
+        .long_about(
+            "Stop this board's pods, and remove the K3s that `k3s install` has put here, with its \
+             images. Run it as root. It asks before it deletes local volumes. The datastore and \
+             K3s' keys stay, so `k3s install` brings the board back; `apt purge k3s-server` \
+             deletes the datastore.",
+        )
+        .arg(
+            Arg::new("delete-volumes")
+                .long("delete-volumes")
+                .action(ArgAction::SetTrue)
+                .help("Delete the local volumes without a question"),
+        )
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+    let failed = |error: InstallError| Failure::failed(error.to_string()).remedied(error.remedy());
+    let (env, data_dir) = (host::env(), call.config_of_k3s()?.data_dir.clone());
+    uninstall::check(&env).map_err(failed)?;
+    let volumes = uninstall::volumes(&data_dir);
+    for volume in &volumes {
+        writeln!(call.out, "local volume: {}", volume.display())?;
+    }
+    call.out.flush()?;
+    let deletes = volumes.is_empty()
+        || call.flag("delete-volumes")
+        || confirm("Delete these volumes? They have no other copy.");
+    let doomed = if deletes { &volumes[..] } else { &[] };
+    // A terminal that is gone must not stop it half way.
+    let mut say = |text: String| drop(writeln!(call.out, "{text}"));
+    uninstall::uninstall(&env, &data_dir, doomed, &mut say).map_err(failed)?;
+    if !deletes {
+        say("the volumes stay".to_owned());
+    }
+    say("K3s is removed. The datastore stays; `apt purge k3s-server` deletes it".to_owned());
+    Ok(())
+}

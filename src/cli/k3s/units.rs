@@ -1,0 +1,50 @@
+//! `k3s locate`, `k3s alias` and `k3s unpack`: what the package's units and its generator ask.
+
+use std::fs;
+use std::path::PathBuf;
+
+use crate::cli::call::Call;
+use crate::cli::failure::{Failure, failed};
+use crate::cli::options::directory_argument;
+use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_platform::k3s::installation::{self, Installation};
+use k3s_server_platform::k3s::{program, unpacked};
+use k3s_server_settings::config::{Settings, Variables, read_layer};
+
+pub(super) fn parsers() -> [clap::Command; 3] {
+    [
+        clap::Command::new("locate").about("Print K3s' unit and program; fail where there is none"),
+        clap::Command::new("alias")
+            .about("Give K3s' unit its usual name")
+            .arg(directory_argument()),
+        clap::Command::new("unpack").about("See that K3s has unpacked itself whole"),
+    ]
+    .map(|command| command.hide(true))
+}
+
+pub(super) fn locate(call: &mut Call<'_>) -> Result<(), Failure> {
+    let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
+    if let Some((why, fix)) = installation::doubt(&call.places(), is_worker) {
+        writeln!(call.out, "{why}\n  fix: {fix}")?;
+    }
+    let found = Installation::find(&call.places(), is_worker);
+    let Installation { unit, program, .. } = found.ok_or_else(|| Failure::failed(""))?;
+    Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
+}
+
+pub(super) fn alias(call: &Call<'_>) -> Result<(), Failure> {
+    installation::write_aliases(&call.places(), &call.directory()).map_err(failed)
+}
+
+/// It runs in K3s' unit, with K3s' variables, so it reads what K3s reads and not our configuration.
+pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), Failure> {
+    let places = call.places();
+    let (told, _) = read_layer("", &fs::read(places.file()).unwrap_or_default());
+    let told = Settings::merge(&[told], &[], &Variables::new());
+    let effective = Effective::of_role(&places, told.one("server").is_some());
+    let told = told.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
+    let data_dir = told.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
+    let tell = &mut |line| drop(writeln!(call.out, "{line}"));
+    unpacked::make_whole(&program::path(), data_dir.as_deref(), tell)
+        .map_err(|error| failed(format!("K3s may not be unpacked whole: {error}")))
+}

@@ -1,0 +1,192 @@
+//! Looks after the directories `data/HASH`, into which each release of K3s unpacks itself.
+//!
+//! K3s does that without an fsync, takes a directory that is there for whole, and never deletes
+//! one. It unpacks again whatever is missing, so nothing here holds data.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, Read as _};
+use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use k3s_server_base::env::small_file;
+
+/// K3s' own list of what it has unpacked.
+const SUMS: &str = ".sha256sums";
+
+/// Ours, in a directory that was whole and on the card.
+const WHOLE: &str = ".k3s-server-whole";
+
+/// Has the program unpack itself, and sees that the result is whole, on the card, and linked. For
+/// every start of K3s; all but the first of a release only look. `tell` hears what was mended.
+pub fn make_whole(
+    program: &Path,
+    data_dir: Option<&Path>,
+    tell: &mut dyn FnMut(String),
+) -> io::Result<()> {
+    let Some(release) = unpack(program, data_dir)? else { return Ok(()) };
+    if !release.join(WHOLE).exists() {
+        if !is_whole(&release)? {
+            tell(format!("deleting {}: K3s has not unpacked it whole", release.display()));
+            fs::remove_dir_all(&release)?;
+            unpack(program, data_dir)?;
+        }
+        // The program itself may be as new, on another file system.
+        for path in [&release, program] {
+            nix::unistd::syncfs(fs::File::open(path)?)?;
+        }
+        fs::write(release.join(WHOLE), "")?;
+    }
+    link(&release, tell)
+}
+
+/// Any command unpacks, and with `K3S_DEBUG` it says where to. `None`: this program is unpacked
+/// already, as one that was built from source may be.
+fn unpack(program: &Path, data_dir: Option<&Path>) -> io::Result<Option<PathBuf>> {
+    let mut start = [0; 2];
+    fs::File::open(program)?.read_exact(&mut start)?;
+    // An owner's wrapper may start K3s, whatever it is asked.
+    let mut command = Command::new(if start == *b"#!" { Path::new("timeout") } else { program });
+    match start == *b"#!" {
+        true => command.args(["--kill-after=1", "10"]).arg(program),
+        false => command.arg0("k3s"),
+    };
+    command.args(["ctr", "--version"]).env("K3S_DEBUG", "true").stdin(Stdio::null());
+    let said = command.envs(data_dir.map(|dir| ("K3S_DATA_DIR", dir))).output()?.stderr;
+    let said = String::from_utf8_lossy(&said);
+    let named = said.lines().find_map(|line| line.split_once("Asset dir ")?.1.split('"').next());
+    Ok(named.map(PathBuf::from).filter(|release| is_release(release)))
+}
+
+fn is_whole(release: &Path) -> io::Result<bool> {
+    if !release.join("bin").join(SUMS).exists() {
+        return Ok(false);
+    }
+    let mut check = Command::new("sha256sum");
+    check.args(["--check", "--status", SUMS]).current_dir(release.join("bin"));
+    Ok(check.stdin(Stdio::null()).status()?.success())
+}
+
+/// K3s sets `current` and the links of its network plug-ins only when it unpacks. So after a way
+/// back they lead to the release that has failed.
+fn link(release: &Path, tell: &mut dyn FnMut(String)) -> io::Result<()> {
+    let data = release.parent().unwrap_or(release);
+    let plugins = fs::read_dir(data.join("cni")).into_iter().flatten().flatten();
+    let plugins = plugins.map(|entry| (entry.path(), "bin/cni"));
+    for (link, below) in plugins.chain([(data.join("current"), "")]) {
+        let Ok(target) = fs::read_link(&link) else { continue };
+        let theirs = target.ancestors().nth(Path::new(below).components().count());
+        if theirs.is_some_and(|theirs| theirs != release && theirs.parent() == Some(data)) {
+            let new = link.with_added_extension("new");
+            small_file::withdraw(&new)?;
+            symlink(release.join(below).components().as_path(), &new)?;
+            fs::rename(new, &link)?;
+            tell(format!("{} leads to the release that is installed again", link.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the releases before the last two, unless a process still runs from one: the shim of a
+/// container stays that of the release which has started it.
+pub fn remove_old(data_dir: &Path) -> io::Result<()> {
+    let data = data_dir.join("data");
+    let linked = ["current", "previous"].map(|link| fs::canonicalize(data.join(link)));
+    let running = fs::read_dir("/proc")?.flatten().map(|pid| fs::read_link(pid.path().join("exe")));
+    let used: Vec<PathBuf> = linked.into_iter().chain(running).flatten().collect();
+    for release in releases(&data) {
+        if !used.iter().any(|path| path.starts_with(&release)) {
+            tracing::info!("deleting {}: a former K3s has unpacked it", release.display());
+            fs::remove_dir_all(release)?;
+        }
+    }
+    Ok(())
+}
+
+fn releases(data: &Path) -> Vec<PathBuf> {
+    let entries = fs::canonicalize(data).and_then(fs::read_dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).filter(|path| is_release(path)).collect()
+}
+
+/// Whether it is a directory with a SHA-256 for its name.
+fn is_release(path: &Path) -> bool {
+    let is_hash = |name: &OsStr| name.len() == 64 && hex::decode(name.as_encoded_bytes()).is_ok();
+    path.file_name().is_some_and(is_hash) && path.symlink_metadata().is_ok_and(|it| it.is_dir())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str, arguments: &[&Path]) {
+        assert!(
+            Command::new("sh").args(["-ec", script]).args(arguments).status().unwrap().success()
+        );
+    }
+
+    /// Unpacks as K3s' launcher does: only what is missing, and only then does it set the links.
+    /// A shell writes it: another test's child could inherit a file that this process has open.
+    fn launcher(dir: &Path, digit: &str) -> (PathBuf, PathBuf) {
+        let (program, release) = (dir.join(digit), dir.join("data").join(digit.repeat(64)));
+        let script = format!(
+            "#!/bin/sh\nr={}\necho \"level=debug msg=\\\"Asset dir $r\\\"\" >&2\n\
+             [ -d $r ] && exit\nmkdir -p $r/bin $r/../cni; cd $r/bin; echo runc | tee runc >cni\n\
+             sha256sum ./runc >{SUMS}; ln -sfn $r ../../current; ln -sfn $r/bin/cni ../../cni/bridge",
+            release.display()
+        );
+        shell("printf '%s\\n' \"$1\" >\"$0\"; chmod +x \"$0\"", &[&program, Path::new(&script)]);
+        (program, release)
+    }
+
+    fn mended(program: &Path) -> Vec<String> {
+        let mut told = Vec::new();
+        make_whole(program, None, &mut |what| told.push(what)).unwrap();
+        told
+    }
+
+    #[test]
+    fn release_that_a_power_cut_has_torn_is_unpacked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (program, release) = launcher(dir.path(), "a");
+        unpack(&program, None).unwrap();
+        fs::write(release.join("bin/runc"), "").unwrap();
+
+        assert_eq!(mended(&program).len(), 1);
+        assert_eq!(fs::read_to_string(release.join("bin/runc")).unwrap(), "runc\n");
+        assert_eq!(mended(&program), [""; 0]);
+    }
+
+    #[test]
+    fn links_lead_to_the_former_release_after_a_way_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let [(former, release), (failed, _)] = ["a", "b"].map(|digit| launcher(dir.path(), digit));
+        mended(&former);
+        mended(&failed);
+
+        assert_eq!(mended(&former).len(), 2);
+        let link = |name| fs::read_link(dir.path().join("data").join(name)).unwrap();
+        assert_eq!([link("cni/bridge"), link("current")], [release.join("bin/cni"), release]);
+    }
+
+    #[test]
+    fn only_releases_that_are_unused_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        let [old, running, previous, current] = ["a", "b", "c", "d"].map(|digit| {
+            let (program, release) = launcher(dir.path(), digit);
+            mended(&program);
+            release
+        });
+        symlink(&previous, data.join("previous")).unwrap();
+        shell("cp /bin/cat \"$0\"", &[&running.join("bin")]);
+        let mut shim = Command::new(running.join("bin/cat")).stdin(Stdio::piped()).spawn().unwrap();
+
+        remove_old(dir.path()).unwrap();
+        shim.wait().unwrap();
+
+        let stay = [old, running, previous, current, data.join("cni")].map(|path| path.exists());
+        assert_eq!(stay, [false, true, true, true, true]);
+    }
+}

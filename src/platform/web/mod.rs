@@ -1,0 +1,68 @@
+//! Makes every HTTP client of this program: one for the owner's servers and the internet, and one
+//! for this board's K3s.
+
+mod proxy;
+mod tls;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::{CertificateDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use ureq::Agent;
+use ureq::config::ConfigBuilder;
+use ureq::tls::TlsConfig;
+use ureq::typestate::AgentScope;
+use ureq::unversioned::resolver::DefaultResolver;
+
+/// Whose certificates a client accepts.
+#[derive(Clone, Debug)]
+pub enum Trust {
+    /// Those of the board's CAs, as they are now.
+    Board,
+    /// Those of these CAs.
+    Only(Vec<CertificateDer<'static>>),
+    /// Any.
+    Any,
+}
+
+/// The settings of a client for this URL, with the proxy that the environment has for it.
+pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
+    let name = concat!("k3s-server/", env!("CARGO_PKG_VERSION"));
+    Agent::config_builder().user_agent(name).proxy(proxy::of_environment(url))
+}
+
+/// A client that blocks.
+pub fn client(settings: ConfigBuilder<AgentScope>, trust: Trust) -> Agent {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let authorities = match trust {
+        Trust::Board => rustls_native_certs::load_native_certs().certs,
+        Trust::Only(authorities) => authorities,
+        Trust::Any => {
+            let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
+            return settings.tls_config(tls.disable_verification(true).build()).build().new_agent();
+        }
+    };
+    match tls::connector(authorities, provider) {
+        Ok(connector) => Agent::with_parts(settings.build(), connector, DefaultResolver::default()),
+        Err(error) => unreachable!("ring has the usual versions of TLS: {error}"),
+    }
+}
+
+/// A connection to K3s, for HTTP/1.1 over TLS. It ends when the sender is dropped.
+pub async fn to_k3s(
+    address: SocketAddr,
+    tls: Arc<ClientConfig>,
+) -> io::Result<SendRequest<String>> {
+    let stream = TcpStream::connect(address).await?;
+    let stream = TlsConnector::from(tls).connect(ServerName::from(address.ip()), stream).await?;
+    let (sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    tokio::spawn(connection);
+    Ok(sender)
+}

@@ -1,0 +1,123 @@
+//! Decides which wrong values must not stop the datastore. A line that was edited months ago counts
+//! at the next boot, on every server that has it.
+
+use super::key::{Key, Role};
+use super::merge::Settings;
+use super::problem::{Problem, Problems, Severity};
+use super::{keys, kinds};
+
+/// Keys that this program reads, and whose defaults harm no data. Not among them: whatever says who
+/// this server is and where its data lies, and what decides which backups are deleted.
+const HARMLESS: [&str; 16] = [
+    "auto-upgrade",
+    "backup-copies",
+    "cluster-address",
+    "debug",
+    "etcd-expose-metrics",
+    "etcd-snapshot-compress",
+    "heartbeat-url",
+    "k3s-mirror",
+    "metrics-listen",
+    "notify-format",
+    "notify-url",
+    "renew-certificates",
+    "status-page",
+    "storage-medium",
+    "tls-san",
+    "wal-linger",
+];
+
+/// Half of a place in S3 would be another place, so these go together.
+const S3: &str = "etcd-s3";
+
+/// The key that an error is about, if the datastore can do without it. K3s still gets its own keys
+/// as they are written, and judges them itself.
+fn harmless(problem: &Problem, written: &Settings) -> Option<&'static Key> {
+    let named = problem.what.split([' ', ':']).next().and_then(keys::find);
+    let placed =
+        || written.set().find(|(_, items)| items.iter().any(|it| it.origin == problem.origin));
+    let key = named.or_else(|| Some(placed()?.0))?;
+    let is_unreadable =
+        written.items(key.name).iter().any(|it| kinds::check(key.kind, &it.text).is_err());
+    let is_theirs = key.role == Role::Upstream && !key.critical && is_unreadable;
+    (is_theirs || HARMLESS.contains(&key.name) || key.name.starts_with(S3)).then_some(key)
+}
+
+/// The `wanted` problems, with warnings for the errors of harmless keys. Those keys are taken from
+/// `settings`, and added to `unread`.
+pub(super) fn leave_out(
+    problems: &Problems,
+    written: &Settings,
+    settings: &mut Settings,
+    unread: &mut Vec<&'static str>,
+    wanted: impl Fn(&Problem) -> bool,
+) -> Problems {
+    let mut left = Problems::default();
+    for mut problem in problems.iter().filter(|problem| wanted(problem)).cloned() {
+        if let Some(key) =
+            harmless(&problem, written).filter(|_| problem.severity == Severity::Error)
+        {
+            let goes =
+                |name: &str| name == key.name || (name.starts_with(S3) && key.name.starts_with(S3));
+            keys::KEYS.iter().filter(|it| goes(it.name)).for_each(|it| settings.unset(it.name));
+            unread.extend((!unread.contains(&key.name)).then_some(key.name));
+            problem.severity = Severity::Warning;
+            problem.what.push_str("; k3s-server runs without it");
+        }
+        left.push(problem);
+    }
+    left
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Host, Paths, Request, Source, Variables, resolve_sparing};
+    use super::*;
+
+    fn unread(line: &str) -> Option<Vec<&'static str>> {
+        let bytes = format!("cluster-init: true\n{line}\n").into();
+        let file = Source { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
+        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
+        let (command_line, environment) = (Vec::new(), Variables::new());
+        let request = Request { command_line, environment, host, paths: Paths::default() };
+        let loaded = resolve_sparing(&[file], Problems::default(), &request, true).ok()?;
+        Some(loaded.config.unread().to_vec())
+    }
+
+    #[test]
+    fn only_these_keys_stop_the_datastore_with_a_value_that_cannot_be_read() {
+        let stops = |key: &&Key| unread(&format!("{}: \"no such ; value\"", key.name)).is_none();
+        let fatal = keys::KEYS.iter().filter(|key| !key.critical).filter(stops);
+        let fatal: Vec<_> = fatal.map(|key| key.name).collect();
+        expect_test::expect![[r#"
+            db-dir
+            client-listen
+            peer-listen
+            insecure-http
+            server
+            cluster-init
+            cluster-init-empty
+            agent
+            cluster-reset
+            cluster-reset-restore-path
+            disable-etcd
+            etcd-disable-snapshots
+            etcd-snapshot-name
+            etcd-snapshot-reconcile-interval
+            etcd-snapshot-retention
+            etcd-snapshot-dir
+            kine-tls
+            etcd-arg
+            node-name
+            node-ip
+            node-external-ip"#]]
+        .assert_eq(&fatal.join("\n"));
+    }
+
+    #[test]
+    fn key_that_is_left_out_is_named() {
+        assert_eq!(unread("auto-upgrade: Sonntag"), Some(vec!["auto-upgrade"]));
+        assert_eq!(unread("notify-url: {a: b}"), Some(vec!["notify-url"]));
+        assert_eq!(unread("auto-upgrade: Sonntag\nservice-cidr: x"), None);
+    }
+}
