@@ -6,9 +6,9 @@
 #   make test     get what the tests need, and run all of them
 
 .POSIX:
-PROFILE = dist
+PROFILE =
 ARCH =
-.PHONY: demo run check test test-system deb release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system test-k3s deb release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -35,10 +35,17 @@ build:
 test-system: setup
 	cargo test --workspace --test servers system:: -- --nocapture
 
+# The events of a year on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
+#   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s takes that one
+#   make test-k3s ONLY=reboot,dead-worker  some events
+#   make test-k3s STOCK=1                  on K3s' embedded etcd, for the table's other rows
+test-k3s: setup
+	tests/k3s/run
+
 # Debian packages in target/deb.
 #   make deb                               for this machine's own architecture
 #   make deb ARCH="amd64 arm64"            for others, too: needs root for the tree they are built in
-#   make deb PROFILE=release               quicker to build, a little larger
+#   make deb PROFILE=dist                  as a release has it: a little smaller, and slow to build
 deb:
 	PROFILE=$(PROFILE) packaging/deb $(ARCH)
 
@@ -47,12 +54,12 @@ deb:
 #   make release                           for both architectures, with the image: root, and hours
 #   make release ARCH=amd64                one package, and what belongs to it
 release:
-	PROFILE=$(PROFILE) packaging/release $(ARCH)
+	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
 # Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian for a stand-in. See docs/image.md.
 # Needs root.
 image:
-	PROFILE=$(PROFILE) image/build
+	PROFILE=$${PROFILE:-dist} image/build
 
 # Boots the stand-in on two emulated boards, cuts their power, and boots them again.
 test-image:
@@ -82,20 +89,20 @@ bench-address: setup
 #   make bench-sd KINE=/path/to/kine   with a column for kine on SQLite, where one server is measured
 #   make bench-sd PROFILE=release      quicker to build than what is shipped, and a little slower
 bench-sd: setup
-	cargo build --profile $(PROFILE)
+	cargo build --profile $${PROFILE:-dist}
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
-		ours=target/$(PROFILE)/k3s-server
+		ours=target/$${PROFILE:-dist}/k3s-server
 
 # A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
 #   make bench-k3s K3S=/path/to/k3s    everything: 35 minutes after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
 bench-k3s: setup
 	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
-	cargo build --profile $(PROFILE)
+	cargo build --profile $${PROFILE:-dist}
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
-		ours=target/$(PROFILE)/k3s-server
+		ours=target/$${PROFILE:-dist}/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
 test-harness: setup

@@ -33,9 +33,11 @@ pub struct Parts {
     pub network: u32,
     /// A name for its cgroup that no other host has.
     pub cgroup: String,
+    /// It can run pods, and has a card that loses what was not synced.
+    pub has_kubelet: bool,
 }
 
-/// See the module documentation.
+/// One machine, on or off.
 #[derive(Debug)]
 pub struct Host {
     pub parts: Parts,
@@ -61,12 +63,28 @@ impl Host {
     /// Switches it on. From the thread of the test, with which everything it has started ends.
     pub fn switch_on(&mut self) {
         assert!(self.running.is_none(), "{} is on", self.name());
+        if self.parts.has_kubelet {
+            // Those of its former pods.
+            self.remove_cgroups();
+        }
         let Parts { disk, lower, network, cgroup, .. } = &self.parts;
         let mut command = Command::new(root().join("tests/servers/system/boot"));
         command.env("PATH", PATH).arg(disk).arg(lower);
         command.arg(format!("/proc/{network}/ns/net")).arg(cgroup);
+        command.args(self.parts.has_kubelet.then_some("kubelet"));
         let process = Process::start(&mut command, &disk.join("console"));
         self.running = Some((process, 0));
+    }
+
+    /// Waits until commands can run on it.
+    #[allow(dead_code, reason = "for tests/k3s")]
+    pub fn has_a_first_process(&mut self) {
+        let (process, leader) = self.running.as_mut().expect("a host that is on");
+        let nspawn = process.pid();
+        process.wait_until("started", || {
+            *leader = first_process(nspawn).unwrap_or(0);
+            *leader != 0 && output(&mut inside(*leader, &["systemctl", "show", "-PVersion"])).0 == 0
+        });
     }
 
     /// Waits until its systemd has started everything.
@@ -81,6 +99,11 @@ impl Host {
                 matches!(state.trim(), "running" | "degraded")
             }
         });
+    }
+
+    #[allow(dead_code, reason = "for tests/k3s")]
+    pub fn is_on(&self) -> bool {
+        self.running.is_some()
     }
 
     fn leader(&self) -> u32 {
@@ -109,6 +132,12 @@ impl Host {
     /// The plug: everything on it ends at once.
     pub fn power_cut(&mut self) {
         let (mut process, leader) = self.running.take().expect("a host that is on");
+        if self.parts.has_kubelet {
+            // EXT4_IOC_SHUTDOWN, without a flush of the journal.
+            let ioctl = "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], 0), 0x8004587d, b'\\2\\0\\0\\0')";
+            let card = format!("/proc/{}/root{}/card", process.pid(), self.parts.disk.display());
+            output(Command::new("python3").args(["-c", ioctl, &card]));
+        }
         kill(leader);
         process.kill();
         until("the host is gone", || !Path::new(&format!("/proc/{leader}")).exists());
@@ -245,8 +274,16 @@ impl Drop for Host {
         if self.running.is_some() {
             self.power_cut();
         }
-        for hierarchy in ["", "unified/", "systemd/"] {
-            let path = Path::new("/sys/fs/cgroup").join(hierarchy).join(&self.parts.cgroup);
+        self.remove_cgroups();
+    }
+}
+
+impl Host {
+    fn remove_cgroups(&self) {
+        let top = PathBuf::from("/sys/fs/cgroup");
+        let below = fs::read_dir(&top).into_iter().flatten().flatten().map(|entry| entry.path());
+        for hierarchy in below.chain([top]) {
+            let path = hierarchy.join(&self.parts.cgroup);
             // The last process of a host leaves its cgroup a moment after it has ended.
             for _ in 0..40 {
                 remove_cgroup(&path);

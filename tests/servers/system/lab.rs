@@ -1,5 +1,6 @@
 //! Three hosts on a switch, and whether this machine can have them at all.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -15,12 +16,12 @@ use crate::support::skip;
 use crate::system::host::{Host, Parts, UNIT};
 use crate::system::layout::{lay_out, root};
 
-/// See the module documentation.
+/// Hosts on a switch.
 pub struct Lab {
     pub hosts: Vec<Host>,
     switch: Process,
     /// Each holds the network of one host.
-    networks: Vec<Process>,
+    networks: BTreeMap<usize, Process>,
     dir: TempDir,
 }
 
@@ -134,27 +135,38 @@ impl Lab {
     /// Boots hosts `pi-1`, `pi-2`, … that have the package and no configuration. `None` where that cannot be.
     pub fn boot(count: usize) -> Option<Self> {
         let Trees { package, tree } = trees()?;
-        Some(Self::boot_from(count, &format!("{package}:{tree}")))
+        Some(Self::boot_from(count, &format!("{package}:{tree}"), false))
     }
 
     /// The same without the package.
     pub fn boot_bare(count: usize) -> Option<Self> {
-        Some(Self::boot_from(count, &trees()?.tree))
+        Some(Self::boot_from(count, &trees()?.tree, false))
     }
 
-    fn boot_from(count: usize, lower: &str) -> Self {
+    /// The same with hosts that can run pods.
+    #[allow(dead_code, reason = "for tests/k3s")]
+    pub fn boot_for_kubelets(count: usize) -> Option<Self> {
+        Some(Self::boot_from(count, &trees()?.tree, true))
+    }
+
+    fn boot_from(count: usize, lower: &str, has_kubelet: bool) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let dir = TempDir::with_prefix_in("lab-", root().join("target/system")).unwrap();
         let switch = hold(&dir.path().join("switch"));
         network(
             switch.pid(),
-            "ip link add br0 type bridge && ip addr add 10.88.0.254/24 dev br0 && ip link set br0 up",
+            "ip link add br0 address 02:88:00:00:00:fe type bridge && ip addr add 10.88.0.254/24 dev br0 && ip link set br0 up",
         );
-        let mut lab = Self { hosts: Vec::new(), switch, networks: Vec::new(), dir };
+        let mut lab = Self { hosts: Vec::new(), switch, networks: BTreeMap::new(), dir };
         for at in 0..count {
-            let parts = lab.plug_in(at, number, lower);
+            let (name, address) = (format!("pi-{}", at + 1), format!("10.88.0.{}", at + 1));
+            let cgroup = format!("k3s-system-{}-{number}-{name}", std::process::id());
+            let (disk, lower) = (lab.dir.path().join(&name), lower.to_owned());
+            let parts = Parts { name, address, disk, lower, network: 0, cgroup, has_kubelet };
             lab.hosts.push(Host::new(parts));
+            lab.new_network(at);
+            lab.give_address(at);
         }
         lab.boot_all();
         lab
@@ -166,36 +178,28 @@ impl Lab {
         self.hosts.iter_mut().for_each(Host::booted);
     }
 
-    /// A network for a host, with a cable to the switch.
-    fn plug_in(&mut self, at: usize, lab: u32, lower: &str) -> Parts {
-        let dir = self.dir.path().to_owned();
-        let name = format!("pi-{}", at + 1);
-        let own = hold(&dir.join(format!("network-{name}")));
-        let (switch, pid) = (self.switch.pid(), own.pid());
-        let address = format!("10.88.0.{}", at + 1);
+    /// Gives a host that is off the network of a kernel that has just booted: a cable to the
+    /// switch, and nothing else.
+    pub fn new_network(&mut self, at: usize) {
+        let own = hold(&self.dir.path().join(format!("network-{}", self.hosts[at].name())));
+        let pid = own.pid();
+        self.on_switch(&format!(
+            "ip link delete v{at} 2>/dev/null || true; \
+             ip link add v{at} type veth peer name eth0 address 02:88:00:00:00:0{at:x} netns {pid}; \
+             ip link set v{at} master br0 up"
+        ));
+        network(pid, "ip link set lo up; ip link set eth0 up");
+        self.hosts[at].parts.network = pid;
+        self.networks.insert(at, own);
+    }
+
+    /// As DHCP does.
+    pub fn give_address(&self, at: usize) {
+        let Parts { address, network: pid, .. } = &self.hosts[at].parts;
         network(
-            switch,
-            &format!(
-                "ip link add v{at} type veth peer name eth0 netns {pid} && ip link set v{at} master br0 up"
-            ),
+            *pid,
+            &format!("ip addr add {address}/24 dev eth0; ip route add default via 10.88.0.254"),
         );
-        network(
-            pid,
-            &format!(
-                "ip link set lo up && ip addr add {address}/24 dev eth0 && ip link set eth0 up && \
-                 ip route add default via 10.88.0.254"
-            ),
-        );
-        self.networks.push(own);
-        let cgroup = format!("k3s-system-{}-{lab}-{name}", std::process::id());
-        Parts {
-            disk: dir.join(&name),
-            name,
-            address,
-            lower: lower.to_owned(),
-            network: pid,
-            cgroup,
-        }
     }
 
     /// The process that holds the switch's network.

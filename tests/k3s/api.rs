@@ -1,0 +1,116 @@
+//! Kubernetes' API, as the cluster's administrator.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use serde_json::Value as Json;
+use ureq::Agent;
+use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
+
+use crate::home::eventually;
+use crate::system::host::Host;
+
+/// Clones share the connections.
+#[derive(Clone)]
+pub struct Api {
+    agent: Agent,
+    pub addresses: Addresses,
+}
+
+/// Where the cluster is. A client stays with one address until that fails.
+#[derive(Clone, Default)]
+pub struct Addresses(Arc<Mutex<Vec<String>>>);
+
+impl Addresses {
+    pub fn set(&self, addresses: Vec<String>) {
+        *self.0.lock().unwrap() = addresses;
+    }
+
+    pub fn attempt<T, E>(&self, call: impl FnOnce(&str) -> Result<T, E>) -> Result<T, E> {
+        let address = self.0.lock().unwrap()[0].clone();
+        call(&address).inspect_err(|_| {
+            let mut all = self.0.lock().unwrap();
+            if all[0] == address {
+                all.rotate_left(1);
+            }
+        })
+    }
+}
+
+impl Api {
+    /// With the keys that K3s has made on this server.
+    pub fn of(server: &Host, addresses: Addresses) -> Self {
+        let file = |name| server.shell(&format!("cat /var/lib/rancher/k3s/server/tls/{name}"));
+        let certificates = |text: String| -> Vec<Certificate<'static>> {
+            let certificate =
+                |item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None };
+            parse_pem(text.as_bytes()).filter_map(certificate).collect()
+        };
+        let key = PrivateKey::from_pem(file("client-admin.key").as_bytes()).unwrap();
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .root_certs(RootCerts::new_with_certs(&certificates(file("server-ca.crt"))))
+            .client_cert(Some(ClientCert::new_with_certs(
+                &certificates(file("client-admin.crt")),
+                key,
+            )));
+        let settings = Agent::config_builder().proxy(None).tls_config(tls.build());
+        let settings = settings.timeout_global(Some(Duration::from_secs(3)));
+        Self { agent: settings.http_status_as_error(false).build().new_agent(), addresses }
+    }
+
+    /// One attempt. `null`: there is no such object.
+    pub fn call(&self, method: &str, path: &str, body: &Json) -> Result<Json, String> {
+        let kind = match method {
+            "PATCH" if path.contains("fieldManager") => "application/apply-patch+yaml",
+            "PATCH" => "application/merge-patch+json",
+            _ => "application/json",
+        };
+        self.addresses.attempt(|address| {
+            let request = http::Request::builder().method(method).header("Content-Type", kind);
+            let request = request.uri(format!("https://{address}:6443{path}"));
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            let mut answer =
+                self.agent.run(request.body(body).unwrap()).map_err(|it| it.to_string())?;
+            let text = answer.body_mut().read_to_string().map_err(|it| it.to_string())?;
+            match answer.status().as_u16() {
+                200..300 => serde_json::from_str(&text).map_err(|it| it.to_string()),
+                404 => Ok(Json::Null),
+                _ => Err(text),
+            }
+        })
+    }
+
+    /// As often as it takes.
+    pub fn must(&self, method: &str, path: &str, body: &Json) -> Json {
+        eventually(path, || self.call(method, path, body))
+    }
+
+    pub fn get(&self, path: &str) -> Json {
+        self.must("GET", path, &Json::Null)
+    }
+
+    pub fn list(&self, path: &str) -> Vec<Json> {
+        items(&self.get(path)["items"]).to_vec()
+    }
+
+    /// Makes an object, or changes it.
+    pub fn apply(&self, collection: &str, object: &Json) {
+        let path = format!("{collection}/{}?fieldManager=home&force=true", name(object));
+        self.must("PATCH", &path, object);
+    }
+}
+
+pub fn items(list: &Json) -> &[Json] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+pub fn name(object: &Json) -> &str {
+    object["metadata"]["name"].as_str().unwrap()
+}
+
+/// Of a Node or a Pod.
+pub fn is_ready(object: &Json) -> bool {
+    let mut conditions = items(&object["status"]["conditions"]).iter();
+    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
+}

@@ -1,0 +1,176 @@
+//! The apps of a home. Every board has one of each kind, so that it does not matter which one fails.
+//!
+//! | pod | made by | |
+//! |---|---|---|
+//! | `web` | a Deployment | behind one Service of the type LoadBalancer, with a budget |
+//! | `files` | a Deployment | has a local volume |
+//! | `db` | a StatefulSet | |
+//! | `job` | a Job | fails with its first pod |
+//! | `bare` | its owner | |
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+
+use crate::api::{Api, is_ready, items, name};
+use crate::home::{BOARDS, eventually};
+
+pub const IMAGE: &str = "lab.invalid/app:1";
+pub const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+const KINDS: usize = 5;
+
+/// One pod, at one moment.
+#[derive(Clone, Debug)]
+pub struct Pod {
+    pub name: String,
+    /// Such as `web@pi-2`: its kind, and the board that it belongs on.
+    pub label: String,
+    pub node: String,
+    pub is_ready: bool,
+    pub is_deleted: bool,
+}
+
+impl Pod {
+    fn is_at_home(&self) -> bool {
+        self.label.ends_with(&format!("@{}", self.node))
+    }
+}
+
+/// By their uid.
+pub fn pods(api: &Api) -> BTreeMap<String, Pod> {
+    let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
+    let pod = |one: &Json| {
+        let (metadata, labels) = (&one["metadata"], &one["metadata"]["labels"]);
+        let pod = Pod {
+            name: name(one).to_owned(),
+            label: format!("{}@{}", text(&labels["app"]), text(&labels["board"])),
+            node: text(&one["spec"]["nodeName"]),
+            is_ready: is_ready(one),
+            is_deleted: metadata["deletionTimestamp"].is_string(),
+        };
+        (text(&metadata["uid"]), pod)
+    };
+    api.list(&format!("{PODS}?labelSelector=board")).iter().map(pod).collect()
+}
+
+/// A pod that would rather run on this board.
+pub fn template(app: &str, board: &str) -> Json {
+    let there = json!({ "matchExpressions": [on(board)] });
+    let arguments: &[&str] = if app == "web" { &["serve"] } else { &[] };
+    json!({
+        "metadata": { "labels": { "app": app, "board": board } },
+        "spec": {
+            "affinity": { "nodeAffinity": {
+                "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 100, "preference": there }],
+            } },
+            "containers": [{ "name": "app", "image": IMAGE, "args": arguments }],
+        },
+    })
+}
+
+fn on(board: &str) -> Json {
+    json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [board] })
+}
+
+pub fn object(version: &str, kind: &str, name: &str, spec: &Json) -> Json {
+    json!({ "apiVersion": version, "kind": kind, "metadata": { "name": name }, "spec": spec })
+}
+
+pub fn controller(kind: &str, name: &str, template: &Json) -> Json {
+    let selector = json!({ "matchLabels": template["metadata"]["labels"] });
+    object("apps/v1", kind, name, &json!({ "selector": selector, "template": template }))
+}
+
+/// So many pods of `web` have to stay.
+pub fn budget(api: &Api, available: usize) {
+    let spec =
+        json!({ "minAvailable": available, "selector": { "matchLabels": { "app": "web" } } });
+    let budget = object("policy/v1", "PodDisruptionBudget", "web", &spec);
+    api.apply("/apis/policy/v1/namespaces/default/poddisruptionbudgets", &budget);
+}
+
+/// The Service and its budget.
+pub fn serve(api: &Api) {
+    let ports = json!([{ "port": 80, "targetPort": 8080 }]);
+    let spec = json!({ "type": "LoadBalancer", "selector": { "app": "web" }, "ports": ports });
+    api.apply("/api/v1/namespaces/default/services", &object("v1", "Service", "web", &spec));
+    budget(api, 1);
+}
+
+/// The image that the pods of ServiceLB ask for.
+pub fn image_of_service_lb(api: &Api) -> String {
+    eventually("ServiceLB", || {
+        let sets = api.list("/apis/apps/v1/namespaces/kube-system/daemonsets");
+        let image =
+            sets.first().map(|set| &set["spec"]["template"]["spec"]["containers"][0]["image"]);
+        image.and_then(Json::as_str).map(str::to_owned).ok_or("no DaemonSet")
+    })
+}
+
+fn with_volume(api: &Api, board: &str) -> Json {
+    let (name, size) = (format!("files-{board}"), json!({ "storage": "1Gi" }));
+    let volume = json!({
+        "capacity": size, "accessModes": ["ReadWriteOnce"], "storageClassName": name,
+        "local": { "path": "/srv" },
+        "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchExpressions": [on(board)] }] } },
+    });
+    api.apply("/api/v1/persistentvolumes", &object("v1", "PersistentVolume", &name, &volume));
+    let claim = json!({ "accessModes": ["ReadWriteOnce"], "storageClassName": name, "resources": { "requests": size } });
+    let claim = object("v1", "PersistentVolumeClaim", &name, &claim);
+    api.apply("/api/v1/namespaces/default/persistentvolumeclaims", &claim);
+    let mut files = template("files", board);
+    files["spec"]["volumes"] =
+        json!([{ "name": "data", "persistentVolumeClaim": { "claimName": name } }]);
+    files["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "data", "mountPath": "/data" }]);
+    files
+}
+
+fn make(api: &Api, board: &str) {
+    let named = |app| format!("{app}-{board}");
+    api.apply(DEPLOYMENTS, &controller("Deployment", &named("web"), &template("web", board)));
+    api.apply(DEPLOYMENTS, &controller("Deployment", &named("files"), &with_volume(api, board)));
+    let db = controller("StatefulSet", &named("db"), &template("db", board));
+    api.apply("/apis/apps/v1/namespaces/default/statefulsets", &db);
+    let mut job = template("job", board);
+    job["spec"]["restartPolicy"] = "Never".into();
+    let job = json!({ "backoffLimit": 0, "template": job });
+    api.apply(JOBS, &object("batch/v1", "Job", &named("job"), &job));
+    let mut bare = object("v1", "Pod", &named("bare"), &template("bare", board)["spec"]);
+    bare["metadata"]["labels"] = json!({ "app": "bare", "board": board });
+    if api.get(&format!("{PODS}/{}", named("bare"))).is_null() {
+        // The account of its namespace may not be there yet.
+        api.must("POST", PODS, &bare);
+    }
+}
+
+/// Has every pod run on its own board, as often as that takes.
+pub fn put_in_order(api: &Api) {
+    let mut rounds = 0..;
+    eventually("every pod on its board", || {
+        let pods = pods(api);
+        let is_well = |pod: &&Pod| pod.is_ready && pod.is_at_home() && !pod.is_deleted;
+        let unwell: Vec<_> = pods.values().filter(|pod| !is_well(pod)).collect();
+        if unwell.is_empty() && pods.len() == KINDS * BOARDS.len() {
+            return Ok(());
+        }
+        if rounds.next().is_some_and(|round| round % 10 == 0) {
+            for pod in unwell.iter().filter(|pod| !pod.node.is_empty() && !pod.is_at_home()) {
+                api.must("DELETE", &format!("{PODS}/{}", pod.name), &Json::Null);
+            }
+            for job in
+                api.list(JOBS).iter().filter(|it| !items(&it["status"]["conditions"]).is_empty())
+            {
+                api.must(
+                    "DELETE",
+                    &format!("{JOBS}/{}?propagationPolicy=Background", name(job)),
+                    &Json::Null,
+                );
+            }
+            BOARDS.iter().for_each(|board| make(api, board));
+        }
+        Err(format!("{} pods; {unwell:?}", pods.len()))
+    });
+}

@@ -1,0 +1,123 @@
+//! The users of the cluster, on its switch: one calls the app, one writes to the API, one follows
+//! the Service, and a phone takes messages.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value as Json, json};
+
+use crate::api::{Addresses, Api, items};
+use crate::apps::object;
+
+pub const PHONE: &str = "10.88.0.254:8080";
+
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
+                      ?labelSelector=kubernetes.io/service-name=web";
+
+/// What one user has seen, and when. It stops when this is dropped.
+pub struct Log<T>(Arc<Mutex<Vec<(Instant, T)>>>, Arc<AtomicBool>);
+
+impl<T: Clone + Send + 'static> Log<T> {
+    /// The time of an entry is that at which its call has returned.
+    fn of(interval: Duration, mut call: impl FnMut() -> Option<T> + Send + 'static) -> Self {
+        let (log, pauses) = (Arc::default(), Arc::<AtomicBool>::default());
+        let is_paused = Arc::clone(&pauses);
+        let weak: Weak<Mutex<Vec<_>>> = Arc::downgrade(&log);
+        thread::spawn(move || {
+            loop {
+                let (began, seen) = (
+                    Instant::now(),
+                    (!is_paused.load(Ordering::Relaxed)).then(&mut call).flatten(),
+                );
+                let Some(log) = weak.upgrade() else { return };
+                log.lock().unwrap().extend(seen.map(|seen| (Instant::now(), seen)));
+                thread::sleep(interval.saturating_sub(began.elapsed()));
+            }
+        });
+        Self(log, pauses)
+    }
+
+    pub fn pause(&self, is_paused: bool) {
+        self.1.store(is_paused, Ordering::Relaxed);
+    }
+
+    pub fn since(&self, moment: Instant) -> Vec<(Instant, T)> {
+        self.0.lock().unwrap().iter().filter(|(at, _)| moment <= *at).cloned().collect()
+    }
+}
+
+impl Log<bool> {
+    /// How many calls have failed since a moment, and when the last of them did.
+    pub fn failures(&self, moment: Instant) -> (usize, Duration) {
+        let mut failed = self.since(moment);
+        failed.retain(|(_, has_succeeded)| !has_succeeded);
+        (failed.len(), failed.last().map_or(Duration::ZERO, |(at, _)| *at - moment))
+    }
+}
+
+pub struct Clients {
+    /// Four requests a second, through the LoadBalancer.
+    pub app: Log<bool>,
+    /// One write a second.
+    pub writes: Log<bool>,
+    /// The Nodes of the Service's endpoints that are ready.
+    pub endpoints: Log<Vec<String>>,
+}
+
+impl Clients {
+    /// `boards`: where the app is called.
+    pub fn start(api: &Api, boards: Addresses) -> Self {
+        let app = move || Some(boards.attempt(call_app).is_ok());
+        let (writer, reader, mut counts) = (api.clone(), api.clone(), 0u64..);
+        let write = move || {
+            let mut written = object("v1", "ConfigMap", "written", &Json::Null);
+            written.as_object_mut()?.remove("spec");
+            written["data"] = json!({ "count": counts.next()?.to_string() });
+            let path = "/api/v1/namespaces/default/configmaps/written?fieldManager=home";
+            Some(writer.call("PATCH", path, &written).is_ok())
+        };
+        let endpoints = move || {
+            let slices = reader.call("GET", SLICES, &Json::Null).ok()?;
+            let all = items(&slices["items"]).iter().flat_map(|slice| items(&slice["endpoints"]));
+            let ready = all.filter(|one| one["conditions"]["ready"] == true);
+            Some(ready.filter_map(|one| Some(one["nodeName"].as_str()?.to_owned())).collect())
+        };
+        Self {
+            app: Log::of(Duration::from_millis(250), app),
+            writes: Log::of(Duration::from_secs(1), write),
+            endpoints: Log::of(Duration::from_secs(1), endpoints),
+        }
+    }
+}
+
+fn call_app(address: &str) -> std::io::Result<()> {
+    let patience = Duration::from_secs(1);
+    let mut stream =
+        TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), patience)?;
+    stream.set_read_timeout(Some(patience))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = [0; 12];
+    stream.read_exact(&mut answer)?;
+    answer.ends_with(b"200").then_some(()).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
+}
+
+/// The conditions whose beginning is told.
+pub fn phone() -> Log<String> {
+    let listener = TcpListener::bind(PHONE).unwrap();
+    Log::of(Duration::ZERO, move || {
+        let (mut stream, _) = listener.accept().ok()?;
+        let mut reader = BufReader::new(&stream);
+        reader.by_ref().lines().map_while(Result::ok).find(String::is_empty)?;
+        let message =
+            serde_json::Deserializer::from_reader(reader).into_iter::<Json>().next()?.ok()?;
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+            .ok()?;
+        message["condition"].as_str().filter(|_| message["state"] == "begin").map(str::to_owned)
+    })
+}

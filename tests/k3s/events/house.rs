@@ -1,0 +1,64 @@
+//! What happens to all boards at once.
+
+use std::time::{Duration, Instant};
+
+use crate::api::items;
+use crate::home::{BOARDS, WORKER, until};
+use crate::scene::Scene;
+
+pub fn switch_off(scene: &mut Scene<'_>) {
+    (0..BOARDS.len()).for_each(|at| scene.lab.unplug(at));
+    scene.wait_until(60);
+    scene.look();
+    for at in 0..BOARDS.len() {
+        scene.lab.plug(at);
+        // The ports of a switch do not come back at the same moment.
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
+fn cut_all(scene: &mut Scene<'_>) {
+    (0..BOARDS.len()).for_each(|at| scene.lab.unplug(at));
+    (0..BOARDS.len()).for_each(|at| scene.cut_power(at));
+    scene.began = Instant::now();
+}
+
+/// The last server and the worker are late, and no server has heard of them in this boot.
+pub fn power_cut(scene: &mut Scene<'_>) {
+    cut_all(scene);
+    scene.power_on(0);
+    scene.wait_until(30);
+    scene.power_on(1);
+    let is_late = |node: &String| BOARDS[2..].contains(&node.as_str());
+    scene
+        .time("only living pods in the Service", |all| !all.is_empty() && !all.iter().any(is_late));
+    scene.wait_until(120);
+    scene.look();
+    scene.power_on(2);
+    scene.power_on(WORKER);
+}
+
+pub fn new_addresses(scene: &mut Scene<'_>) {
+    cut_all(scene);
+    for at in 0..BOARDS.len() {
+        let address = &mut scene.lab.hosts[at].parts.address;
+        let last: u8 = address.rsplit('.').next().unwrap().parse().unwrap();
+        *address = format!("10.88.0.{}", last + 10);
+        scene.power_on(at);
+    }
+    for (at, board) in BOARDS.iter().enumerate() {
+        until("the Node has the new address", || {
+            let node = scene.api.get(&format!("/api/v1/nodes/{board}"));
+            let mut addresses = items(&node["status"]["addresses"]).iter();
+            addresses.any(|one| one["address"] == scene.host(at).parts.address)
+        });
+    }
+    let seconds = scene.began.elapsed().as_secs();
+    scene.note(format!("the Nodes have them after {seconds} s"));
+    for host in &scene.lab.hosts {
+        let journal = host.shell("journalctl -b -o cat -u k3s-server -u k3s -u k3s-agent");
+        for harm in ["before none", "failed to find interface with specified node ip"] {
+            assert!(!journal.contains(harm), "{}: {harm}", host.name());
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! An owner's other jobs, and a day without any.
+
+use serde_json::{Value as Json, json};
+
+use crate::api::items;
+use crate::apps::{self, DEPLOYMENTS, PODS};
+use crate::home::{self, SERVERS, WORKER, until};
+use crate::scene::Scene;
+use crate::system::host::Host;
+
+const IDLE_SECONDS: u64 = 300;
+
+/// Bytes that its card has taken: the loop device's sectors.
+fn written(host: &Host) -> u64 {
+    let number = host.shell("findmnt -n -o MAJ:MIN /var/lib/rancher");
+    let stat = std::fs::read_to_string(format!("/sys/dev/block/{}/stat", number.trim())).unwrap();
+    512 * stat.split_whitespace().nth(6).unwrap().parse::<u64>().unwrap()
+}
+
+/// Of all its processes, with each shared page counted once, in MB.
+fn memory(host: &Host) -> u64 {
+    let line =
+        "cat /proc/[0-9]*/smaps_rollup 2>/dev/null | awk '/^Pss:/ { kB += $2 } END { print kB }'";
+    host.shell(line).trim().parse::<u64>().unwrap() * 1024 / 1_000_000
+}
+
+/// The only event without the client that writes.
+pub fn idle(scene: &mut Scene<'_>) {
+    scene.clients.writes.pause(true);
+    // What the start has left in memory.
+    scene.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
+    let before = SERVERS.map(|at| written(scene.host(at)));
+    scene.wait_until(IDLE_SECONDS);
+    let bytes: u64 = SERVERS.iter().map(|at| written(scene.host(*at)) - before[*at]).sum();
+    scene.clients.writes.pause(false);
+    let daily = bytes / 3 * 86_400 / IDLE_SECONDS / 1_000_000;
+    scene.note(format!("a server's card takes {daily} MB a day"));
+    let server = SERVERS.map(|at| memory(scene.host(at))).into_iter().max().unwrap();
+    let worker = memory(scene.host(WORKER));
+    scene.note(format!("memory: {server} MB on a server, {worker} MB on the worker"));
+}
+
+/// The first server gives pods the tolerations of former releases for a while. One owner has chosen
+/// the same seconds.
+pub fn tolerations(scene: &mut Scene<'_>) {
+    let file = "/etc/k3s/config.yaml.d/former.yaml";
+    let former = "kube-apiserver-arg: [default-not-ready-toleration-seconds=12, default-unreachable-toleration-seconds=12]\n";
+    let seconds = |scene: &Scene<'_>, app: &str| -> Vec<Json> {
+        let pods = scene.api.list(&format!("{PODS}?labelSelector=app={app}"));
+        let all = pods.iter().flat_map(|pod| items(&pod["spec"]["tolerations"]));
+        all.map(|one| one["tolerationSeconds"].clone()).collect()
+    };
+    let mut chosen = apps::template("chosen", "");
+    chosen["metadata"]["labels"] = json!({ "app": "chosen" });
+    chosen["spec"]["affinity"] = Json::Null;
+    chosen["spec"]["tolerations"] = json!([{ "key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 12 }]);
+    scene.api.apply(DEPLOYMENTS, &apps::controller("Deployment", "chosen", &chosen));
+    scene.host(0).write(file, former);
+    scene.host(0).shell("systemctl restart k3s");
+    scene.host(0).shell(&format!("kubectl run former --image={} --labels=app=former", apps::IMAGE));
+    std::thread::sleep(std::time::Duration::from_secs(15));
+    assert_eq!(seconds(scene, "former"), [12, 12], "the owner's own arguments hold");
+
+    scene.host(0).shell(&format!("rm {file}; systemctl restart k3s"));
+
+    until("Kubernetes' tolerations are back", || seconds(scene, "former") == [300, 300]);
+    assert_eq!(seconds(scene, "chosen"), [12, 300]);
+    scene.host(0).shell("kubectl delete pod/former deployment/chosen");
+}
+
+pub fn restore(scene: &mut Scene<'_>) {
+    let namespace =
+        |name| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
+    let has =
+        |scene: &Scene<'_>, name| !scene.api.get(&format!("/api/v1/namespaces/{name}")).is_null();
+    scene.api.apply("/api/v1/namespaces", &namespace("before"));
+    scene.run(&["etcd-snapshot", "save", "--name", "year"]);
+    let backup =
+        scene.host(0).shell("ls -t $(find /var/lib/k3s-server -name 'year-pi-1-*') | head -n 1");
+    scene.api.apply("/api/v1/namespaces", &namespace("after"));
+    scene.host(2).shell("systemctl --no-block reboot");
+    scene.goes_down(2);
+
+    scene.run(&["restore", "--yes", backup.trim()]);
+
+    until("the backup's data", || has(scene, "before") && !has(scene, "after"));
+    scene.look();
+    scene.power_on(2);
+    until("the late server follows", || {
+        let (status, said) = scene.host(2).command(&["kubectl", "get", "namespaces"]);
+        status == 0 && !said.contains("after")
+    });
+}
+
+/// The power goes when K3s has just unpacked itself, which it does without an fsync.
+pub fn new_card(scene: &mut Scene<'_>) {
+    let at = 1;
+    scene.cut_power(at);
+    // It may be off for longer than Kubernetes waits.
+    scene.may_delete(&["web", "files", "db", "job", "bare"], at);
+    let file = scene.run(&["config", "new-board", "pi-2"]);
+    scene.new_card(at);
+    home::configure(scene.host(at), at, false, &file);
+    until("K3s runs", || scene.host(at).command(&["pgrep", "-x", "containerd"]).0 == 0);
+    scene.look();
+
+    scene.cut_power(at);
+    scene.power_on(at);
+
+    until("K3s is ready", || scene.host(at).command(&["systemctl", "is-active", "k3s"]).0 == 0);
+}

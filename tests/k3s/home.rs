@@ -1,0 +1,255 @@
+//! The cluster: how its boards are installed, and how they are switched off and on.
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::api::{Addresses, Api, is_ready, items, name};
+use crate::apps;
+use crate::clients::{self, Clients, Log, PHONE};
+use crate::system::host::Host;
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+
+pub const BOARDS: [&str; 4] = ["pi-1", "pi-2", "pi-3", "pi-4"];
+pub const SERVERS: [usize; 3] = [0, 1, 2];
+pub const WORKER: usize = 3;
+
+pub const CONFIG: &str = "/etc/k3s/config.yaml";
+const CLUSTER_ADDRESS: &str = "10.88.0.50";
+
+/// Stock K3s evicts after 350 s, and a machine may be slow.
+const PATIENCE: Duration = Duration::from_secs(900);
+
+/// The hosts reach no registry.
+const DISABLED: &str = "disable: [coredns, local-storage, metrics-server, traefik]\n";
+
+/// A host may neither size the machine's table of connections, nor rely on its cgroups being new.
+const IN_A_CONTAINER: &str = "kubelet-arg: [fail-cgroupv1=false]\n\
+    kube-proxy-arg: [conntrack-max-per-core=0, conntrack-min=0, \
+    conntrack-tcp-timeout-established=0, conntrack-tcp-timeout-close-wait=0]\n";
+const CONTAINERD: &str =
+    "version = 3\n[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
+
+/// As K3s' installer sets it up.
+const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType=notify\n\
+    KillMode=process\nDelegate=yes\nTasksMax=infinity\nTimeoutStartSec=0\nRestart=always\n\
+    RestartSec=5s\nExecStart=/usr/local/bin/k3s ";
+
+/// Tries until it succeeds, and fails with the last error.
+pub fn eventually<T, E: Debug>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let began = Instant::now();
+    loop {
+        match attempt() {
+            Ok(done) => return done,
+            Err(why) => assert!(began.elapsed() < PATIENCE, "never: {what}: {why:?}"),
+        }
+        thread::sleep(Duration::from_secs(1));
+    }
+}
+
+/// Waits until something holds.
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    eventually(what, || holds().then_some(()).ok_or("not yet"));
+}
+
+/// K3s' unit on a board.
+pub const fn unit(at: usize) -> &'static str {
+    if at == WORKER { "k3s-agent" } else { "k3s" }
+}
+
+/// What a home is made of.
+pub struct Setup {
+    /// The K3s under test.
+    pub k3s: String,
+    /// The one that is installed at first.
+    pub first: String,
+    pub is_stock: bool,
+}
+
+pub struct Home {
+    pub clients: Clients,
+    pub messages: Log<String>,
+    pub api: Api,
+    pub setup: Setup,
+    pub lab: Lab,
+    images: Vec<String>,
+    app_addresses: Addresses,
+    /// Of K3s, in boots that have ended.
+    former_exits: usize,
+}
+
+impl Home {
+    /// Installs the boards as the manual says, and waits until the apps run.
+    pub fn found(setup: Setup) -> Self {
+        let lab = Lab::boot_for_kubelets(BOARDS.len()).expect("hosts with systemd cannot run here");
+        // This thread and those that it starts are on the switch from now on.
+        let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
+        setns(switch, CloneFlags::CLONE_NEWNET).unwrap();
+        let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
+        for (at, host) in lab.hosts.iter().enumerate() {
+            install(host, &setup.first, setup.is_stock, &images);
+            configure(host, at, setup.is_stock, &first_lines(at, setup.is_stock));
+            // K3s' etcd takes one new member at a time.
+            until("K3s starts", || host.command(&["systemctl", "is-active", unit(at)]).0 == 0);
+        }
+        let (api, app_addresses) =
+            (Api::of(&lab.hosts[0], Addresses::default()), Addresses::default());
+        point(&lab, setup.is_stock, [&api.addresses, &app_addresses]);
+        let clients = Clients::start(&api, app_addresses.clone());
+        let mut home =
+            Self { clients, messages, api, setup, lab, images, app_addresses, former_exits: 0 };
+        apps::serve(&home.api);
+        home.images.push(apps::image_of_service_lb(&home.api));
+        home.lab.hosts.iter().for_each(|host| add_image(host, &home.images[1]));
+        home.wait_for_nodes();
+        home
+    }
+
+    pub fn host(&self, at: usize) -> &Host {
+        &self.lab.hosts[at]
+    }
+
+    /// A command of ours, on the first server that is on.
+    pub fn command(&self, arguments: &[&str]) -> (i32, String) {
+        let server = self.lab.hosts.iter().find(|host| host.is_on()).unwrap();
+        server.command(&[&["timeout", "3600", "k3s-server"], arguments].concat())
+    }
+
+    /// The same, which must succeed.
+    pub fn run(&self, arguments: &[&str]) -> String {
+        let (status, said) = self.command(arguments);
+        assert_eq!(status, 0, "{arguments:?}: {said}");
+        said
+    }
+
+    pub fn cut_power(&mut self, at: usize) {
+        self.former_exits += exits(self.host(at));
+        self.lab.unplug(at);
+        self.lab.hosts[at].power_cut();
+    }
+
+    /// Waits until a board that shuts down for a reboot is off.
+    pub fn goes_down(&mut self, at: usize) {
+        self.lab.hosts[at].goes_down();
+        self.lab.unplug(at);
+    }
+
+    /// DHCP answers when systemd has started what it starts without a network.
+    pub fn power_on(&mut self, at: usize) {
+        self.lab.new_network(at);
+        self.lab.hosts[at].switch_on();
+        thread::sleep(Duration::from_secs(4));
+        self.lab.give_address(at);
+        self.lab.hosts[at].has_a_first_process();
+        point(&self.lab, self.setup.is_stock, [&self.api.addresses, &self.app_addresses]);
+    }
+
+    /// Puts a new card into a board that is off, and boots it with the packages and no
+    /// configuration.
+    pub fn new_card(&mut self, at: usize) {
+        let parts = self.host(at).parts.clone();
+        fs::remove_dir_all(&parts.disk).unwrap();
+        self.lab.hosts[at] = Host::new(parts);
+        self.power_on(at);
+        self.lab.hosts[at].booted();
+        install(self.host(at), &self.setup.k3s, false, &self.images);
+    }
+
+    /// How often K3s has ended without being told to.
+    pub fn exits(&self) -> usize {
+        self.former_exits + self.lab.hosts.iter().filter(|it| it.is_on()).map(exits).sum::<usize>()
+    }
+
+    /// Until every Node is ready and takes pods.
+    pub fn wait_for_nodes(&self) {
+        eventually("every Node is ready", || {
+            let nodes = self.api.list("/api/v1/nodes");
+            let is_well = |node: &&_| is_ready(node) && items(&node["spec"]["taints"]).is_empty();
+            let well: Vec<_> = nodes.iter().filter(is_well).map(name).collect();
+            if well == BOARDS { Ok(()) } else { Err(format!("only {well:?}")) }
+        });
+    }
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        for host in self.lab.hosts.iter().filter(|host| thread::panicking() && host.is_on()) {
+            let file = crate::table::directory().join(format!("{}.journal", host.name()));
+            let _ = fs::write(&file, host.command(&["journalctl", "--no-pager"]).1);
+            eprintln!("--- see {}", file.display());
+        }
+    }
+}
+
+/// Stock K3s has no address of the cluster: its users try one server after the other.
+fn point(lab: &Lab, is_stock: bool, users: [&Addresses; 2]) {
+    let of_servers = SERVERS.map(|at| lab.hosts[at].parts.address.clone()).to_vec();
+    let addresses = if is_stock { of_servers } else { vec![CLUSTER_ADDRESS.to_owned()] };
+    users.iter().for_each(|user| user.set(addresses.clone()));
+}
+
+fn exits(host: &Host) -> usize {
+    let line =
+        ["journalctl", "-b", "-o", "cat", "_PID=1", "UNIT=k3s.service", "UNIT=k3s-agent.service"];
+    host.command(&line).1.matches("Scheduled restart job").count()
+}
+
+fn add_image(host: &Host, name: &str) {
+    host.run(&["sh", "-c", include_str!("image"), "image", name]);
+}
+
+fn install(host: &Host, k3s: &str, is_stock: bool, images: &[String]) {
+    let dropin = "/var/lib/rancher/k3s/agent/etc/containerd/config-v3.toml.d/lab.toml";
+    host.write(dropin, CONTAINERD);
+    images.iter().for_each(|name| add_image(host, name));
+    host.write("/root/k3s", fs::read(k3s).unwrap());
+    if is_stock {
+        host.shell("install /root/k3s /usr/local/bin/");
+        return;
+    }
+    let version = env!("CARGO_PKG_VERSION");
+    let own = host.shell("dpkg --print-architecture");
+    for file in [format!("_{version}-1_{}.deb", own.trim()), format!("-board_{version}-1_all.deb")]
+    {
+        let package = fs::read(root().join(format!("target/deb/k3s-server{file}")));
+        host.write(
+            &format!("/root/k3s-server{file}"),
+            package.expect("the packages of `make deb`"),
+        );
+    }
+    host.shell("dpkg -i /root/*.deb && k3s-server k3s install --no-start --file /root/k3s");
+}
+
+fn first_lines(at: usize, is_stock: bool) -> String {
+    let role = match (at, is_stock) {
+        (0, true) => "cluster-init: true".to_owned(),
+        (0, false) => format!("cluster-init: true\ncluster-address: {CLUSTER_ADDRESS}"),
+        (_, true) => "server: https://10.88.0.1:6443".to_owned(),
+        (WORKER, false) => format!("agent: true\nserver: https://{CLUSTER_ADDRESS}:6443"),
+        (_, false) => format!("server: https://{CLUSTER_ADDRESS}:6443"),
+    };
+    format!("{role}\ntoken: a-long-random-text\n{}", if at == WORKER { "" } else { DISABLED })
+}
+
+/// Writes a board's one file, with what the lab adds to these lines, and starts the board.
+pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
+    let text = format!("{lines}pause-image: {}\n{IN_A_CONTAINER}", apps::IMAGE);
+    if is_stock {
+        let command = if at == WORKER { "agent\n" } else { "server\n" };
+        host.write("/etc/rancher/k3s/config.yaml", text);
+        host.write(
+            &format!("/etc/systemd/system/{}.service", unit(at)),
+            STOCK_UNIT.to_owned() + command,
+        );
+        host.shell(&format!("systemctl enable --now --no-block --quiet {} && sync", unit(at)));
+        return;
+    }
+    let phone = if at == WORKER { String::new() } else { format!("notify-url: http://{PHONE}/\n") };
+    host.write(CONFIG, text + &phone);
+    host.shell(&format!("chgrp k3s-server {CONFIG} && chmod 640 {CONFIG} && sync"));
+    host.run(&["systemctl", "start", "--no-block", "k3s-server"]);
+}

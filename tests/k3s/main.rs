@@ -1,0 +1,88 @@
+//! The events of a year, on three servers and a worker with a real K3s and the apps of a home.
+//!
+//! `make test-k3s` runs it, as root, with these variables:
+//!
+//! | | |
+//! |---|---|
+//! | `K3S=FILE` | K3s' program, in place of a download |
+//! | `K3S_BEFORE=FILE` | an older one, from which `upgrade` starts; else that installs the same again |
+//! | `ONLY=a,b` | the events with these names |
+//! | `STOCK=1` | K3s' embedded etcd with its defaults, in place of our packages |
+//!
+//! # Shape
+//!
+//! A [`home::Home`] is the cluster, on the hosts of tests/servers/system; [`apps`] is what runs on
+//! it, and [`clients`] are its users. [`events`] happen to one home after the other, and each ends
+//! when all is well again. An event fails if a pod is deleted that it does not name. Times are
+//! printed, not asserted: [`table`] keeps them, and shows ours beside stock's.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
+#![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "it prints a table")]
+#![allow(clippy::let_underscore_must_use, reason = "tests clean up as far as they can")]
+
+#[path = "../support/mod.rs"]
+mod support;
+#[path = "../servers/system"]
+#[allow(dead_code, unused_imports, reason = "the modules of another test, used in part")]
+mod system {
+    pub mod host;
+    pub mod lab;
+    pub mod layout;
+}
+
+mod api;
+mod apps;
+mod clients;
+mod events;
+mod home;
+mod scene;
+mod table;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::ExitCode;
+
+use events::{EVENTS, Event};
+use home::{Home, Setup};
+use scene::Scene;
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn chosen(is_stock: bool) -> Vec<&'static Event> {
+    let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
+    let only = variable("ONLY").unwrap_or_else(|| names.join(","));
+    let find = |name| {
+        let event = EVENTS.iter().find(|event| event.name == name);
+        event.unwrap_or_else(|| panic!("found ONLY={name}, expected some of {}", names.join(",")))
+    };
+    only.split(',').map(find).filter(|event| event.on_stock || !is_stock).collect()
+}
+
+fn main() -> ExitCode {
+    let k3s = variable("K3S").expect("there is no K3s to test with: run `make test-k3s`");
+    let is_stock = variable("STOCK").is_some();
+    let (mut home, mut failed) = (None, Vec::new());
+    for event in chosen(is_stock) {
+        println!("=== {}: {}", event.name, event.what);
+        let before = variable("K3S_BEFORE").filter(|_| event.name == "upgrade");
+        let setup =
+            Setup { first: before.unwrap_or_else(|| k3s.clone()), k3s: k3s.clone(), is_stock };
+        let ran = catch_unwind(AssertUnwindSafe(|| {
+            // A home in which an event has failed ends with it, and prints its journals.
+            let fitting = home.take().filter(|_| setup.first == setup.k3s);
+            let mut here = fitting.unwrap_or_else(|| Home::found(setup));
+            let mut scene = Scene::begin(&mut here);
+            (event.happens)(&mut scene);
+            table::keep(event, is_stock, &scene.end());
+            home = Some(here);
+        }));
+        failed.extend(ran.err().map(|_| event.name));
+    }
+    drop(home);
+    table::print();
+    if failed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("failed: {}", failed.join(","));
+    ExitCode::FAILURE
+}

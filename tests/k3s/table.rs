@@ -1,0 +1,70 @@
+//! Keeps the outcome of each event in target/test-k3s, and prints ours beside stock's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use crate::events::{EVENTS, Event};
+use crate::scene::Outcome;
+use crate::system::layout::root;
+
+pub fn directory() -> PathBuf {
+    let directory = root().join("target/test-k3s");
+    fs::create_dir_all(&directory).unwrap();
+    directory
+}
+
+fn file(event: &Event, is_stock: bool) -> PathBuf {
+    directory().join(format!("{}.{}.json", event.name, if is_stock { "stock" } else { "ours" }))
+}
+
+pub fn keep(event: &Event, is_stock: bool, outcome: &Outcome) {
+    fs::write(file(event, is_stock), serde_json::to_vec(outcome).unwrap()).unwrap();
+}
+
+fn or_dash(words: impl IntoIterator<Item = String>) -> String {
+    words.into_iter().reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "-".to_owned())
+}
+
+/// `2 web, 1 db`
+fn by_kind(labels: &BTreeSet<String>) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    labels
+        .iter()
+        .for_each(|label| *counts.entry(label.split('@').next().unwrap()).or_default() += 1);
+    or_dash(counts.iter().map(|(kind, count)| format!("{count} {kind}")))
+}
+
+fn row(what: &str, outcome: Outcome) -> String {
+    let failures = |(count, last): (usize, u64)| match count {
+        0 => "-".to_owned(),
+        _ => format!("{count}, until {last} s"),
+    };
+    let told =
+        |id: &String| if outcome.messages.contains(id) { format!("**{id}**") } else { id.clone() };
+    let cells = [
+        by_kind(&outcome.deleted),
+        outcome.exits.to_string(),
+        failures(outcome.app),
+        failures(outcome.writes),
+        or_dash(outcome.status.union(&outcome.messages).map(told)),
+        or_dash(outcome.notes),
+    ];
+    format!("| {what} | {} |", cells.join(" | "))
+}
+
+/// In Markdown, with what earlier runs have left.
+pub fn print() {
+    println!(
+        "\n| event | pods deleted | exits of K3s | failed requests | failed writes | `status`, **sent** | |"
+    );
+    println!("|---|---|---|---|---|---|---|");
+    for event in EVENTS {
+        let kept = |is_stock| serde_json::from_slice(&fs::read(file(event, is_stock)).ok()?).ok();
+        let what = format!("`{}`: {}", event.name, event.what);
+        let ours = kept(false).map(|outcome| row(&what, outcome));
+        let name = if ours.is_some() { "stock".to_owned() } else { format!("stock, {what}") };
+        let stock = kept(true).map(|outcome| row(&name, outcome));
+        ours.into_iter().chain(stock).for_each(|row| println!("{row}"));
+    }
+}
