@@ -20,6 +20,8 @@
 //!          reset-flag        `cluster-reset` was done
 //!
 //!          resets            the resets and restores that the data has gone through
+//!          yielded           changes when this server yields to the other side of a split
+//!          served            when it last had a quorum, while it has none
 //!          scrubbed          when the card was last checked
 //!          refilled          when the others last filled this server again
 //!          flags             the critical flags as seen last; a hint

@@ -5,6 +5,7 @@
 pub mod layout;
 pub mod limits;
 pub mod mutants;
+pub mod panics;
 pub mod proto;
 pub mod run_dir;
 pub mod types;
@@ -16,6 +17,7 @@ pub mod hardware;
 pub mod metrics;
 pub mod timings;
 
+pub mod duty;
 pub mod events;
 
 pub mod systemd;

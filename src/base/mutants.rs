@@ -73,6 +73,8 @@ mutants! {
     LeftBehindHeard = "left-behind-heard",
     /// A node does not follow a restore that was made for all.
     RestoreNotFollowed = "restore-not-followed",
+    /// A node follows every restore of which another one has a record.
+    RestoreAlwaysFollowed = "restore-always-followed",
     /// The turn of a board that does not come back passes to the next one.
     TurnExpires = "turn-expires",
     /// A board begins its job without a look at the others.

@@ -10,12 +10,12 @@
 //!     handover, role, look   requests to root; see `k3s_server_platform::requests`
 //!     order, abort           a job for root, and the id of a drain that is to end
 //!     removed                why the cluster has removed this server
-//!     farewell               root's: the board is shutting down
 //! /run/k3s-server-handover/  root's, around K3s
 //!     terms.json             what the datastore may do when this board is lost
 //!     k3s-lease.env          variables for K3s' unit
 //!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit keeps
 //!     own-address, server-address           what K3s has started with
+//!     farewell               the board shuts down
 //!     stopped-together       K3s starts with the datastore
 //! /run/k3s-server-turn/state root's facts, and its last job
 //! ```

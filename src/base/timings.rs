@@ -29,6 +29,8 @@ pub struct Timings {
     pub turn_patience: Duration,
     /// Between a start and an automatic upgrade by a clock that follows no time server.
     pub clock_settle: Duration,
+    /// Before a duty whose round does not end, or whose rounds fail, is a condition.
+    pub duty_patience: Duration,
     /// Slots that the log fills ahead.
     pub wal_slots_min: usize,
     /// Size of the ballast.
@@ -48,6 +50,7 @@ impl Timings {
             backup_settle: limits::BACKUP_SETTLE,
             turn_patience: Duration::from_secs(10 * 60),
             clock_settle: Duration::from_mins(15),
+            duty_patience: Duration::from_mins(2),
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
             pause_divisor: 1,
@@ -89,6 +92,7 @@ impl Timings {
             backup_settle: seconds("BACKUP", base.backup_settle),
             turn_patience: seconds("TURN", base.turn_patience),
             clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
+            duty_patience: seconds("DUTY", base.duty_patience),
             ..base
         }
     }

@@ -9,6 +9,7 @@
 
 mod address;
 mod admin;
+mod aside;
 mod call;
 mod check;
 mod config;
@@ -28,6 +29,7 @@ mod restore;
 mod rollout;
 mod server;
 mod snapshot;
+mod split;
 mod status;
 mod table;
 mod token;
@@ -98,6 +100,8 @@ const COMMANDS: [(&str, &[Command]); 5] = [
         &[
             (snapshot::parser, snapshot::run),
             (restore::parser, restore::run),
+            (aside::parser, aside::run),
+            (split::parser, split::run),
             (join::parser, join::run),
             (wal::parser, wal::run),
         ],

@@ -3,7 +3,9 @@
 use std::io::Write;
 
 use k3s_server_appliance::boards;
-use k3s_server_appliance::notify::{self, Message, Undelivered};
+use k3s_server_appliance::notify::{self, trial};
+use k3s_server_base::proto::node::TestMessagesReply;
+use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_settings::config::{Config, MessageFormat, Receiver};
 
@@ -16,8 +18,8 @@ pub(super) fn parser() -> clap::Command {
         .about("Send a message to notify-url, and call heartbeat-url")
         .long_about(
             "Send a message to notify-url and call heartbeat-url, as this board's configuration \
-             has them now, and name the running servers that have no notify-url. Needs no running \
-             server. The URLs are not printed.",
+             has them now, and name the running servers that have no notify-url. The running server \
+             sends them, with its proxy and sandbox; without one, this command does. The URLs are not printed.",
         )
         .after_help("Exit status: 0 delivered, 1 not delivered, 64 wrong usage, 78 no URL is set.");
     clap::Command::new("notify")
@@ -36,33 +38,41 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
         ));
     }
-    let mut failed = Vec::new();
-    if let Some(receiver) = &receiver {
-        let sent = message(receiver, config, out)?;
-        failed.extend(sent.err().map(|why| format!("notify-url: {why}")));
+    let reply = client::block_on(by_the_server(config))?;
+    let note = reply.as_ref().map(|reply| match reply.tried {
+        true => "sent by the running server",
+        false => "sent by this command: the server runs with other URLs until it is restarted",
+    });
+    let reply = reply.filter(|reply| reply.tried).unwrap_or_else(|| trial::send(config));
+    if let Some(receiver) = receiver.filter(|_| reply.message_error.is_empty()) {
+        delivered(&receiver, reply.by_ntfy, config, out)?;
     }
-    match heartbeat.map(|url| notify::beat(&url)) {
-        Some(Ok(_)) => writeln!(out, "heartbeat-url: called")?,
-        Some(Err(why)) => failed.push(format!("heartbeat-url: {why}")),
-        None => {}
+    if heartbeat.is_some() && reply.heartbeat_error.is_empty() {
+        writeln!(out, "heartbeat-url: called")?;
     }
+    let errors = [("notify-url", reply.message_error), ("heartbeat-url", reply.heartbeat_error)];
+    let failed =
+        errors.iter().filter(|(_, why)| !why.is_empty()).map(|(key, why)| format!("{key}: {why}"));
+    let failed: Vec<String> = failed.collect();
     if failed.is_empty() {
-        return Ok(());
+        return Ok(note.map_or(Ok(()), |note| writeln!(out, "{note}"))?);
     }
     Err(Failure::failed(failed.join("\n")).fix(
         "compare the URL with the one that the receiver shows, its token and `https` included",
     ))
 }
 
-fn message(
+async fn by_the_server(config: &Config) -> Option<TestMessagesReply> {
+    let mut server = AdminClient::new(Connection::of(config).open().await.ok()?);
+    Some(server.test_messages(trial::request(config)).await.ok()?.into_inner())
+}
+
+fn delivered(
     receiver: &Receiver,
+    by_ntfy: bool,
     config: &Config,
     out: &mut dyn Write,
-) -> Result<Result<(), Undelivered>, Failure> {
-    let delivered = match notify::send(receiver, &Message::test(&config.node_name)) {
-        Ok(delivered) => delivered,
-        Err(why) => return Ok(Err(why)),
-    };
+) -> Result<(), Failure> {
     let is_ntfy = receiver.format == MessageFormat::Ntfy;
     let form = match receiver.format {
         MessageFormat::Ntfy => "ntfy's text",
@@ -72,7 +82,7 @@ fn message(
         MessageFormat::Telegram => "a message for Telegram",
     };
     writeln!(out, "notify-url: delivered, as {form}")?;
-    if delivered.by_ntfy && !is_ntfy {
+    if by_ntfy && !is_ntfy {
         writeln!(
             out,
             "the receiver is ntfy, which shows JSON as it is: add `notify-format: ntfy`"
@@ -83,5 +93,5 @@ fn message(
             writeln!(out, "{name} runs without notify-url: set it there, and restart k3s-server")?;
         }
     }
-    Ok(Ok(()))
+    Ok(())
 }

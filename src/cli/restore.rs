@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
-use k3s_server_data::restore::{self, Request, RestoreError, unit};
+use k3s_server_data::restore::{self, Reach, Request, RestoreError, unit};
 use k3s_server_platform::k3s::worker;
 use k3s_server_settings::config::{self, Config, Variables};
 use nix::sys::signal::{SigSet, Signal};
@@ -38,6 +38,7 @@ const ACCOUNT: &str = "k3s-server";
 struct Arguments {
     backup: PathBuf,
     yes: bool,
+    reach: Reach,
     /// What a child does.
     step: Option<String>,
 }
@@ -47,16 +48,20 @@ pub(super) fn parser() -> clap::Command {
         .required(true)
         .value_name("BACKUP")
         .value_parser(clap::value_parser!(PathBuf))
-        .help("A file, or the name of a backup on this server or in S3");
+        .help("A file, the name of a backup on this server or in S3, or a name of `aside list`");
     with_keys(clap::Command::new("restore"), false)
         .about("Take the whole cluster back to a backup")
         .long_about(
             "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
-             and restarts this server with the backup's data. The other servers and their K3s follow by themselves, \
-             those that are off when they come back. Each keeps its old data in its data directory.",
+             and restarts this server with the backup's data. The servers that it reaches follow with their K3s, \
+             and so does a single one that is off. A quorum that it does not reach keeps its data. Each server \
+             keeps its old data: see `k3s-server aside list`.",
         )
         .arg(backup)
         .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
+        .arg(Arg::new("trial").long("trial").action(ArgAction::SetTrue).help(
+            "On a spare board: open the backup as a cluster of its own, which the real one never takes for itself",
+        ))
         .arg(Arg::new(STEP).long(STEP).value_parser([PREVIEW, REPLACE]).hide(true))
         .after_help(AFTER_HELP)
 }
@@ -81,10 +86,11 @@ fn is_of_the_unit(config: &Config, world: &World) -> bool {
 
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let backup = call.value("backup").unwrap_or_default();
-    let arguments = &Arguments { backup, yes: call.flag("yes"), step: call.value(STEP) };
+    let reach = if call.flag("trial") { Reach::Trial } else { Reach::All };
+    let arguments = &Arguments { backup, reach, yes: call.flag("yes"), step: call.value(STEP) };
     let (config, world, out) = (&call.config()?, call.world, &mut *call.out);
     if let Some(step) = &arguments.step {
-        return as_owner(config, &arguments.backup, step, out);
+        return as_owner(config, arguments, step, out);
     }
     if worker::is_worker(config) {
         return Err(Failure::configuration(
@@ -160,7 +166,7 @@ fn child(world: &World, step: &str) -> Result<(), Failure> {
 
 fn as_owner(
     config: &Config,
-    backup: &Path,
+    Arguments { backup, reach, .. }: &Arguments,
     step: &str,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
@@ -168,10 +174,10 @@ fn as_owner(
     let request = client::block_on(Request::open(config, &env, backup))??;
     become_owner(&config.db_dir).map_err(failed)?;
     let said = if step == PREVIEW {
-        client::block_on(restore::preview(config, &env, &request))??
+        client::block_on(restore::preview(config, &env, (&request, *reach)))??
     } else {
         let progress = &mut |progress| drop(writeln!(out, "{progress}"));
-        client::block_on(restore::for_all(config, &env, &request, progress))??
+        client::block_on(restore::replace(config, &env, (&request, *reach), progress))??
     };
     // What was done stays done, also if the terminal has gone.
     drop(writeln!(out, "{said}"));

@@ -41,6 +41,20 @@ pub(super) fn waits(call: &Call<'_>) -> bool {
     !call.flag(NO_WAIT)
 }
 
+const IGNORE_BUDGETS: &str = "ignore-budgets";
+
+/// For every command that drains.
+pub(super) fn ignore_budgets() -> Arg {
+    Arg::new(IGNORE_BUDGETS)
+        .long(IGNORE_BUDGETS)
+        .action(ArgAction::SetTrue)
+        .help("Go on although a disruption budget keeps a pod from moving")
+}
+
+pub(super) fn ignores_budgets(call: &Call<'_>) -> bool {
+    call.flag(IGNORE_BUDGETS)
+}
+
 fn command(name: &'static str, about: &'static str) -> clap::Command {
     on_server(clap::Command::new(name)).about(about)
 }
@@ -58,7 +72,11 @@ pub(super) fn restart_parser() -> clap::Command {
 }
 
 pub(super) fn reboot_parser() -> clap::Command {
-    command("reboot", "Drain and reboot one board after the other").args([boards(), no_wait()])
+    command("reboot", "Drain and reboot one board after the other").args([
+        boards(),
+        no_wait(),
+        ignore_budgets(),
+    ])
 }
 
 pub(super) fn parser() -> clap::Command {
@@ -78,8 +96,11 @@ pub(super) fn parser() -> clap::Command {
                 .args([formats(&["table", "json"]), watch]),
             command("pause", "Give no further board its turn until the rollout is resumed"),
             command("resume", "Go on after a pause or a stop; a failed step is tried again")
-                .arg(no_wait()),
-            command("cancel", "End the rollout; a board that has begun its job finishes it"),
+                .args([no_wait(), ignore_budgets()]),
+            command(
+                "cancel",
+                "End the rollout and its drain; a board that has begun its job finishes it",
+            ),
             command("forget", "Stop waiting for a worker that is gone for good").arg(worker),
             with_keys(clap::Command::new(TAKE_TURN), false)
                 .about("Do this board's job; what k3s-server-turn.service runs")
@@ -92,7 +113,8 @@ pub(super) fn begin(call: &mut Call<'_>) -> Result<(), Failure> {
     let (name, names) = (call.path[0], call.values("boards"));
     let action = if name == "reboot" { Action::Reboot } else { Action::RestartK3s };
     let on = if names.is_empty() { Scope::All } else { Scope::Boards(names) };
-    begin_and_follow(&call.connection()?, Plan::one(name, action, on), waits(call), call.out)
+    let plan = Plan { ignores_budgets: ignores_budgets(call), ..Plan::one(name, action, on) };
+    begin_and_follow(&call.connection()?, plan, waits(call), call.out)
 }
 
 /// Begins a rollout, and shows its progress if it is waited for.
@@ -119,8 +141,22 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 async fn steer(connection: &Connection, call: &mut Call<'_>) -> Result<(), RolloutError> {
     let (wish, waits) = match call.subcommand() {
         Some("pause") => (Wish::Pause, false),
-        Some("resume") => (Wish::Resume, waits(call)),
-        Some("cancel") => (Wish::Cancel, false),
+        Some("resume") => (
+            if ignores_budgets(call) { Wish::ResumePastBudgets } else { Wish::Resume },
+            waits(call),
+        ),
+        Some("cancel") => {
+            if command::discard_unreadable(connection).await? {
+                writeln!(
+                    call.out,
+                    "a record that could not be read is deleted; `kubectl get nodes` shows whether a node is left cordoned"
+                )?;
+                if command::look(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
+                    return Ok(());
+                }
+            }
+            (Wish::Cancel, false)
+        }
         Some("forget") => {
             let name = call.word("worker");
             command::forget(connection, &name).await?;

@@ -62,7 +62,9 @@ fn run_worker(loaded: &Loaded) -> Result<(), Failure> {
     // The server that it was until now listened for clients; a worker does not.
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
-    worker::run(loaded, &*env.clock, rollout::worker::run(config, &env)).map_err(failed)
+    let (duties, farewell) =
+        (rollout::worker::run(config, &env), rollout::worker::farewell(config, &env));
+    worker::run(loaded, &*env.clock, duties, farewell).map_err(failed)
 }
 
 /// Keeps the service still until the operator has configured it: a first start bootstraps or joins

@@ -12,6 +12,7 @@ use super::options::with_keys;
 use super::rollout;
 use k3s_server_appliance::boards::Board;
 use k3s_server_appliance::rollout::Plan;
+use k3s_server_appliance::rollout::command;
 use k3s_server_appliance::rollout::upgrade::{FileKind, Key, Signed, Source, Statement, Upgrade};
 use k3s_server_appliance::upgrade::begin::{self, BeginError};
 use k3s_server_appliance::upgrade::files::Incoming;
@@ -68,6 +69,7 @@ pub(super) fn parser() -> clap::Command {
                 .action(ArgAction::Append)
                 .help("Checksum that the file must have; one for each file"),
             rollout::no_wait(),
+            rollout::ignore_budgets(),
         ])
         .args_conflicts_with_subcommands(true)
         .disable_help_subcommand(true)
@@ -119,7 +121,18 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let connection = Connection::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
     writeln!(call.out, "Snapshot {backup} saved.")?;
-    rollout::begin_and_follow(&connection, plan, rollout::waits(call), call.out)
+    let plan = Plan { ignores_budgets: rollout::ignores_budgets(call), ..plan };
+    rollout::begin_and_follow(&connection, plan, rollout::waits(call), call.out)?;
+    if !rollout::waits(call) {
+        return Ok(());
+    }
+    for board in block_on(command::view(&connection))??.boards {
+        let kept = board.state.map(|state| state.facts.kept_back).unwrap_or_default();
+        if !kept.is_empty() {
+            writeln!(call.out, "{}: apt has kept back {}", board.name, kept.join(", "))?;
+        }
+    }
+    Ok(())
 }
 
 fn about<E: Display>(what: impl Display) -> impl Fn(E) -> Failure {

@@ -2,6 +2,7 @@
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
+pub mod aside;
 pub mod data_dir;
 pub mod etcd_file;
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::hardware::VoltageAlarm;
@@ -124,9 +125,9 @@ async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock)
             {
                 tracing::debug!(%error, "the count of under-voltage was not stored");
             }
-            clock.sleep(SAMPLE).await;
+            duty::rest(clock, SAMPLE).await;
         }
-        clock.sleep(SEARCH).await;
+        duty::rest(clock, SEARCH).await;
     }
 }
 

@@ -9,6 +9,7 @@ use super::metrics_server::MetricsServer;
 use k3s_server_appliance::cluster_address;
 use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::notify::Outlook;
+use k3s_server_base::duty::Duties;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_cluster::listen::Inherited;
@@ -25,6 +26,7 @@ pub(super) struct ProcessContext {
     pub(super) metrics_server: MetricsServer,
     pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
+    pub(super) duties: Duties,
     /// What messages to the owner are made from.
     pub(super) outlook: Outlook,
     pub(super) cluster_address: cluster_address::Handle,
@@ -74,6 +76,7 @@ impl ProcessContext {
             metrics_server,
             monitor,
             repeats,
+            duties: Duties::default(),
             outlook: Outlook::default(),
             cluster_address: cluster_address::Handle::default(),
             inherited,

@@ -85,7 +85,7 @@ impl Process {
             let runtime = runtime();
             let ended = runtime.block_on(async {
                 tokio::select! {
-                    ended = RestartLoop::new(&config, &lived).run() => Some(ended),
+                    ended = RestartLoop::new(&config, &lived).run(false) => Some(ended),
                     _killed = kill.wait_for(|kill| *kill) => None,
                 }
             });

@@ -6,52 +6,38 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
+use super::background::Background;
 use super::context::ProcessContext;
-use super::duties::Duties;
 use super::error::RunError;
 use super::host::address::Follower;
-use super::host::status_text;
+use super::live::Live;
 use super::metrics_server::MetricsServer;
 use super::start::enter::{Entered, enter};
 use super::start::ready;
 use super::start::settle::Settling;
-use super::upkeep::{certificates, contacts, failures, lost_peers, pulse, space};
-use super::wiring::defragment;
-use super::wiring::dispatch::RunningNode;
-use super::wiring::follow::{LeaseClocks, NextStep, Watchers};
-use super::wiring::leases::LeasesOfLeader;
-use super::wiring::membership::NodeMembership;
-use super::wiring::metrics::NodeMetrics;
-use k3s_server_api::etcd::{self, Api, Leases, Retention, Settings};
-use k3s_server_appliance::boards::{self, Boards};
-use k3s_server_appliance::cluster_address::Keeper;
-use k3s_server_appliance::conditions::{self, Watched};
+use super::tasks::Tasks;
+use super::upkeep::certificates;
+use k3s_server_api::etcd::{self, Api, Settings};
+use k3s_server_appliance::boards::Boards;
+use k3s_server_appliance::node_lifecycle::NodeLifecycle;
 use k3s_server_base::env::Env;
-use k3s_server_base::limits;
 use k3s_server_base::systemd::{Latch, Notifier, Phase, Readiness, Shutdown, StopReason};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::flags;
 use k3s_server_cluster::listen::{Caps, Incoming};
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::pki::Pki;
-use k3s_server_cluster::raft::{self, Node, Parts};
-use k3s_server_cluster::start_check::{Finder, Inquirer};
-use k3s_server_cluster::token::rotation;
-use k3s_server_data::backup::source;
-use k3s_server_data::backup::{self, BackupService};
-use k3s_server_data::data_dir::scrub::{self, ScrubMetrics, Scrubber};
-use k3s_server_data::data_dir::{DataDir, Lock};
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::start_check::Inquirer;
+use k3s_server_data::data_dir::Lock;
+use k3s_server_data::data_dir::scrub::{self, ScrubMetrics};
 use k3s_server_data::healing::ending::{Next, stopped};
-use k3s_server_data::healing::named_server;
 use k3s_server_data::healing::rejoin::Rejoin;
 use k3s_server_data::healing::resync::{self, Resync};
-use k3s_server_data::healing::{removal, split, stale_image};
+use k3s_server_data::healing::{removal, stale_image};
 use k3s_server_platform::telemetry::grpc;
-use k3s_server_settings::config::{AutoCompaction, Config, Quota};
-use k3s_server_store::watch::{Hub, Limits as WatchLimits};
+use k3s_server_settings::config::{Config, Quota};
+use k3s_server_store::watch::Hub;
 
 /// How long calls under way may take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,11 +48,13 @@ const SAVING_MAX: Duration = Duration::from_secs(10);
 /// A server that runs, and what is needed to stop it.
 pub(super) struct Running {
     pub(super) node: Node,
+    pub(super) lifecycle: NodeLifecycle,
+    pub(super) boards: Boards,
     shutdown: Shutdown,
     stop_serving: watch::Sender<bool>,
     hub: Hub,
     pub(super) serving: JoinSet<Result<Next, RunError>>,
-    background: Vec<JoinHandle<()>>,
+    background: Tasks,
     store: k3s_server_store::mvcc::Store,
     lock: Lock,
 }
@@ -86,8 +74,7 @@ pub(super) async fn begin(
     context: &ProcessContext,
     pause: Duration,
 ) -> Result<ControlFlow<Next, (Running, Unsettled)>, RunError> {
-    let ProcessContext { env, notifier, shutdown, phases, dbus_state, metrics_server, .. } =
-        context;
+    let ProcessContext { env, notifier, phases, dbus_state, metrics_server, .. } = context;
     metrics_server.open(config, context.cluster_address.watch()).await?;
     let (readiness, [settled, serving_latch]) =
         Readiness::new(*notifier, ["membership", "client port"]);
@@ -98,8 +85,7 @@ pub(super) async fn begin(
         ControlFlow::Continue(entered) => entered,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
-    let Entered { pki, dispatch, .. } = &entered;
-    certificates::announce_client_files(pki);
+    certificates::announce_client_files(&entered.pki);
     let live = match Live::start(config, env, &entered, stopping.clone()).await {
         Ok(live) => live,
         Err(error) => return entered.refill_after(env, error).await.map(ControlFlow::Break),
@@ -109,102 +95,45 @@ pub(super) async fn begin(
     let settings = settings(config);
     let scrubbing = Arc::new(scrub::Progress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
-    let api = Api::new(live.parts(env, settings, &entered));
-    dispatch.takes_part(live.running(&api));
+    let api = Api::new(live.parts(config, env, settings, &entered));
+    entered.dispatch.takes_part(live.running(&api));
 
     let settling = settling(env, &live.node, &entered, *notifier);
     let unsettled = Unsettled { settling, settled, follower, stopping: stopping.clone() };
-    let pki = pki.clone();
-    let (timings, damaged) = (Timings::of_process(), watch::Sender::default());
-    let resync = resync(env, &live.node, &entered, timings, damaged.subscribe());
+    let damaged = watch::Sender::default();
+    let resync = resync(env, &live.node, &entered, damaged.subscribe());
     watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
-    let mut background = keep_in_touch(config, &live.node, &entered);
-    background.extend(live.duties(config, &entered).start());
-    background.push(live.list_conditions(config, context, &entered, &scrubbing));
-    background.push(tokio::spawn(context.outlook.clone().follow(live.boards.clone())));
+    let parts = Background { config, context, entered: &entered, live: &live, api: &api, settings };
+    let mut background = parts.start(&scrubbing, damaged, stopping.clone());
     let addresses = entered.member.client_urls.join(", ");
     let Entered { dir, clients, peers, mut serving, .. } = entered;
-    background
-        .extend(retention(config).map(|kept| tokio::spawn(etcd::keep_history(api.clone(), kept))));
     let incoming = clients.accept(Caps::CLIENTS, metrics_server.metrics.connections.clone());
     let serves = serve(api, incoming, metrics_server, stopping.clone());
     serving.spawn(and_then_close(serves, peers));
     serving_latch.set();
-    serving.spawn(resync::run(resync, stopping.clone()).err_into());
+    serving.spawn(resync::run(resync, stopping).err_into());
 
-    let Live { node, hub, leases, backups, boards } = live;
-    background.extend(keep_address(config, context, node.clone(), boards));
+    let Live { node, hub, boards, lifecycle, .. } = live;
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
-    background.extend([
-        tokio::spawn(leases.run(node.clone(), settings, stopped(stopping.clone()))),
-        tokio::spawn(keep_certificates(pki, context)),
-        tokio::spawn(ready),
-    ]);
-    background.extend(look_after(scrubber(env, &dir, scrubbing, timings, damaged), backups));
-    background.extend(watch_over(&node, context, settings.quota_bytes));
+    background.follower("becoming ready", ready);
     let (store, lock) = (dir.store, dir.lock);
     // Ends with the store; what it does is seen in the store and in the alarm.
     drop(dir.space.spawn_thread(store.clone())?);
-    let shutdown = shutdown.clone();
-    let running = Running { node, shutdown, stop_serving, hub, serving, background, store, lock };
+    let shutdown = context.shutdown.clone();
+    let running = Running {
+        node,
+        lifecycle,
+        boards,
+        shutdown,
+        stop_serving,
+        hub,
+        serving,
+        background,
+        store,
+        lock,
+    };
     Ok(ControlFlow::Continue((running, unsettled)))
-}
-
-/// The tasks of the cluster address.
-fn keep_address(
-    config: &Config,
-    context: &ProcessContext,
-    node: Node,
-    boards: Boards,
-) -> [JoinHandle<()>; 2] {
-    let (handle, written) = (context.cluster_address.clone(), config.cluster_address);
-    Keeper { node, boards, handle, written }.spawn()
-}
-
-fn keep_certificates(pki: Pki, context: &ProcessContext) -> impl Future<Output = ()> + use<> {
-    let (names, address) = (context.dbus_state.names.subscribe(), context.cluster_address.watch());
-    certificates::keep_certificates(pki, names, address)
-}
-
-/// The tasks that check what is on the card, and make copies of it.
-fn look_after(scrubber: Scrubber, backups: BackupService) -> [JoinHandle<()>; 3] {
-    [
-        tokio::spawn(scrub::run(scrubber)),
-        tokio::spawn(backup::run(backups.clone())),
-        tokio::spawn(backup::run_upload(backups)),
-    ]
-}
-
-/// The tasks that find the other servers, and follow what the cluster decides.
-fn keep_in_touch(config: &Config, node: &Node, entered: &Entered) -> Vec<JoinHandle<()>> {
-    let Entered { dir, peers, password, book, .. } = entered;
-    // The leader sends what this node missed now, and not when it would have tried again.
-    peers.greet();
-    let (path, own_flags) = (&dir.path, (*entered.flags).clone());
-    let founded = config.boolean("cluster-init");
-    let advice = founded.then(|| tokio::spawn(named_server::advise_founder(node.clone())));
-    let tasks = [
-        tokio::spawn(lost_peers::call_lost(
-            node.clone(),
-            peers.clone(),
-            password.clone(),
-            path.clone(),
-        )),
-        tokio::spawn(lost_peers::find_lost(node.clone(), peers.clone(), finder(entered))),
-        tokio::spawn(lost_peers::forget_removed(node.clone(), peers.clone())),
-        tokio::spawn(split::tell(node.clone(), Arc::clone(book))),
-        tokio::spawn(contacts::keep(node.clone(), Arc::clone(book), path.clone())),
-        tokio::spawn(flags::follow(node.clone(), own_flags, path.clone())),
-        tokio::spawn(rotations(entered).follow(node.clone())),
-    ];
-    tasks.into_iter().chain(advice).collect()
-}
-
-fn finder(entered: &Entered) -> Finder {
-    let Identity { cluster, node, .. } = entered.dir.identity;
-    let incarnation = entered.peers.call_metadata().incarnation;
-    Finder { cluster, node, incarnation, transport: Arc::clone(&entered.transport) }
 }
 
 /// Each of these tasks ends when another instance has to follow.
@@ -220,11 +149,6 @@ fn watch_for_reasons_to_leave(
     entered
         .serving
         .spawn(stale_image::leave_when_outdated(stale_image_check, stopping.clone()).err_into());
-}
-
-fn rotations(entered: &Entered) -> rotation::Follower {
-    let Entered { dir, pki, password, .. } = entered;
-    rotation::Follower { dir: dir.path.clone(), pki: pki.clone(), current: password.clone() }
 }
 
 fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::Removable {
@@ -252,47 +176,11 @@ fn stale_image_check(env: &Env, node: &Node, entered: &Entered) -> stale_image::
     }
 }
 
-fn resync(
-    env: &Env,
-    node: &Node,
-    entered: &Entered,
-    timings: Timings,
-    damaged: watch::Receiver<u64>,
-) -> Resync {
+fn resync(env: &Env, node: &Node, entered: &Entered, damaged: watch::Receiver<u64>) -> Resync {
     let dir = &entered.dir;
     let rejoin = Rejoin::of(env, dir);
     let (env, node, path) = (env.clone(), node.clone(), dir.path.clone());
-    Resync { env, node, rejoin, path, timings, damaged }
-}
-
-fn scrubber(
-    env: &Env,
-    dir: &DataDir,
-    progress: Arc<scrub::Progress>,
-    timings: Timings,
-    damaged: watch::Sender<u64>,
-) -> Scrubber {
-    let (env, store, wal, path) =
-        (env.clone(), dir.store.clone(), dir.wal.clone(), dir.path.clone());
-    Scrubber { env, store, wal, path, progress, timings, damaged }
-}
-
-/// The tasks that look at a running node, and tell systemd and the journal.
-fn watch_over(
-    node: &Node,
-    context: &ProcessContext,
-    quota_bytes: Option<u64>,
-) -> Vec<JoinHandle<()>> {
-    let ProcessContext { env, notifier, shutdown, repeats, .. } = context;
-    vec![
-        tokio::spawn(status_text::report_status(node.clone(), *notifier)),
-        tokio::spawn(status_text::report_alarms(node.clone())),
-        tokio::spawn(status_text::keep_count(env.clone(), repeats.clone())),
-        tokio::spawn(failures::watch_failures(node.clone(), shutdown.clone())),
-        tokio::spawn(space::keep_space_alarm(node.clone(), quota_bytes)),
-        tokio::spawn(space::clear_alarms_of_former_members(node.clone())),
-        tokio::spawn(pulse::hang_on_signal(node.clone())),
-    ]
+    Resync { env, node, rejoin, path, timings: Timings::of_process(), damaged }
 }
 
 fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Settling {
@@ -307,98 +195,6 @@ fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Se
         path: dir.path.clone(),
         rejoin: Rejoin::of(env, dir),
         notifier,
-    }
-}
-
-/// A node that takes part, and the followers of its store: watches and leases.
-struct Live {
-    node: Node,
-    hub: Hub,
-    leases: Arc<Leases>,
-    backups: BackupService,
-    boards: Boards,
-}
-
-impl Live {
-    async fn start(
-        config: &Config,
-        env: &Env,
-        entered: &Entered,
-        stopping: watch::Receiver<bool>,
-    ) -> Result<Self, RunError> {
-        let dir = &entered.dir;
-        let revision = dir.store.read()?.revision();
-        let hub = Hub::new(revision, WatchLimits::default());
-        let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
-        let node = start_node(config, env, entered, &hub, &leases).await?;
-        let source = source::Source::new(&node, &entered.pki, &entered.password, stopping);
-        let backups = BackupService::new(config, env, source);
-        let run = env.entropy.next_u64();
-        let boards = Boards::new(node.watch_status(), Arc::clone(&env.clock), run);
-        Ok(Self { node, hub, leases, backups, boards })
-    }
-
-    /// What answers the other servers.
-    fn running(&self, api: &Api) -> RunningNode {
-        RunningNode { node: self.node.clone(), api: api.clone(), boards: self.boards.clone() }
-    }
-
-    fn duties<'a>(&self, config: &'a Config, entered: &Entered) -> Duties<'a> {
-        Duties {
-            config,
-            node: self.node.clone(),
-            boards: self.boards.clone(),
-            transport: Arc::clone(&entered.transport),
-            password: entered.password.clone(),
-            desk: Arc::clone(&entered.desk),
-        }
-    }
-
-    /// Keeps the list of what is wrong.
-    fn list_conditions(
-        &self,
-        config: &Config,
-        context: &ProcessContext,
-        entered: &Entered,
-        scrub: &Arc<scrub::Progress>,
-    ) -> JoinHandle<()> {
-        let watched = Watched {
-            node: self.node.clone(),
-            boards: self.boards.clone(),
-            config: config.clone(),
-            path: entered.dir.path.clone(),
-            scrub: Arc::clone(scrub),
-        };
-        tokio::spawn(conditions::run(watched, context.monitor.clone()))
-    }
-
-    /// What the metrics page shows of it.
-    fn metrics(&self, settings: Settings) -> NodeMetrics {
-        NodeMetrics {
-            node: self.node.clone(),
-            hub: self.hub.clone(),
-            leases: Arc::clone(&self.leases),
-            quota_bytes: settings.quota_bytes,
-        }
-    }
-
-    fn parts(&self, env: &Env, settings: Settings, entered: &Entered) -> etcd::Parts {
-        let (node, boards) = (&self.node, self.boards.clone());
-        let transport = Arc::clone(&entered.transport);
-        etcd::Parts {
-            node: node.clone(),
-            hub: self.hub.clone(),
-            leases: Arc::clone(&self.leases),
-            env: env.clone(),
-            membership: Arc::new(NodeMembership(node.clone())),
-            leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone(), transport })),
-            backup: self.backups.source().for_clients(),
-            backups: Arc::new(self.backups.clone()),
-            boards: Arc::new(move || boards::reply(&boards)),
-            defragment: defragment::defragment(node.clone()),
-            settings,
-            flags: Arc::clone(&entered.flags),
-        }
     }
 }
 
@@ -480,11 +276,9 @@ pub(super) async fn stop(mut running: Running) -> Result<(), RunError> {
         // Lease streams never end by themselves; the client connects elsewhere.
         running.serving.abort_all();
     }
-    for task in &running.background {
-        task.abort();
-    }
+    running.background.abort();
     running.node.stop().await?;
-    drop(running.node);
+    drop((running.node, running.lifecycle));
     running.store.close().await?;
     // Another process may have the directory now.
     drop(running.lock);
@@ -504,52 +298,6 @@ fn settings(config: &Config) -> Settings {
         },
         election_timeout: etcd.election_timeout,
     }
-}
-
-fn retention(config: &Config) -> Option<Retention> {
-    match config.etcd.auto_compaction {
-        AutoCompaction::Off => None,
-        AutoCompaction::Periodic(time) => Some(Retention::Time(time)),
-        AutoCompaction::Revisions(count) => Some(Retention::Revisions(count)),
-    }
-}
-
-async fn start_node(
-    config: &Config,
-    env: &Env,
-    entered: &Entered,
-    hub: &Hub,
-    leases: &Arc<Leases>,
-) -> Result<Node, RunError> {
-    let Entered { dir, member, .. } = entered;
-    let parts = Parts {
-        env: env.clone(),
-        cluster: dir.identity.cluster,
-        member: member.clone(),
-        wal: dir.wal.clone(),
-        store: dir.store.clone(),
-        followers: vec![
-            Arc::new(Watchers(hub.clone())),
-            Arc::new(LeaseClocks { leases: Arc::clone(leases), store: dir.store.clone() }),
-            Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
-        ],
-        transport: Arc::clone(&entered.transport),
-        led_to: entered.book.led_to(),
-    };
-    let election_min = config.etcd.election_timeout;
-    let options = raft::Options {
-        heartbeat: config.etcd.heartbeat_interval,
-        election_min,
-        election_max: limits::election_max(election_min),
-        learner_silent_max: Timings::of_process().learner_silent,
-        checkpoint: entered.tuning.checkpoint,
-    };
-    let node = Node::start(parts, &options).await?;
-    if dir.identity.phase == k3s_server_cluster::identity::Phase::Founding {
-        node.found(member).await?;
-    }
-    node.elect_if_alone().await?;
-    Ok(node)
 }
 
 #[cfg(test)]

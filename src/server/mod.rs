@@ -7,13 +7,14 @@
 //! serve, become ready, wait, stop. What a phase makes is handed to the next by value, so nothing
 //! can be used before it exists.
 //!
-//! `start` makes a node that takes part. `upkeep` keeps it fit, `host` speaks with the rest of the
-//! board. `wiring` answers what one module asks of the others.
+//! `background` lists the tasks beside it, and `tasks` owns them. `start` makes a node that takes
+//! part. `upkeep` keeps it fit, `host` speaks with the rest of the board. `wiring` answers what one
+//! module asks of the others.
 //!
 //! # Invariants
 //!
-//! - There is one way out: [`Shutdown`]. A signal, a failed log, a failed store and a failed
-//!   listener all take it.
+//! - There is one way out: [`Shutdown`]. A signal, a panic, a failed log, a failed store and a
+//!   failed listener all take it.
 //! - Stopping goes from the outside in: no new connections, calls under way finish, the state is
 //!   made durable, the log is closed.
 //!
@@ -22,14 +23,16 @@
 //! How log, store, Raft and the API do their work: that is decided in the modules that are put
 //! together here.
 
+mod background;
 mod context;
-mod duties;
 mod error;
 mod instance;
+mod live;
 mod metrics_server;
 mod names;
 mod process;
 mod restart_loop;
+mod tasks;
 
 mod host;
 mod start;

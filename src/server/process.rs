@@ -6,11 +6,15 @@ use std::sync::Arc;
 use super::context::ProcessContext;
 use super::error::{Ended, RunError, tell};
 use super::restart_loop::RestartLoop;
+use super::tasks::Tasks;
+use super::tasks::stop_at_a_panic;
 use super::upkeep::pulse;
 use k3s_server_appliance::notify;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::run_dir;
+use k3s_server_base::systemd::phase::Report;
 use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_platform::k3s::own_address;
@@ -18,6 +22,7 @@ use k3s_server_platform::nodes::members;
 use k3s_server_platform::supply;
 use k3s_server_platform::telemetry::logging::{self, Logging, Logs, Output};
 use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_settings::config::Config;
 use k3s_server_settings::config::Loaded;
 
 /// Runs a server until it is told to stop or cannot go on.
@@ -43,6 +48,7 @@ async fn serve(
     repeats: Repeats,
 ) -> Result<(), RunError> {
     let config = &loaded.config;
+    let is_boot = run_dir::own().is_some_and(|own| Report::read(own).is_none());
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
     // A process that fails to start must not leave an open port that never answers.
@@ -50,6 +56,7 @@ async fn serve(
     let context =
         ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
     let signals = context.shutdown.on_signals()?;
+    stop_at_a_panic(context.shutdown.clone());
     announce!(
         EventId::Starting,
         { fields::NODE } = config.node_name.as_str(),
@@ -60,16 +67,9 @@ async fn serve(
     );
     context.phases.set(Phase::Opening, "opening its log and state");
     pulse::keep(&context)?;
-    let on_host =
-        tokio::spawn(super::host::run(Arc::clone(&context.dbus_state), context.env.clone()));
-    let clock = Arc::clone(&context.env.clock);
-    let on_supply = tokio::spawn(async move { supply::count(&*clock).await });
-    let clock = Arc::clone(&context.env.clock);
-    let on_address = tokio::spawn(async move { own_address::follow(&*clock).await });
     members::note_own_removal(None);
-    let messages = notify::run(config, Arc::clone(&context.env.clock), context.outlook.clone());
-    let messages = tokio::spawn(messages);
-    let ended = RestartLoop::new(config, &context).run().await;
+    let tasks = of_the_process(config, &context);
+    let ended = RestartLoop::new(config, &context).run(is_boot).await;
     if let Err(RunError::Retired(reason)) = &ended {
         members::note_own_removal(Some(reason));
     }
@@ -80,10 +80,26 @@ async fn serve(
             context.phases.failed(exit.status(), error.to_string());
         }
     }
-    on_host.abort();
-    on_supply.abort();
-    on_address.abort();
-    messages.abort();
+    drop(tasks);
     signals.abort();
     ended
+}
+
+/// The tasks that outlast the instances of the node.
+fn of_the_process(config: &Config, context: &ProcessContext) -> Tasks {
+    let ProcessContext { env, duties, dbus_state, outlook, .. } = context;
+    let mut tasks = Tasks::new(duties, &env.clock);
+    tasks.follower("answering on D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
+    let clock = Arc::clone(&env.clock);
+    tasks.duty("watching the supply", async move { supply::count(&*clock).await });
+    let clock = Arc::clone(&env.clock);
+    tasks.duty("watching K3s' address", async move { own_address::follow(&*clock).await });
+    let service = notify::Service::new(config, Arc::clone(&env.clock), outlook.clone());
+    if let Some(receiver) = config.receiver() {
+        tasks.duty("sending messages", service.clone().send_messages(receiver));
+    }
+    if let Some(url) = config.heartbeat_url() {
+        tasks.duty("calling the heartbeat", service.call_heartbeat(url));
+    }
+    tasks
 }

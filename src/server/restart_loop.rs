@@ -16,6 +16,7 @@ use super::host::address;
 use super::host::upstream;
 use super::instance::{End, Running, begin, save, stop, wait};
 use super::upkeep::backoff::Backoff;
+use k3s_server_appliance::conditions;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
@@ -54,8 +55,16 @@ impl<'a> RestartLoop<'a> {
         }
     }
 
-    pub(super) async fn run(mut self) -> Result<(), RunError> {
+    /// `is_boot`: this is the first start since the board's.
+    pub(super) async fn run(mut self, is_boot: bool) -> Result<(), RunError> {
         let context = self.context;
+        if is_boot && address::is_found(&self.config) {
+            let found = tokio::select! {
+                found = address::await_dhcp(&self.config, &*context.env.clock) => found,
+                _reason = context.shutdown.begun() => return Ok(()),
+            };
+            self.move_to(found)?;
+        }
         loop {
             let lived = live(&self).await;
             // However it ended: the next instance listens again.
@@ -152,7 +161,12 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
             unreachable!("asks for time until it is dropped")
         }
     };
-    let end = wait(&mut running).await;
+    let (boards, name) = (running.boards.clone(), &lives.config.node_name);
+    let end = tokio::select! {
+        end = wait(&mut running) => end,
+        // Not as a task: nothing would watch that one.
+        never = conditions::watch_duties(&context.duties, &boards, name) => match never {},
+    };
     let reason = match &end {
         End::Next(_) => None,
         End::Asked(reason) => Some(reason.clone()),
@@ -169,6 +183,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let sockets = context.sockets.take();
     if matches!(&end, End::Asked(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);
+        running.lifecycle.farewell().await;
         save(&running).await;
     }
     drop(sockets);

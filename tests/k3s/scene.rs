@@ -86,7 +86,7 @@ impl<'a> Scene<'a> {
         let (_, said) = self.command(&["status", "-o", "json"]);
         let first = serde_json::Deserializer::from_str(&said).into_iter::<Json>().next();
         let status = first.and_then(Result::ok).unwrap_or_default();
-        let conditions = items(&status["conditions"]).to_vec();
+        let conditions = items(&status["cluster"]["conditions"]).to_vec();
         let ids = conditions.iter().filter_map(|one| one["id"].as_str());
         self.outcome.status.extend(ids.map(str::to_owned));
         conditions

@@ -14,13 +14,15 @@
 //! - A start fails only if a fault was injected for it; any other refusal is a violation.
 
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use k3s_server::apply::Reply;
 use k3s_server::boards::{self, Boards};
 use k3s_server::command::Command;
+use k3s_server::env::Clock as _;
 use k3s_server::env::{BoxFuture, Env};
 use k3s_server::identity::{Identity, Phase};
 use k3s_server::limits;
@@ -28,6 +30,7 @@ use k3s_server::mutants::{Mutant, is_planted};
 use k3s_server::mvcc::{self, DrainOn, Store};
 use k3s_server::proto::node::cluster_change::Change;
 use k3s_server::proto::node::{Boot, ClusterChange, StoredMembership};
+use k3s_server::proto::node::{HelloReply, HelloRequest};
 use k3s_server::raft::storage::checkpoint::Policy;
 use k3s_server::raft::transport::{
     Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
@@ -40,6 +43,7 @@ use k3s_server::start_check::{
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
 use k3s_server::types::{ByteCount, ClusterId, NodeId, Revision, Term, Vote};
 use k3s_server::wal::{self, Record, Urgency, Wal};
+use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -109,6 +113,10 @@ struct State {
     known: u64,
     /// Who the members are, as a joiner is told.
     contacts: Option<StoredMembership>,
+    /// When it last applied an entry, by its own clock.
+    served: Option<SystemTime>,
+    /// What answers hellos, while it runs.
+    answerer: Weak<Answerer>,
 }
 
 /// One instance of the process.
@@ -159,6 +167,8 @@ impl Machine {
             followed: false,
             known: 0,
             contacts: None,
+            served: None,
+            answerer: Weak::new(),
         };
         Self {
             id,
@@ -507,10 +517,12 @@ impl Machine {
         store: &Store,
         log: &Wal,
     ) -> Result<Option<Own>, String> {
+        lock(&self.state).answerer = Arc::downgrade(&ties.desk.hello);
         if is_planted(Mutant::RollbackAccepted) {
             return Ok(None);
         }
         let contacts = self.contacts(identity).await;
+        let served = lock(&self.state).served;
         let asked = Asked {
             env,
             transport: Arc::clone(&ties.transport),
@@ -521,6 +533,7 @@ impl Machine {
             store,
             wal: log,
             contacts,
+            served,
             compare: Arc::new(|_| None),
         };
         let hello = Hello::new(asked)?;
@@ -588,6 +601,16 @@ impl Machine {
         (state.out, state.followed) = (true, follows_restore);
     }
 
+    /// Its answer to a command on the machine `from`, if it runs.
+    pub(crate) async fn answer(&self, from: NodeId) -> Option<HelloReply> {
+        self.live()?;
+        let self_ = Some(raft::wire_member(&Member { id: from, ..Member::default() }));
+        let request =
+            HelloRequest { cluster: CLUSTER.get(), probe: true, self_, ..HelloRequest::default() };
+        let answerer = lock(&self.state).answerer.upgrade()?;
+        HelloReply::decode(answerer.answer(from, &request.encode_to_vec().into()).await.ok()?).ok()
+    }
+
     /// Whether it has given its data up for a restore elsewhere.
     pub(crate) fn has_followed(&self) -> bool {
         lock(&self.state).followed
@@ -636,7 +659,7 @@ impl Ties {
             wal: log.clone(),
             book: Arc::clone(&book),
             transport: Arc::clone(&transport),
-            clock: Arc::clone(&env.clock),
+            env: env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
                 limits::ELECTION_MIN,
             )),
@@ -723,6 +746,7 @@ struct Applied {
 
 impl Follow for Applied {
     fn applied(&self, batch: &AppliedBatch) {
+        lock(&self.machine.state).served = Some(self.machine.clock.wall());
         if self.machine.is_current(self.who) {
             self.machine.around.oracle.applied(self.machine.id, batch);
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use k3s_server::env::{Disk, Env};
+use k3s_server::env::{Clock as _, Disk, Env};
 use k3s_server::etcd_file::database::Facts;
 use k3s_server::identity::{Identity, Phase};
 use k3s_server::import::convert::{self, Heir};
@@ -16,7 +16,7 @@ use k3s_server::proto::node::Reset;
 use k3s_server::raft::{self, Member, reset};
 use k3s_server::restore::former::Former;
 use k3s_server::testkit::{FaultDisk, SeededEntropy};
-use k3s_server::types::{Revision, Term, Vote};
+use k3s_server::types::{Revision, Term, Vote, unix_millis};
 use k3s_server::wal::{self, Beginning, Old, Wal};
 
 use crate::machine::{CLUSTER, DIR, LOG, Live, Machine, STORE, text};
@@ -108,17 +108,18 @@ async fn with_data<T>(
 pub(crate) async fn reset(machine: &Machine) -> Result<(), String> {
     let member = machine.member();
     let alone = async |store: &Store, log: &Wal| {
-        reset::only_member(log, store, &member).await.map(drop).map_err(text)
+        reset::only_member(log, store, &member, machine.clock.wall()).await.map(drop).map_err(text)
     };
     with_data(machine, alone).await
 }
 
 /// Restores a backup, also on an empty card. `restore` has the number of this restore, and says
-/// whether the others are to follow.
+/// whether the others are to follow. The command reaches those of `reached` that run.
 pub(crate) async fn restore(
     machine: &Machine,
     backup: &Backup,
     restore: Reset,
+    reached: &[Machine],
 ) -> Result<(), String> {
     let dir = Path::new(DIR);
     let before = Identity::load(&env(machine, Arc::new(machine.card.mount())), dir);
@@ -130,8 +131,13 @@ pub(crate) async fn restore(
         (former, _) = with_data(machine, read).await?;
     }
     former.add_backup(&backup.members, &backup.records).map_err(text)?;
-    let member = machine.member();
-    let succession = former.succession(&member, restore);
+    for other in reached {
+        if let Some(reply) = other.answer(machine.id).await {
+            former.add_answer(machine.id, other.id, &reply);
+        }
+    }
+    let (member, at_millis) = (machine.member(), unix_millis(machine.clock.wall()));
+    let succession = former.succession(&member, Reset { at_millis, ..restore });
 
     let image = FaultDisk::with_dir(dir);
     let env = env(machine, Arc::new(image.clone()));

@@ -30,6 +30,7 @@ use k3s_server_base::proto::node::{
     ChangeFlagRequest, ClusterChange, FlagsReply, FlagsRequest, KnownNode, NodesReply,
     NodesRequest, Nothing, ServerStatus, ServerStatusRequest, SetFlag,
 };
+use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
 use k3s_server_cluster::raft;
@@ -259,6 +260,13 @@ impl Admin for AdminService {
 
     async fn boards(&self, _request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {
         Ok(Response::new((self.0.parts().boards)()))
+    }
+
+    async fn test_messages(
+        &self,
+        request: Request<TestMessagesRequest>,
+    ) -> Result<Response<TestMessagesReply>, Status> {
+        Ok(Response::new((self.0.parts().test_messages)(request.into_inner()).await))
     }
 
     async fn nodes(&self, _request: Request<NodesRequest>) -> Result<Response<NodesReply>, Status> {

@@ -40,6 +40,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use super::Settings;
+use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::{LeaseId, Term};
@@ -299,7 +300,7 @@ impl Leases {
             tokio::select! {
                 () = &mut stop => break,
                 () = task.leases.due.notified() => {}
-                () = task.leases.clock.sleep(sleep) => {}
+                () = duty::rest(&*task.leases.clock, sleep) => {}
                 Some(_) = task.revocations.join_next() => {}
                 changed = task.status.changed() => {
                     if changed.is_err() {

@@ -61,6 +61,7 @@ use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node;
+use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_base::types::{LeaseId, NodeId};
 use k3s_server_cluster::raft::{Member, Node};
 use k3s_server_settings::critical_flags::CriticalFlags;
@@ -217,6 +218,13 @@ pub type BackupSource = Arc<dyn Fn() -> io::Result<Backup> + Send + Sync>;
 /// Gives back the space of the store's file that holds nothing. May block.
 pub type Defragment = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
+/// Has this server try its URLs.
+pub type TestMessages = Arc<
+    dyn Fn(TestMessagesRequest) -> k3s_server_base::env::BoxFuture<'static, TestMessagesReply>
+        + Send
+        + Sync,
+>;
+
 /// What this server has heard from every member.
 pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsReply + Send + Sync>;
 
@@ -241,6 +249,8 @@ pub struct Parts {
     pub backups: Arc<dyn Backups>,
     /// `k3s-server status`, for all boards.
     pub boards: BoardReports,
+    /// `k3s-server notify test`.
+    pub test_messages: TestMessages,
     /// `etcdctl defrag`.
     pub defragment: Defragment,
     /// What an operator may set.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::api::Api;
+use k3s_server_base::duty;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_cluster::raft::Role;
 
@@ -78,7 +79,8 @@ impl Schedule {
 pub async fn keep(api: Api, retention: Retention) {
     let mut schedule = Schedule::new(retention, api.now());
     loop {
-        api.parts().env.clock.sleep(schedule.pause()).await;
+        duty::rest(&*api.parts().env.clock, schedule.pause()).await;
+        duty::allow(Duration::from_hours(1));
         let Ok(view) = api.parts().node.store().read() else { continue };
         let (newest, compacted) = (view.revision(), view.compacted().get());
         drop(view);
@@ -92,6 +94,7 @@ pub async fn keep(api: Api, retention: Retention) {
             }
             Err(status) => {
                 tracing::warn!(revision, reason = status.message(), "history was not compacted");
+                duty::failed(status.message());
             }
         }
     }

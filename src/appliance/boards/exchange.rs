@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::record::RecordError;
 use super::reports::{Board, Boards, Report};
+use k3s_server_base::duty;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::types::NodeId;
@@ -37,7 +38,7 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
                 tick = boards.clock().sleep(INTERVAL);
                 true
             }
-            _ = own.changed() => true,
+            _ = duty::idle(own.changed()) => true,
             Some(id) = calls.next() => !called.remove(&id),
         };
         let status = boards.status();

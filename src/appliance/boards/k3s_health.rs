@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::k3s_probe::Probe;
 use super::reports::{Boards, Section};
+use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
@@ -80,6 +81,15 @@ fn state(Signs { is_expected, run, serves, has_answered }: Signs) -> K3sState {
     }
 }
 
+/// Where the K3s of this configuration listens.
+pub fn api_address(config: &Config) -> SocketAddr {
+    let bound = config.text("bind-address").parse().ok();
+    let address = bound.filter(|address: &IpAddr| !address.is_unspecified());
+    let address = address.or_else(|| config.node_ips.first().copied());
+    let port = config.text("https-listen-port").parse().unwrap_or(6443);
+    SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
+}
+
 /// Watches the K3s of this board, a server's or a worker's.
 pub struct K3sWatch {
     is_worker: bool,
@@ -93,12 +103,7 @@ pub struct K3sWatch {
 impl K3sWatch {
     /// For the K3s that this configuration describes.
     pub fn new(config: &Config) -> Self {
-        let bound = config.text("bind-address").parse().ok();
-        let address = bound.filter(|address: &IpAddr| !address.is_unspecified());
-        let address = address.or_else(|| config.node_ips.first().copied());
-        let port = config.text("https-listen-port").parse().unwrap_or(6443);
-        let address = SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
-        let (is_worker, probe) = (config.boolean("agent"), Probe::new(address));
+        let (is_worker, probe) = (config.boolean("agent"), Probe::new(api_address(config)));
         Self {
             is_worker,
             probe,
@@ -116,7 +121,7 @@ impl K3sWatch {
             let is_idle = health.state == K3sState::Absent;
             let pause =
                 if is_idle { Timings::of_process().pause(ABSENT_INTERVAL) } else { INTERVAL };
-            boards.clock().sleep(pause).await;
+            duty::rest(boards.clock(), pause).await;
         }
     }
 

@@ -17,7 +17,8 @@ mod k3s_health;
 mod k3s_probe;
 pub mod record;
 mod reports;
+pub mod silence;
 
 pub use exchange::{answer, ask, exchange, reply};
-pub use k3s_health::{K3sHealth, K3sState, K3sWatch};
+pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};
 pub use reports::{Board, Boards, Changes, Section};

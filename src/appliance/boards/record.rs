@@ -11,15 +11,13 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use k3s_server_base::env::threads;
-use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use k3s_server_base::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::{Connection, ConnectionError};
 use k3s_server_cluster::raft::{Node, ProposeError};
+use k3s_server_platform::k3s::objects::Change;
+use k3s_server_platform::k3s::objects::unless_changed;
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
@@ -75,22 +73,9 @@ fn found<R: Record>(stored: Option<KeyValue>) -> Result<Revised<R>, RecordError>
 }
 
 fn swapping<R: Record>(revision: i64, value: Option<&R>) -> TxnRequest {
-    let key = key::<R>();
-    let unchanged = Compare {
-        key: key.clone(),
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(revision)),
-        ..Compare::default()
-    };
-    let request = match value {
-        Some(value) => {
-            let value = serde_json::to_vec(value).unwrap_or_default().into();
-            Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
-        }
-        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
-    };
-    let success = vec![RequestOp { request: Some(request) }];
-    TxnRequest { compare: vec![unchanged], success, failure: Vec::new() }
+    let stored = KeyValue { key: key::<R>(), mod_revision: revision, ..KeyValue::default() };
+    let write = |value| Change::Write(serde_json::to_vec(value).unwrap_or_default());
+    unless_changed(&stored, value.map_or(Change::Delete, write))
 }
 
 /// As this server has it, which may be behind the cluster. A block that is not in memory is read
@@ -140,4 +125,14 @@ pub async fn swap_through<R: Record>(
 ) -> Result<bool, RecordError> {
     let request = swapping(revision, value);
     Ok(KvClient::new(through.open().await?).txn(request).await?.into_inner().succeeded)
+}
+
+/// Deletes a record that this release cannot read. Returns whether there was one.
+pub async fn discard_unreadable<R: Record>(through: &Connection) -> Result<bool, RecordError> {
+    let request = RangeRequest { key: key::<R>(), ..RangeRequest::default() };
+    let stored = KvClient::new(through.open().await?).range(request).await?.into_inner().kvs.pop();
+    match stored.filter(|stored| found::<R>(Some(stored.clone())).is_err()) {
+        Some(stored) => swap_through::<R>(through, stored.mod_revision, None).await,
+        None => Ok(false),
+    }
 }

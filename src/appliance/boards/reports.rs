@@ -169,11 +169,16 @@ impl Boards {
         Changes(self.others.subscribe())
     }
 
+    /// Whether this server follows a leader, or is one.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.status.borrow().leader.is_some()
+    }
+
     pub(super) fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 
-    pub(super) fn clock(&self) -> &dyn Clock {
+    pub(crate) fn clock(&self) -> &dyn Clock {
         &*self.clock
     }
 

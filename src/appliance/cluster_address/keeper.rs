@@ -20,6 +20,7 @@ use super::session::Session;
 use super::setting;
 use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::run_dir;
@@ -102,13 +103,13 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Starts the task that follows the record, and the one that holds the address.
-    pub fn spawn(self) -> [tokio::task::JoinHandle<()>; 2] {
-        let follows = setting::follow(self.node.clone(), self.written, self.handle.address.clone());
-        [tokio::spawn(follows), tokio::spawn(self.run())]
+    /// Follows the record, for as long as the node runs.
+    pub fn follow(&self) -> impl Future<Output = ()> + use<> {
+        setting::follow(self.node.clone(), self.written, self.handle.address.clone())
     }
 
-    async fn run(self) {
+    /// Holds the address whenever that is this server's part, for as long as the node runs.
+    pub async fn run(self) {
         let mut addresses = self.handle.watch();
         loop {
             let address = *addresses.borrow_and_update();
@@ -116,7 +117,7 @@ impl Keeper {
                 if let Some(IpAddr::V4(address)) = address {
                     Term::new(&self, address).run().await;
                 }
-                std::future::pending::<()>().await;
+                duty::idle(std::future::pending::<()>()).await;
             };
             tokio::select! {
                 () = keeps => {}
@@ -174,7 +175,7 @@ impl<'a> Term<'a> {
                 waiting.clear();
             }
             tokio::select! {
-                () = self.clock.sleep(self.election.pause(self.clock.now())) => {}
+                () = duty::idle(self.clock.sleep(self.election.pause(self.clock.now()))) => {}
                 () = changes.changed() => {}
                 Ok(()) = self.stops.changed() => {}
                 Some(caller) = accept(listener.as_ref()) => {

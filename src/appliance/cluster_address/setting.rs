@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::boards::record::{self, Record, RecordError};
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::raft::Node;
@@ -67,9 +68,9 @@ pub(super) async fn follow(
                     tell(written, &to);
                 }
             }
-            Err(error) => tracing::warn!("the cluster address cannot be read: {error}"),
+            Err(error) => duty::failed(error),
         }
-        node.env().clock.sleep(INTERVAL).await;
+        duty::rest(&*node.env().clock, INTERVAL).await;
     }
 }
 

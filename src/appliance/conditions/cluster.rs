@@ -8,7 +8,8 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status::Outage;
 
 use super::condition::{Kind, Severity};
-use super::overview::{BoardOverview, Overview};
+use super::overview::Overview;
+use super::servers::{BoardOverview, RESET_REMEDY, away, has_quorum};
 use super::tracker::Finding;
 use super::words::span;
 use k3s_server_cluster::raft::majority;
@@ -43,19 +44,9 @@ pub(super) struct ClusterFacts {
 pub(super) fn judge(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
     let whole =
         [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
-    whole.into_iter().flatten().chain(overview.boards.iter().filter_map(away)).collect()
-}
-
-fn away(board: &BoardOverview) -> Option<Finding> {
-    let BoardOverview { name, host, .. } = board;
-    let remedy = format!(
-        "check the power and the cable of {name}, then `k3s-server status` there; if it is gone \
-         for good, run `k3s-server member remove {name}`"
-    );
-    let finding =
-        Finding::new(Kind::ServerAway, format!("{name} ({host}) does not answer"), &remedy);
-    let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
-    Some(Finding { board: Some(name.clone()), lasted: board.away_for?, ..finding.with(severity) })
+    let has_quorum = whole[0].is_none();
+    let away = overview.boards.iter().filter_map(|board| away(board, has_quorum));
+    whole.into_iter().flatten().chain(away).collect()
 }
 
 /// A server without a vote is told of no outage, so the reports count too.
@@ -64,15 +55,17 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
         let voters = || overview.boards.iter().filter(|board| board.is_voter);
         let silent = voters().filter(|board| !board.answers());
         let silent: Vec<_> = silent.map(|board| (board.name.clone(), board.host.clone())).collect();
-        let voters = voters().count();
-        (!silent.is_empty() && voters - silent.len() < majority(voters)).then_some(Outage {
+        (!has_quorum(&overview.boards)).then(|| Outage {
             since: now,
-            voters,
+            voters: voters().count(),
             silent,
         })
     })?;
     let sentence = format!("There is no quorum: writes wait for {}", outage.awaited());
-    let finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
+    let mut finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
+    if outage.voters.saturating_sub(outage.silent.len()) < majority(outage.voters) {
+        finding.remedy = [&finding.remedy, "; ", RESET_REMEDY].concat();
+    }
     let lasted = now.saturating_duration_since(outage.since);
     let severity = if is_planned(overview) { Severity::Notice } else { Severity::Critical };
     Some(Finding { lasted, ..finding.with(severity) })
@@ -88,19 +81,20 @@ fn is_planned(overview: &Overview) -> bool {
 }
 
 fn alarm(ClusterFacts { alarms, .. }: &ClusterFacts) -> Option<Finding> {
-    // The journal's advice is for both alarms.
-    let (for_room, for_damage) = EventId::AlarmRaised.remedy()?.split_once("; CORRUPT: ")?;
     let (why, remedy) = if alarms.contains(&AlarmType::Corrupt) {
-        ("the servers' data differs (CORRUPT)", for_damage.to_owned())
+        (
+            "the servers' data differs (CORRUPT)",
+            "find the member that differs, remove it and join it again",
+        )
     } else if alarms.contains(&AlarmType::Nospace) {
-        let for_quota = for_room.trim_start_matches("NOSPACE: ");
-        let remedy = format!("free space on the full cards; for a quota, {for_quota}");
+        let remedy = "free space on the full cards; for a quota, compact and defragment, or raise \
+                      `quota-backend-bytes`, then `etcdctl alarm disarm`";
         ("its cards or its quota are full (NOSPACE)", remedy)
     } else {
         return None;
     };
     let sentence = format!("The datastore refuses writes: {why}");
-    Some(Finding::new(Kind::DatastoreAlarm, sentence, &remedy).with(Severity::Critical))
+    Some(Finding::new(Kind::DatastoreAlarm, sentence, remedy).with(Severity::Critical))
 }
 
 fn backup_age(ClusterFacts { backup_overdue, .. }: &ClusterFacts) -> Option<Finding> {
@@ -137,7 +131,6 @@ fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Opti
 mod tests {
     use super::*;
     use crate::conditions::examples::{board, rollout};
-    use crate::conditions::overview::AWAY_AFTER;
     use crate::conditions::sections::Backup;
 
     fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut Overview)) -> Vec<String> {
@@ -154,7 +147,7 @@ mod tests {
         let away = |count: usize| {
             move |_: &mut ClusterFacts, overview: &mut Overview| {
                 let last = overview.boards.iter_mut().rev().take(count);
-                last.for_each(|board| board.away_for = Some(AWAY_AFTER));
+                last.for_each(|board| board.away_for = Some(crate::boards::silence::AWAY));
             }
         };
         let (gone, lost) = ("warning server-away", "critical no-quorum");

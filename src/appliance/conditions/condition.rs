@@ -59,6 +59,8 @@ macro_rules! kinds {
 kinds! {
     /// Writes wait for a quorum.
     NoQuorum = "no-quorum",
+    /// Two clusters go on where there was one.
+    SplitCluster = "split-cluster",
     /// An alarm of the datastore refuses writes.
     DatastoreAlarm = "datastore-alarm",
     /// A server does not answer.
@@ -79,6 +81,10 @@ kinds! {
     TooHot = "too-hot",
     /// K3s is installed and does not answer as ready.
     K3sNotReady = "k3s-not-ready",
+    /// Kubernetes does not call a Node ready.
+    NodeNotReady = "node-not-ready",
+    /// Pods that can run nowhere else wait for a Node that is not ready.
+    PodsWaiting = "pods-waiting",
     /// systemd has to start K3s again and again.
     K3sRestarting = "k3s-restarting",
     /// The schedule has been waiting for a backup for hours.
@@ -91,12 +97,28 @@ kinds! {
     CertificateEnding = "certificate-ending",
     /// A rollout has stopped at a board.
     RolloutStopped = "rollout-stopped",
+    /// A rollout is paused, waits for a board, or has a turn that does not end.
+    RolloutWaiting = "rollout-waiting",
     /// Another device answers for the cluster's address.
     AddressConflict = "address-conflict",
     /// A server cannot hold the cluster's address, or none holds it.
     AddressUnusable = "address-unusable",
     /// A board's clock is unset, or far from those of the others.
     ClockWrong = "clock-wrong",
+    /// A task of a server hangs, or fails again and again.
+    DutyFailing = "duty-failing",
+    /// A server cannot renew the datastore's own certificates.
+    RenewalFailed = "renewal-failed",
+    /// A server runs without a setting that it cannot read.
+    ConfigurationWrong = "configuration-wrong",
+    /// Something that "all is well" would promise cannot be found out.
+    Unknown = "unknown",
+    /// apt has kept updates back in the last upgrade.
+    UpdatesKeptBack = "updates-kept-back",
+    /// A backup was restored within the last day.
+    Restored = "restored",
+    /// A server has set its data aside by itself within the last day.
+    DataSetAside = "data-set-aside",
 }
 
 /// One thing that is wrong. `id` and `board` identify it, and are equal on every server.
@@ -125,6 +147,11 @@ impl Condition {
     /// Whether it is of this kind.
     pub fn is(&self, kind: Kind) -> bool {
         self.id == kind.id()
+    }
+
+    /// Whether it tells of something that has happened: the owner hears of it once, and of no end.
+    pub fn is_news(&self) -> bool {
+        self.is(Kind::Restored) || self.is(Kind::DataSetAside)
     }
 
     /// Whether the owner has to act.

@@ -6,7 +6,7 @@ use k3s_server_cluster::raft::Member;
 
 use super::condition::{Condition, Kind, Severity};
 use super::history::{History, Usage};
-use super::sections::{Counters, Vitals};
+use super::sections::{Counters, Verdict, Vitals};
 use crate::boards::Board;
 use crate::rollout::{Action, Rollout, Stage, State, Step};
 
@@ -21,7 +21,9 @@ pub(crate) fn board(number: u64) -> Board {
         peer_urls: vec![format!("https://10.0.0.{number}:2380")],
         ..Member::default()
     };
-    Board::new(member, number == 1).with(&Vitals { clock: WALL, ..Vitals::default() })
+    Board::new(member, number == 1)
+        .with(&Vitals { clock: WALL, ..Vitals::default() })
+        .with(&Verdict::default())
 }
 
 /// Its sentence is its id.
@@ -76,6 +78,7 @@ pub(crate) fn rollout(state: State) -> Rollout {
         errand: None,
         cordoned: None,
         last_job: 1,
+        ignores_budgets: false,
         servers: Vec::new(),
     }
 }

@@ -11,7 +11,8 @@ use k3s_server_base::metrics::{Labelled, Page};
 
 use super::condition::Severity;
 use super::monitor::Monitor;
-use super::overview::{BoardOverview, Overview};
+use super::overview::Overview;
+use super::servers::BoardOverview;
 use crate::boards::K3sState;
 
 impl Collector for Monitor {

@@ -3,29 +3,36 @@
 //!
 //! # Shape
 //!
-//! Once a second [`run`] reads this board (`sensors`), judges it (`own`) and the cluster
-//! (`cluster`), gives each finding its start (`tracker`), and publishes the result in this
-//! server's report (`sections`). [`Overview::of`] puts the reports of all boards together, in the
-//! server and in a command alike. The [`Monitor`] keeps the latest overview, 24 hours of each card
-//! (`history`) and the recent events (`recent`).
+//! Once a second [`run`] reads this board (`sensors`, `slow`), judges it (`own`) and the cluster
+//! (`cluster`, `shared`, `kubernetes`, `resets`), gives each finding its start (`tracker`), and
+//! publishes the result in this server's report (`sections`). [`Overview::of`] puts the reports of
+//! all boards together, in the server and in a command alike. The [`Monitor`] keeps the latest
+//! overview, 24 hours of each card (`history`) and the recent events (`recent`).
 //!
 //! # Invariants
 //!
+//! - What is not known is a condition: silence is never well.
 //! - A board judges itself, so every server shows the same sentence and start for it.
 //! - Nothing here needs a quorum, and nothing is written to a card.
 //! - No sentence holds a secret: the page has no login.
 
 mod cluster;
 mod condition;
+mod duties;
 mod history;
+mod kubernetes;
+pub mod left_behind;
 mod metrics;
 mod monitor;
 mod overview;
 mod own;
 mod recent;
+mod resets;
 mod sections;
 mod sensors;
+mod servers;
 mod shared;
+mod slow;
 mod task;
 mod tracker;
 pub mod words;
@@ -34,17 +41,29 @@ pub mod words;
 pub(crate) mod examples;
 
 pub use condition::{Condition, Kind, Severity};
+pub use duties::watch_duties;
 pub use history::{Graph, Usage};
-pub use monitor::{Monitor, Snapshot};
-pub use overview::{BoardOverview, Overview};
+pub use monitor::{Monitor, Snapshot, Wait};
+pub use overview::Overview;
 pub use recent::Event;
-pub use sections::{Backup, Vitals};
+pub use sections::{Backup, LeftBehind, Vitals};
+pub use servers::BoardOverview;
 pub use shared::ClusterOverview;
-pub use task::{Watched, run};
+pub use slow::{Slowly, Watched, look_slowly};
+pub use task::run;
 
 use crate::boards::Board;
 
 /// What is wrong in the cluster of these boards, the most urgent first.
 pub fn list(boards: &[Board]) -> Vec<Condition> {
     Overview::of(boards).conditions
+}
+
+/// What a server tells that has no data, and hears no leader.
+pub(crate) fn not_taken_in(name: &str, wall: std::time::SystemTime) -> Condition {
+    let sentence = format!("{name} has no data yet, and no leader takes it in");
+    let remedy = "start the other servers; if they are lost for good, restore a backup with `k3s-server restore`";
+    tracker::Finding::new(Kind::NoQuorum, sentence, remedy)
+        .with(Severity::Critical)
+        .at(words::unix(wall))
 }

@@ -2,24 +2,44 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::status::Outage;
 
-use super::cluster;
 use super::history::{Graph, History, Usage};
-use super::overview::{AWAY_AFTER, Overview};
+use super::overview::Overview;
 use super::recent::{self, Event};
 use super::sections::Verdict;
 use super::tracker::Tracker;
 use super::words::unix;
+use super::{cluster, resets};
 use crate::boards::Board;
+use k3s_server_cluster::start_check::LackOfRoom;
+use k3s_server_cluster::start_check::splits::Split;
 
 /// Events that are kept.
 const EVENTS_MAX: usize = 20;
+
+/// An overview that is older is not shown: its task hangs.
+const FRESH: Duration = Duration::from_secs(15);
+
+/// What a server that cannot start knows.
+#[derive(Debug)]
+pub struct Wait<'a> {
+    /// Those with a vote, and this server.
+    pub members: &'a [Member],
+    /// This server.
+    pub own: NodeId,
+    /// Whom it waits for, unless it waits for room.
+    pub outage: &'a Outage,
+    /// Its card is too full to join.
+    pub lack: Option<LackOfRoom>,
+    /// Servers that go on without it.
+    pub splits: &'a [Split],
+}
 
 /// The latest overview, the cards' histories and the recent events. Clones share everything.
 #[derive(Clone)]
@@ -33,7 +53,8 @@ pub struct Monitor {
 struct Kept {
     /// The latest, also when it no longer holds.
     overview: Arc<Overview>,
-    holds: bool,
+    /// When it was made, if it holds.
+    shown: Option<Instant>,
     histories: BTreeMap<NodeId, History>,
     /// The newest first.
     events: VecDeque<Event>,
@@ -77,10 +98,11 @@ impl Monitor {
         self.clock.now().saturating_duration_since(self.started).as_secs() / 60
     }
 
-    /// At most a second old. `None` while this server knows nothing of its cluster.
+    /// Usually a second old. `None` while this server knows nothing of its cluster.
     pub fn overview(&self) -> Option<Arc<Overview>> {
         let kept = self.kept();
-        kept.holds.then(|| Arc::clone(&kept.overview))
+        let is_fresh = kept.shown.is_some_and(|at| self.clock.now() < at + FRESH);
+        is_fresh.then(|| Arc::clone(&kept.overview))
     }
 
     /// For the status page.
@@ -98,26 +120,30 @@ impl Monitor {
 
     /// The node has ended: nothing is known until the next one runs.
     pub fn clear(&self) {
-        self.kept().holds = false;
+        self.kept().shown = None;
     }
 
-    /// This server is `own`, and cannot start before more of these voters answer.
-    pub fn waits(&self, voters: &[Member], own: NodeId, outage: &Outage) {
+    /// This server cannot start yet.
+    pub fn waits(&self, &Wait { members, own, outage, lack, splits }: &Wait<'_>) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
             let mut board = Board::new(member.clone(), member.id == own);
             if outage.silent.iter().any(|(name, _)| *name == member.name) {
-                board.silent_for = now.saturating_duration_since(outage.since).max(AWAY_AFTER);
+                board.silent_for =
+                    now.saturating_duration_since(outage.since).max(crate::boards::silence::AWAY);
             }
             board
         };
-        let mut boards: Vec<Board> = voters.iter().map(board).collect();
+        let mut boards: Vec<Board> = members.iter().map(board).collect();
         boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
         let facts = cluster::ClusterFacts {
-            outage: Some(outage.clone()),
+            outage: lack.is_none().then(|| outage.clone()),
             ..cluster::ClusterFacts::default()
         };
-        let found = cluster::judge(&facts, &Overview::of(&boards), now);
+        let mut found = cluster::judge(&facts, &Overview::of(&boards), now);
+        let lacking = members.iter().find(|one| one.id == own).zip(lack);
+        found.extend(lacking.map(|(own, lack)| resets::no_room(&own.name, lack)));
+        found.extend(resets::split(splits));
         let mut cluster = Tracker::default().update(found, now, wall);
         // Reckoned anew, a start may differ by a second, and D-Bus would announce that.
         if let Some(before) = self.overview() {
@@ -136,8 +162,8 @@ impl Monitor {
         let (now, minute) = (self.clock.now(), self.minute());
         let mut kept = self.kept();
         // A server that is being filled has no list of members yet.
-        kept.holds = !overview.boards.is_empty();
-        if !kept.holds {
+        kept.shown = (!overview.boards.is_empty()).then_some(now);
+        if kept.shown.is_none() {
             return;
         }
         for event in recent::between(&kept.overview, &overview, now) {

@@ -2,93 +2,28 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-use k3s_server_base::types::NodeId;
 
 use super::condition::{Condition, Kind, Severity};
-use super::sections::{Backup, Verdict, Vitals};
+use super::duties::Ailing;
+use super::sections::LeftBehind;
+use super::sections::{Backup, Verdict};
+use super::servers::{self, BoardOverview};
 use super::shared::ClusterOverview;
-use super::words::one_line;
-use crate::boards::{Board, K3sHealth, K3sState};
+use super::tracker::Finding;
+use crate::boards::Board;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::raft::majority;
 
-/// A server that has been silent for so long is away. Reports come every second.
-pub(super) const AWAY_AFTER: Duration = Duration::from_secs(5);
-
 /// What a board's turn in a rollout explains.
-const EXPECTED_IN_A_TURN: [Kind; 4] =
-    [Kind::ServerAway, Kind::WorkerAway, Kind::K3sNotReady, Kind::LinkBroken];
-
-/// One server's board.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BoardOverview {
-    /// The member's id.
-    pub id: NodeId,
-    /// Its name, or its id if it has never started.
-    pub name: String,
-    /// Its address, without a port.
-    pub host: String,
-    /// It is the server that was asked.
-    pub is_own: bool,
-    /// It has a vote.
-    pub is_voter: bool,
-    /// It leads, and answers.
-    pub is_leader: bool,
-    /// How long it has been silent, if it is away.
-    pub away_for: Option<Duration>,
-    /// `None` while it is away, and from an older release.
-    pub k3s: Option<K3sHealth>,
-    /// `None` while it is away, and from an older release.
-    pub vitals: Option<Vitals>,
-}
-
-impl BoardOverview {
-    fn of(board: &Board, leader: Option<u64>) -> Self {
-        let member = &board.member;
-        let away_for = Some(board.silent_for).filter(|silent| AWAY_AFTER <= *silent);
-        let place = member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
-        Self {
-            id: member.id,
-            name: match one_line(&member.name) {
-                name if name.is_empty() => member.id.to_string(),
-                name => name,
-            },
-            host: one_line(place.rsplit_once(':').map_or(place, |(host, _port)| host)),
-            is_own: board.is_own,
-            is_voter: !member.learner,
-            is_leader: away_for.is_none() && leader == Some(member.id.get()),
-            away_for,
-            k3s: board.section().filter(|_| away_for.is_none()),
-            vitals: board.section().filter(|_| away_for.is_none()),
-        }
-    }
-
-    /// Whether it is not away.
-    pub const fn answers(&self) -> bool {
-        self.away_for.is_none()
-    }
-
-    /// One word.
-    pub const fn role(&self) -> &'static str {
-        match (self.answers(), self.is_leader, self.is_voter) {
-            (false, ..) => "away",
-            (true, true, _) => "leader",
-            (true, false, true) => "follower",
-            (true, false, false) => "learner",
-        }
-    }
-
-    /// What its K3s does, in one word.
-    pub fn k3s_word(&self) -> Option<&'static str> {
-        self.k3s.map(|k3s| match k3s.state {
-            K3sState::Absent => "absent",
-            K3sState::Down => "down",
-            K3sState::Starting => "starting",
-            K3sState::Ready => "ready",
-        })
-    }
-}
+const EXPECTED_IN_A_TURN: [Kind; 7] = [
+    Kind::ServerAway,
+    Kind::WorkerAway,
+    Kind::K3sNotReady,
+    Kind::NodeNotReady,
+    Kind::PodsWaiting,
+    Kind::LinkBroken,
+    Kind::Unknown,
+];
 
 /// The cluster as one server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,6 +40,8 @@ pub struct Overview {
     pub is_backup_in_s3: bool,
     /// The address, the rollout and the certificates.
     pub shared: ClusterOverview,
+    /// The servers that a reset has left behind, and that are still missed.
+    pub left_behind: Vec<LeftBehind>,
 }
 
 impl Overview {
@@ -119,7 +56,22 @@ impl Overview {
         let heard = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
         let heard: Vec<&Verdict> = heard.map(|(_, verdict)| verdict).collect();
         let shared = ClusterOverview::of(reports);
-        let conditions = merged(own.cluster, &heard, shared.turn());
+        let own_vitals =
+            boards.iter().find(|board| board.is_own).and_then(|own| own.vitals.as_ref());
+        let wall = own_vitals.map_or(0, |vitals| vitals.clock);
+        let mut found = own.cluster;
+        // The verdict may be a second old, or its task may hang.
+        let fresh = servers::by_silence(&boards).into_iter().map(|one| one.at(wall));
+        let fresh: Vec<_> =
+            fresh.filter(|one| found.iter().all(|known| known.key() != one.key())).collect();
+        found.extend(fresh);
+        for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.answers()) {
+            found.extend(report.section::<Ailing>().unwrap_or_default().0);
+            found.extend(
+                report.section::<Verdict>().is_none().then(|| unheard(&board.name).at(wall)),
+            );
+        }
+        let conditions = merged(found, &heard, shared.turn(), wall);
 
         let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
         let backups = vitals().filter_map(|vitals| vitals.backup.as_ref());
@@ -127,7 +79,15 @@ impl Overview {
         let name = backup.as_ref().map(|backup| &backup.name);
         let is_backup_in_s3 = name.is_some() && vitals().any(|one| one.in_s3.as_ref() == name);
         let may_fail = may_fail(&boards, &conditions);
-        Self { boards, conditions, may_fail, backup, is_backup_in_s3, shared }
+        Self {
+            boards,
+            conditions,
+            may_fail,
+            backup,
+            is_backup_in_s3,
+            shared,
+            left_behind: own.left_behind,
+        }
     }
 
     /// That of the most urgent condition that is an alarm.
@@ -163,8 +123,19 @@ impl Overview {
     }
 }
 
+fn unheard(name: &str) -> Finding {
+    let sentence = format!("{name} has not said yet how it is");
+    let remedy = "wait for its start; if this lasts, upgrade that server, whose release may be too old to say";
+    Finding::new(Kind::Unknown, sentence, remedy).on(name)
+}
+
 /// What this server finds of the cluster, and what each server that answers finds of its board.
-fn merged(mut all: Vec<Condition>, heard: &[&Verdict], turn: Option<&str>) -> Vec<Condition> {
+fn merged(
+    mut all: Vec<Condition>,
+    heard: &[&Verdict],
+    turn: Option<&str>,
+    wall: i64,
+) -> Vec<Condition> {
     // A server that has restarted learns from the others when a condition began.
     let has_right_clock =
         |verdict: &&&Verdict| !verdict.own.iter().any(|one| one.is(Kind::ClockWrong));
@@ -176,7 +147,10 @@ fn merged(mut all: Vec<Condition>, heard: &[&Verdict], turn: Option<&str>) -> Ve
     all.extend(heard.iter().flat_map(|verdict| verdict.own.iter().cloned()));
     for condition in &mut all {
         let is_expected = EXPECTED_IN_A_TURN.iter().any(|kind| condition.is(*kind));
-        if is_expected && turn.is_some() && condition.board.as_deref() == turn {
+        // Whatever the record says.
+        let is_late = Timings::of_process().turn_patience.as_secs().cast_signed()
+            < wall.saturating_sub(condition.since);
+        if is_expected && !is_late && turn.is_some() && condition.board.as_deref() == turn {
             condition.severity = Severity::Notice;
             condition.sentence.push_str("; it has its turn in a rollout");
         }
@@ -205,6 +179,7 @@ fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::boards::silence::AWAY;
     use crate::conditions::examples::{board, condition};
 
     fn said(overview: &Overview) -> Vec<String> {
@@ -221,7 +196,7 @@ mod tests {
         {
             let mut boards: Vec<Board> = (1..=voters + 1).map(board).collect();
             boards.last_mut().unwrap().member.learner = true;
-            boards.iter_mut().skip(1).take(away).for_each(|one| one.silent_for = AWAY_AFTER);
+            boards.iter_mut().skip(1).take(away).for_each(|one| one.silent_for = AWAY);
             let own = vec![condition(Kind::CardFull, Some("pi-1"), Severity::Critical, 0); full];
             boards[0] = board(1).with(&Verdict { own, ..Verdict::default() });
             assert_eq!(Overview::of(&boards).may_fail, expected, "{voters} {away} {full}");
@@ -233,7 +208,7 @@ mod tests {
         let warning = |kind, board, since| condition(kind, Some(board), Severity::Warning, since);
         let verdict = |own, since| {
             let cluster = vec![warning(Kind::ServerAway, "pi-4", since)];
-            Verdict { leader: Some(4), own, cluster }
+            Verdict { leader: Some(4), own, cluster, ..Verdict::default() }
         };
         let later = Condition { id: "later".to_owned(), ..warning(Kind::TooHot, "pi-2", 5) };
         let full = condition(Kind::CardFull, Some("pi-2"), Severity::Critical, 7);
@@ -244,7 +219,7 @@ mod tests {
             board(4).with(&verdict(vec![warning(Kind::TooHot, "pi-4", 3)], 4)),
             board(5),
         ];
-        boards[3].silent_for = AWAY_AFTER;
+        boards[3].silent_for = AWAY;
         let overview = Overview::of(&boards);
         assert_eq!(
             said(&overview),
@@ -267,8 +242,22 @@ mod tests {
             warning(Kind::TooHot, "pi-2"),
             warning(Kind::ServerAway, "pi-3"),
         ];
-        let all = merged(all, &[], Some("pi-2"));
+        assert!(merged(all.clone(), &[], Some("pi-2"), 601).iter().all(Condition::is_alarm));
+        let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
         assert_eq!(quiet, [("server-away", Some("pi-2"))]);
+    }
+
+    #[test]
+    fn well_is_said_only_of_servers_that_answer_and_have_judged_themselves() {
+        let with_second = |second| said(&Overview::of(&[board(1), second, board(3)]));
+        assert_eq!(with_second(board(2)), [""; 0]);
+        let mute = Board::new(board(2).member, false);
+        assert_eq!(with_second(mute), [r#"unknown Some("pi-2") 1800000000"#]);
+        let mut silent = board(2);
+        silent.silent_for = AWAY;
+        assert_eq!(with_second(silent), [r#"server-away Some("pi-2") 1799999995"#]);
+        let hangs = Ailing(vec![condition(Kind::DutyFailing, Some("pi-2"), Severity::Warning, 3)]);
+        assert_eq!(with_second(board(2).with(&hangs)), [r#"duty-failing Some("pi-2") 3"#]);
     }
 }

@@ -1,8 +1,10 @@
 //! Decides what is wrong with this board. A limit that was crossed has to be left by a margin, so
 //! a value that hovers around it is one condition and not many.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use k3s_server_base::events::EventId;
 use k3s_server_base::hardware::THROTTLING_CELSIUS;
 
 use super::condition::{Kind, Severity};
@@ -35,8 +37,8 @@ const COOLING: f64 = 5.0;
 const DIP_SECONDS: u64 = 3_600;
 
 /// K3s may be down, and may start, for so long before that is a warning.
-const K3S_DOWN: Duration = Duration::from_secs(30);
-const K3S_STARTING: Duration = Duration::from_secs(300);
+pub(super) const K3S_DOWN: Duration = Duration::from_secs(30);
+pub(super) const K3S_STARTING: Duration = Duration::from_secs(300);
 /// So many restarts within [`RESTARTS_WITHIN`] are a loop.
 const RESTARTS: usize = 3;
 /// See [`RESTARTS`].
@@ -47,7 +49,7 @@ const CLOCKS_DIFFER: u64 = 120;
 /// The others' reports may be old when this process has stood still.
 const CLOCK_PATIENCE: Duration = Duration::from_secs(30);
 
-const K3S_REMEDY: &str = "run `journalctl -u k3s -e` on that board, which shows why";
+pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that board, which shows why";
 
 /// What is known of this board at one look.
 #[derive(Clone, Debug, Default)]
@@ -76,6 +78,12 @@ pub(super) struct BoardFacts {
     pub(super) backup_trouble: Option<String>,
     /// A broken link in words, and its remedy.
     pub(super) link: Option<(String, &'static str)>,
+    /// The errors of the journal that still hold.
+    pub(super) errors: Vec<EventId>,
+    /// The keys of its configuration that it runs without.
+    pub(super) unread: Vec<&'static str>,
+    /// See [`super::slow::SlowFacts::refuses_at`].
+    pub(super) refuses_at: Option<SocketAddr>,
 }
 
 /// What is wrong, given what was at the last look.
@@ -92,6 +100,9 @@ pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<F
         k3s_restarts(facts),
         clock(facts),
         backup(facts),
+        renewal(facts),
+        configuration(facts),
+        address(facts),
         link.map(|(sentence, remedy)| Finding::new(Kind::LinkBroken, sentence, remedy)),
     ];
     let here = |finding| Finding { board: Some(facts.name.clone()), ..finding };
@@ -99,8 +110,7 @@ pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<F
 }
 
 fn room(BoardFacts { name, vitals, is_full, .. }: &BoardFacts, was: bool) -> Option<Finding> {
-    let remedy = "free space on that card: `k3s crictl rmi --prune` deletes unused images, and \
-                  `du -xh -d 3 /var` shows what takes the rest";
+    let remedy = super::resets::ROOM_REMEDY;
     if *is_full {
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));
@@ -210,6 +220,34 @@ fn clock(
     let remedy = "let that board reach a time server; `timedatectl timesync-status` shows which \
                   one it asks";
     Some(Finding { patience, ..Finding::new(Kind::ClockWrong, sentence, remedy) })
+}
+
+fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
+    let sentence = format!("{name} cannot renew the datastore's certificates");
+    let remedy = EventId::CertificateProblem.remedy().unwrap_or_default();
+    errors
+        .contains(&EventId::CertificateProblem)
+        .then(|| Finding::new(Kind::RenewalFailed, sentence, remedy))
+}
+
+/// The mistakes themselves may quote a secret.
+fn configuration(BoardFacts { name, errors, unread, .. }: &BoardFacts) -> Option<Finding> {
+    let sentence = if !unread.is_empty() {
+        format!("{name} runs without {}, which it cannot read", unread.join(", "))
+    } else if errors.contains(&EventId::ConfigurationError) {
+        format!("The configuration of {name} has errors since it was changed")
+    } else {
+        return None;
+    };
+    let remedy = "correct what `k3s-server check` names on that board, then run `systemctl restart k3s-server` there";
+    Some(Finding::new(Kind::ConfigurationWrong, sentence, remedy))
+}
+
+fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> {
+    let sentence =
+        format!("{name} holds the cluster's address, and its K3s refuses at {}", (*refuses_at)?);
+    let remedy = "remove `bind-address` from the configuration of every server, then run `k3s-server restart`";
+    Some(Finding::new(Kind::AddressUnusable, sentence, remedy))
 }
 
 fn backup(BoardFacts { name, backup_trouble, .. }: &BoardFacts) -> Option<Finding> {
@@ -327,6 +365,25 @@ mod tests {
         ];
         for (change, expected) in cases {
             assert_eq!(looks(1, &[change]), [expected]);
+        }
+    }
+
+    #[test]
+    fn every_lasting_error_of_the_journal_is_a_condition() {
+        use EventId as E;
+        // These have a condition that is found from the state itself.
+        let by_state = [
+            (E::DiskFull, Kind::CardFull),
+            (E::StateDamaged, Kind::CardDamaged),
+            (E::Quarantined, Kind::DataSetAside),
+            (E::MajorityForgot, Kind::NoQuorum),
+            (E::SplitCluster, Kind::SplitCluster),
+        ];
+        let lasting =
+            E::ALL.iter().filter(|event| k3s_server_base::events::trouble::is_state(**event));
+        for event in lasting.filter(|event| by_state.iter().all(|(known, _)| known != *event)) {
+            let facts = BoardFacts { errors: vec![*event], ..BoardFacts::default() };
+            assert!(renewal(&facts).or(configuration(&facts)).is_some(), "{event:?}");
         }
     }
 }

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use super::condition::{Condition, Kind, Severity};
-use super::overview::{BoardOverview, Overview};
+use super::overview::Overview;
+use super::servers::BoardOverview;
 use super::shared::ClusterOverview;
 use super::words::{one_line, size};
 
@@ -22,14 +23,27 @@ pub struct Event {
 pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<Event> {
     let plain = |sentence| Event { at, severity: None, sentence };
     let began = now.conditions.iter().rev().filter(|new| {
-        !before.conditions.iter().any(|old| old.key() == new.key() && new.severity <= old.severity)
+        !is_passing(new)
+            && !before
+                .conditions
+                .iter()
+                .any(|old| old.key() == new.key() && new.severity <= old.severity)
     });
     let began =
         began.map(|new| Event { at, severity: Some(new.severity), sentence: new.sentence.clone() });
-    let ended = before.conditions.iter().filter_map(|old| end(old, now));
+    let ended = before
+        .conditions
+        .iter()
+        .filter(|old| !is_passing(old) && !old.is_news())
+        .filter_map(|old| end(old, now));
     let others = boards(before, now).into_iter().chain(backup(before, now));
     let others = others.chain(shared(&before.shared, &now.shared));
     ended.chain(others).map(plain).chain(began).collect()
+}
+
+/// Every start of a server has it for a moment.
+fn is_passing(condition: &Condition) -> bool {
+    condition.is(Kind::Unknown)
 }
 
 /// What a board found of itself is unknown while it is silent, and not over.
@@ -92,7 +106,6 @@ fn backup(before: &Overview, now: &Overview) -> Option<String> {
 mod tests {
     use super::*;
     use crate::conditions::examples::{WALL, board, condition};
-    use crate::conditions::overview::AWAY_AFTER;
     use crate::conditions::sections::Backup;
 
     #[test]
@@ -101,7 +114,8 @@ mod tests {
         let well = Overview::of(&[board(1), board(2)]);
         let hot = Overview { conditions: warning(Kind::TooHot), ..well.clone() };
         let mut away = Overview { conditions: warning(Kind::ServerAway), ..well.clone() };
-        (away.boards[1].away_for, away.boards[1].vitals) = (Some(AWAY_AFTER), None);
+        (away.boards[1].away_for, away.boards[1].vitals) =
+            (Some(crate::boards::silence::AWAY), None);
         away.boards[0].is_leader = true;
         let backup = |made| Overview {
             backup: Some(Backup { made, bytes: 2_048, ..Backup::default() }),

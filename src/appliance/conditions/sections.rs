@@ -69,6 +69,16 @@ pub struct Backup {
     pub servers: Vec<String>,
 }
 
+/// A server that has not joined again since a reset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeftBehind {
+    /// The id that it had.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+}
+
 /// What a server finds wrong.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -79,6 +89,8 @@ pub(super) struct Verdict {
     pub(super) own: Vec<Condition>,
     /// With the cluster, as it is seen from here.
     pub(super) cluster: Vec<Condition>,
+    /// The servers that a reset has left behind, and that are still missed.
+    pub(super) left_behind: Vec<LeftBehind>,
 }
 
 impl Section for Verdict {

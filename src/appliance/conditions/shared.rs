@@ -24,6 +24,12 @@ const OBSTACLE_PATIENCE: Duration = Duration::from_secs(30);
 /// Longer than a worker takes to boot after a power cut, or to find another server.
 const WORKER_PATIENCE: Duration = Duration::from_mins(3);
 
+/// For so long a rollout may be paused without a warning.
+const PAUSE_EXCUSED: Duration = Duration::from_hours(24);
+
+/// In times that a board may be away: more than the leader allows any job.
+const TURN_LIMITS: u32 = 13;
+
 /// The cluster's address, rollout, workers and certificates, by the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterOverview {
@@ -81,7 +87,12 @@ impl ClusterOverview {
     }
 
     /// What is wrong. `ends` are the last known [`Self::certificates`]: silence renews none.
-    pub(super) fn judge(&self, ends: &BTreeMap<String, i64>, wall: i64) -> Vec<Finding> {
+    /// `clock` tells the time of a board, or of the cluster.
+    pub(super) fn judge(
+        &self,
+        ends: &BTreeMap<String, i64>,
+        clock: impl Fn(Option<&str>) -> i64,
+    ) -> Vec<Finding> {
         let mut found = Vec::new();
         if let Some(Rollout { name, state: State::Stopped(why), .. }) = &self.rollout {
             let sentence = one_line(&format!("The rollout \"{name}\" has stopped: {why}"));
@@ -93,13 +104,43 @@ impl ClusterOverview {
         );
         for (name, end) in ends {
             let remedy = "run `k3s-server restart`: K3s renews them when it starts";
-            let finding = ending(&format!("K3s' certificates on {name}"), *end, wall, remedy);
+            let finding =
+                ending(&format!("K3s' certificates on {name}"), *end, clock(Some(name)), remedy);
             found.extend(finding.map(|one| Finding { board: Some(name.clone()), ..one }));
         }
         let remedy = "replace them with `k3s certificate rotate-ca`, as K3s' manual describes";
-        found.extend(self.authority_end.and_then(|end| ending("K3s' CAs", end, wall, remedy)));
+        found.extend(
+            self.authority_end.and_then(|end| ending("K3s' CAs", end, clock(None), remedy)),
+        );
         found
     }
+}
+
+/// No certificate is renewed by a rollout while another one is under way.
+pub(super) fn waiting(view: &View) -> Option<Finding> {
+    let rollout = view.rollout.as_ref().filter(|rollout| rollout.goes_on())?;
+    let (name, limit) = (&rollout.name, Timings::of_process().turn_patience);
+    let (how, patience, excused) = match (rollout.turn(), &rollout.state) {
+        (Some(board), _) => {
+            (format!("does not end the turn of {board}"), limit * TURN_LIMITS, Duration::ZERO)
+        }
+        (None, State::Paused) => ("is paused".to_owned(), Duration::ZERO, PAUSE_EXCUSED),
+        (None, _) => {
+            let why = view.unwell(Some(&rollout.step()?.board));
+            let why = why.unwrap_or_else(|| "a node is not uncordoned yet".to_owned());
+            (format!("waits, because {why}"), OBSTACLE_PATIENCE, limit)
+        }
+    };
+    let sentence = one_line(&format!("The rollout \"{name}\" {how}"));
+    let remedy = "remove what it waits for, or run `k3s-server rollout resume` or `k3s-server rollout cancel`: \
+                  it holds up the renewal of certificates";
+    let board = rollout.turn().map(one_line);
+    Some(Finding {
+        board,
+        patience,
+        excused,
+        ..Finding::new(Kind::RolloutWaiting, sentence, remedy)
+    })
 }
 
 fn away(name: &str) -> Finding {
@@ -114,7 +155,7 @@ fn away(name: &str) -> Finding {
 
 fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
     is_overdue(end, wall).then(|| {
-        let ends = if end <= wall { "ended" } else { "end" };
+        let ends = if end <= wall { "expired" } else { "expire" };
         let is_close = end.saturating_sub(wall) < LAST_WEEK;
         Finding::new(Kind::CertificateEnding, format!("{what} {ends} on {}", day(end)), remedy)
             .with(if is_close { Severity::Critical } else { Severity::Warning })
@@ -156,7 +197,7 @@ mod tests {
 
     fn found(boards: &[Board]) -> Vec<String> {
         let shared = ClusterOverview::of(boards);
-        let found = shared.judge(&shared.certificates, WALL);
+        let found = shared.judge(&shared.certificates, |_| WALL);
         found.iter().map(|one| format!("{}: {}", one.severity.word(), one.sentence)).collect()
     }
 
@@ -170,9 +211,9 @@ mod tests {
         assert_eq!(
             found(&[ending(1, 85), ending(2, 79), ending(3, 6), ending(4, -1)]),
             [
-                "warning: K3s' certificates on pi-2 end on 2027-04-04",
-                "critical: K3s' certificates on pi-3 end on 2027-01-21",
-                "critical: K3s' certificates on pi-4 ended on 2027-01-14",
+                "warning: K3s' certificates on pi-2 expire on 2027-04-04",
+                "critical: K3s' certificates on pi-3 expire on 2027-01-21",
+                "critical: K3s' certificates on pi-4 expired on 2027-01-14",
             ]
         );
     }

@@ -1,61 +1,42 @@
 //! The loop that looks at this board and the cluster once a second, and publishes what it finds.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-
 use k3s_server_base::metrics::backups;
-use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::status::{self, Outage};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::keys::KEYS;
 
 use super::cluster::{self, Copies};
 use super::monitor::Monitor;
-use super::overview::{AWAY_AFTER, BoardOverview, Overview};
-use super::own;
+use super::overview::Overview;
+use super::sections::LeftBehind;
 use super::sections::Verdict;
 use super::sensors::Sensors;
+use super::servers::BoardOverview;
+use super::slow::{SlowFacts, Watched};
 use super::tracker::Tracker;
 use super::words::{one_line, unix};
-use crate::boards::{Board, Boards, K3sHealth};
-use k3s_server_data::data_dir::scrub::Progress;
+use super::{kubernetes, own, resets, shared};
+use crate::boards::{Board, K3sHealth};
+use crate::rollout::View;
+use k3s_server_base::duty;
+use k3s_server_base::events::trouble;
 
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Between two measurements of the board, and two looks at the store's alarms.
+/// Between two measurements of the board.
 const MEASURE: Duration = Duration::from_secs(10);
 
 /// A backup is copied within so many of the schedule's pauses.
 const COPY_PAUSES: u32 = 6;
 
-/// What is looked at.
-pub struct Watched {
-    /// The node.
-    pub node: Node,
-    /// The reports.
-    pub boards: Boards,
-    /// Its configuration.
-    pub config: Config,
-    /// Its data directory.
-    pub path: PathBuf,
-    /// The check of its card.
-    pub scrub: Arc<Progress>,
-}
-
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
 pub async fn run(watched: Watched, monitor: Monitor) {
     let node = watched.node.clone();
-    // Reading the store may wait for the card, so it has a task of its own, which ends with this.
-    let (alarms, mut reader) = (watch::Sender::default(), JoinSet::new());
-    reader.spawn(follow_alarms(node.clone(), alarms.clone()));
     let sensors = Sensors::find(&node, watched.path.clone());
     watched.boards.publish(&sensors.vitals(&node));
     hear_all(&watched).await;
@@ -72,32 +53,28 @@ pub async fn run(watched: Watched, monitor: Monitor) {
         cluster: Tracker::default(),
     };
     loop {
-        let raised = alarms.borrow().clone();
-        looker.look(raised);
-        node.env().clock.sleep(LOOK).await;
+        let slow = looker.watched.slowly.0.borrow().clone();
+        looker.look(&slow.unwrap_or_default());
+        duty::rest(&*node.env().clock, LOOK).await;
     }
 }
 
 /// Waits until each server has answered or counts as away: before that, all would look well.
-async fn hear_all(Watched { node, boards, .. }: &Watched) {
-    let is_known = |board: &Board| board.was_heard || AWAY_AFTER <= board.silent_for;
+/// Not for long for the card, which may be what hangs.
+async fn hear_all(Watched { node, boards, slowly, .. }: &Watched) {
+    let is_known =
+        |board: &Board| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
+    let mut slow = slowly.0.subscribe();
+    tokio::select! {
+        _ = slow.wait_for(Option::is_some) => {}
+        () = node.env().clock.sleep(crate::boards::silence::AWAY) => {}
+    }
     let mut changes = boards.changes();
     while !boards.all().iter().all(is_known) {
         tokio::select! {
             () = changes.changed() => {}
             () = node.env().clock.sleep(LOOK) => {}
         }
-    }
-}
-
-async fn follow_alarms(node: Node, alarms: watch::Sender<Vec<AlarmType>>) {
-    loop {
-        // A store that cannot be read tells it elsewhere.
-        if let Ok(raised) = node.store().read().and_then(|view| view.alarms()) {
-            let known = raised.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
-            alarms.send_replace(known.collect());
-        }
-        node.env().clock.sleep(Timings::of_process().pause(MEASURE)).await;
     }
 }
 
@@ -127,6 +104,17 @@ fn without_secrets(text: &str, config: &Config) -> String {
     one_line(&secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)")))
 }
 
+/// A server's own time, which its K3s goes by; else what most clocks say. One wrong clock must not
+/// make every certificate expire.
+fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
+    let clocks =
+        || overview.boards.iter().filter_map(|one| Some((&*one.name, one.vitals.as_ref()?.clock)));
+    let mut all: Vec<i64> = clocks().map(|(_, clock)| clock).collect();
+    all.sort_unstable();
+    let middle = all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(own);
+    clocks().find(|(name, _)| Some(*name) == board).map_or(middle, |(_, clock)| clock)
+}
+
 struct Looker {
     watched: Watched,
     monitor: Monitor,
@@ -147,20 +135,22 @@ impl Drop for Looker {
 }
 
 impl Looker {
-    fn look(&mut self, alarms: Vec<AlarmType>) {
+    fn look(&mut self, slow: &SlowFacts) {
         let now = self.watched.node.env().clock.now();
         let pause = Timings::of_process().pause(MEASURE);
         if self.measured.is_none_or(|at| pause <= now.saturating_duration_since(at)) {
             self.measured = Some(now);
             self.measure();
         }
-        let overview = Overview::of(&self.watched.boards.all());
+        let reports = self.watched.boards.all();
+        let overview = Overview::of(&reports);
         self.gather(&overview, now);
+        self.facts.refuses_at = slow.refuses_at;
 
         let Watched { node, boards, config, .. } = &self.watched;
         let facts = cluster::ClusterFacts {
             outage: Outage::of(node),
-            alarms,
+            alarms: slow.alarms.clone(),
             backup_overdue: backups::seen().overdue,
             copies: Copies {
                 are_taken: config.backups.schedule.is_some() && 0 < config.backups.copies_room,
@@ -168,13 +158,29 @@ impl Looker {
                 patience: Timings::of_process().backup_settle * COPY_PAUSES,
             },
         };
-        let (found, wall) = (own::judge(&self.facts, &self.own, now), self.facts.wall);
+        let (mut found, wall) = (own::judge(&self.facts, &self.own, now), self.facts.wall);
+        found.extend(resets::set_aside(&self.facts.name, slow, node.env().clock.wall()));
         let mut of_all = cluster::judge(&facts, &overview, now);
-        of_all.extend(overview.shared.judge(&self.certificates, wall));
+        of_all.extend(
+            overview.shared.judge(&self.certificates, |board| clock(&overview, board, wall)),
+        );
+        let view = View::of(&reports);
+        of_all.extend(shared::waiting(&view));
+        of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
+        let mut splits = self.watched.book.splits.all(now);
+        // This server is about to follow.
+        splits.retain(|split| !split.is_call || self.watched.book.serves());
+        let mut left_behind = slow.left_behind.clone();
+        left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
+        let is_silent =
+            |one: &&LeftBehind| splits.iter().all(|split| !split.side.names.contains(&one.name));
+        of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
+        of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
         let verdict = Verdict {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(found, now, wall),
             cluster: self.cluster.update(of_all, now, wall),
+            left_behind,
         };
         if boards.own::<Verdict>().as_ref() == Some(&verdict) {
             self.monitor.show(overview);
@@ -191,6 +197,7 @@ impl Looker {
         let supply = self.sensors.supply();
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
         facts.last_dip = supply.and_then(|supply| supply.dips?.last);
+        (facts.errors, facts.unread) = (trouble::lasting(), config.unread().to_vec());
         facts.backup_trouble = backups::seen().trouble.map(|text| without_secrets(&text, config));
     }
 

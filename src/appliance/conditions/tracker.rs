@@ -20,6 +20,8 @@ pub(super) struct Finding {
     pub(super) lasted: Duration,
     /// It is no condition until it has lasted so long.
     pub(super) patience: Duration,
+    /// It is a notice until it has lasted so long.
+    pub(super) excused: Duration,
 }
 
 impl Finding {
@@ -33,7 +35,19 @@ impl Finding {
             remedy: remedy.to_owned(),
             lasted: Duration::ZERO,
             patience: Duration::ZERO,
+            excused: Duration::ZERO,
         }
+    }
+
+    pub(super) fn on(self, board: &str) -> Self {
+        Self { board: Some(board.to_owned()), ..self }
+    }
+
+    /// As it is at this moment, without a tracker.
+    pub(super) fn at(self, wall: i64) -> Condition {
+        let Self { kind, board, severity, sentence, remedy, lasted, .. } = self;
+        let since = wall.saturating_sub_unsigned(lasted.as_secs());
+        Condition { id: kind.id().to_owned(), board, severity, since, sentence, remedy }
     }
 
     pub(super) fn with(self, severity: Severity) -> Self {
@@ -68,7 +82,8 @@ impl Tracker {
     ) -> Vec<Condition> {
         let before = std::mem::take(&mut self.0);
         let mut conditions = Vec::new();
-        for Finding { kind, board, severity, sentence, remedy, lasted, patience } in found {
+        for Finding { kind, board, severity, sentence, remedy, lasted, patience, excused } in found
+        {
             let key = (kind, board.clone());
             if self.0.contains_key(&key) {
                 continue;
@@ -76,6 +91,7 @@ impl Tracker {
             let known = before.get(&key);
             let began = known.map_or(now.checked_sub(lasted).unwrap_or(now), |open| open.began);
             let age = now.saturating_duration_since(began);
+            let severity = if age < excused { Severity::Notice } else { severity };
             let reckoned = wall.saturating_sub_unsigned(age.as_secs());
             let told = known.map(|open| open.since);
             let since = told.filter(|told| told.abs_diff(reckoned) <= STEP).unwrap_or(reckoned);

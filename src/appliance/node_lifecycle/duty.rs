@@ -1,278 +1,289 @@
-//! Looks once a second, and carries out what [`Verdict`] decides.
+//! Looks once a second, and has what [`Verdict`] decides carried out.
 
-use std::ops::ControlFlow;
-use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 
-use super::edits;
-use super::verdict::{Action, HEARD, Lease, Look, Report, Server, Stored, Verdict};
-use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
-use k3s_server_base::announce;
-use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::limits;
-use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
-};
-use k3s_server_base::proto::mvccpb::KeyValue;
+use super::knock::{Door, Knocks};
+use super::verdict::{Action, Lease, Look, Reach, Report, Server, Signs, Verdict};
+use super::writes::{CONTROLLERS, KUBELETS, Writer, each_pod, mark_of};
+use crate::boards::{Board, Boards, Section, silence};
+use crate::rollout::View;
+use k3s_server_base::duty;
 use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::{Node, Role, fence};
-use k3s_server_platform::k3s::handover::lease_policy::{self, ELECTED, LEASE_SECONDS};
+use k3s_server_cluster::raft::{self, Role, fence};
+use k3s_server_platform::k3s::handover::lease_policy::{self, ELECTED};
+use k3s_server_platform::k3s::objects::schema::{self, Node};
+use k3s_server_platform::k3s::objects::{Object as _, each_stored};
 use k3s_server_platform::k3s::runs;
-use k3s_server_store::apply::Reply;
-use k3s_server_store::command::{Class, Command, lease_id_from};
-use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, View};
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two looks while a server is silent.
+/// Between two looks while a board has just fallen silent.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// An fsync that waits for so long is a pause of the card.
-const PAUSE: Duration = Duration::from_secs(3);
+/// Between two looks at the pods.
+const POD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What is not written by then is decided again.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// So long a board that shuts down waits for its last writes.
+const FAREWELL_MAX: Duration = Duration::from_secs(5);
 
-/// A fence outlasts the lease, counted from the latest moment at which its holder can hear that its
-/// last renewal was written.
-const FENCE_SECONDS: u64 = LEASE_SECONDS + limits::WRITE_WAIT_MAX.as_secs();
-
-const LEASES: &str = "/registry/leases/kube-system/";
-const KUBELETS: &str = "/registry/leases/kube-node-lease/";
-const NODES: &str = "/registry/minions/";
-const PODS: &str = "/registry/pods/";
+/// Of the pods that wait for one board, so many are named.
+const NAMES_MAX: usize = 8;
 
 impl Section for Report {
     const NAME: &'static str = "failover";
 }
 
-/// The task of one server.
-#[derive(Debug)]
+/// What the store says of one Node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSeen {
+    /// Kubernetes calls it ready, and its board is not marked.
+    pub is_ready: bool,
+    /// While it is not ready: the first of its pods that run nowhere else, and how many there are.
+    pub waiting: (Vec<String>, usize),
+}
+
+/// The Nodes as a server's store has them, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodesSeen(pub BTreeMap<String, NodeSeen>);
+
+impl Section for NodesSeen {
+    const NAME: &'static str = "nodes";
+}
+
+/// What the own store has.
+#[derive(Default)]
+struct Stored {
+    leases: BTreeMap<String, Lease>,
+    /// Each with the revision of its kubelet's lease.
+    nodes: Vec<(Node, i64)>,
+    fence: Option<i64>,
+}
+
+/// A server's part. Clones share everything.
+#[derive(Clone, Debug)]
 pub struct NodeLifecycle {
-    node: Node,
+    node: raft::Node,
+    store: Writer,
     boards: Boards,
+    knocks: Arc<Knocks>,
+    /// The handover's; `None` without systemd.
+    directory: Option<PathBuf>,
 }
 
 impl NodeLifecycle {
     /// For this node.
-    pub const fn new(node: Node, boards: Boards) -> Self {
-        Self { node, boards }
+    pub fn new(node: raft::Node, boards: Boards) -> Self {
+        let (store, directory) = (Writer(node.clone()), run_dir::of_handover());
+        let lifecycle = Self { node, store, boards, knocks: Arc::default(), directory };
+        lifecycle.report(BTreeSet::new());
+        lifecycle
     }
 
     /// Runs for as long as the node does.
     pub async fn run(self) {
-        match run_dir::of_handover() {
-            Some(directory) => {
-                tokio::join!(self.report(&directory), self.watch(&directory));
+        tokio::join!(self.knocks.run(&*self.node.env().clock), self.watch());
+    }
+
+    /// Looks after single pods, for as long as the node runs.
+    pub async fn tend_pods(self) {
+        let mut mended = 0;
+        loop {
+            if let Some(stored) = self.stored().await {
+                self.show(&stored).await;
+                let servers = self.boards.all().iter().map(server).collect();
+                if (Look { servers, ..Look::default() }).mends_tolerations() {
+                    mended = self.store.mend_tolerations(mended).await.unwrap_or(mended);
+                }
             }
-            None => self.boards.publish(&Report::default()),
+            duty::rest(&*self.node.env().clock, POD_INTERVAL).await;
         }
     }
 
-    /// Apart from the looks, which may wait for the card.
-    async fn report(&self, directory: &Path) {
-        loop {
-            let card_pauses = self.node.wal().stalled_for().is_some_and(|so_far| PAUSE <= so_far);
-            self.boards.publish(&Report { terms: lease_policy::read(directory), card_pauses });
-            self.node.env().clock.sleep(INTERVAL).await;
+    /// If the board shuts down, takes its pods out of their Services and releases its leases. For
+    /// the stop of the server, which follows that of K3s.
+    pub async fn farewell(&self) {
+        let all = async {
+            while let Some(look) = self.look().await {
+                let actions = look.farewell();
+                let releases = actions.iter().any(|it| matches!(it, Action::Release { .. }));
+                for action in actions {
+                    self.carry_out(action, &mut Verdict::default()).await;
+                }
+                // Its last renewal may have been on its way.
+                if !releases {
+                    return;
+                }
+                self.node.env().clock.sleep(SHORT_INTERVAL).await;
+            }
+        };
+        if self.goes_down() && tokio::time::timeout(FAREWELL_MAX, all).await.is_err() {
+            tracing::info!("the cluster was not told that this board shuts down");
         }
     }
 
-    async fn watch(&self, directory: &Path) {
-        let (mut verdict, clock) = (Verdict::default(), &self.node.env().clock);
+    fn goes_down(&self) -> bool {
+        self.directory.as_deref().is_some_and(runs::goes_down)
+    }
+
+    fn report(&self, off: BTreeSet<String>) {
+        let terms = self.directory.as_deref().and_then(lease_policy::read);
+        self.boards.publish(&Report { terms, off, goes_down: self.goes_down() });
+    }
+
+    async fn watch(&self) {
+        let (mut verdict, clock) = (Verdict::default(), &*self.node.env().clock);
         // K3s starts once this server is ready: the leases of its last run are seen before that.
-        while self.node.catch_up(self.deadline()).await.is_err() {
-            clock.sleep(SHORT_INTERVAL).await;
+        while self.node.catch_up(self.store.deadline()).await.is_err() {
+            duty::rest(clock, SHORT_INTERVAL).await;
         }
         loop {
-            let mut interval = INTERVAL;
-            if let Some(look) = self.look(directory).await {
-                for action in verdict.decide(clock.now(), &look) {
+            if let Some(look) = self.look().await {
+                let actions = verdict.decide(clock.now(), &look);
+                self.report(verdict.found_off(clock.now()));
+                for action in actions {
                     self.carry_out(action, &mut verdict).await;
                 }
-                let is_new = |server: &Server| (HEARD..HEARD * 6).contains(&server.silent_for);
-                if look.servers.iter().any(is_new) {
-                    interval = SHORT_INTERVAL;
-                }
             }
-            clock.sleep(interval).await;
+            let is_in_suspense = verdict.is_in_suspense(clock.now());
+            duty::rest(clock, if is_in_suspense { SHORT_INTERVAL } else { INTERVAL }).await;
         }
     }
 
-    async fn look(&self, directory: &Path) -> Option<Look> {
-        let status = self.node.status();
-        let stored = self.read(move |view| stored(view, status.node)).await?;
-        let run = runs::current(directory).ok()?;
-        let servers = join_all(self.boards.all().into_iter().map(|board| self.server(board))).await;
-        Some(Look { leads: self.node.status().role == Role::Leader, servers, stored, run })
+    async fn stored(&self) -> Option<Stored> {
+        let own = self.node.status().node;
+        self.store.read(move |view| stored(view, own)).await
     }
 
-    async fn server(&self, board: Board) -> Server {
-        let (id, silent_for) = (board.member.id, board.silent_for);
-        let k3s = board.section::<K3sHealth>().unwrap_or_default().state;
-        Server {
-            id,
-            is_own: board.is_own,
-            is_voter: !board.member.learner,
-            silent_for,
-            is_off: HEARD <= silent_for && self.node.is_off(id).await,
-            is_k3s_away: matches!(k3s, K3sState::Down | K3sState::Starting)
-                || self.node.is_fenced(id),
-            report: board.section(),
-            name: board.member.name,
+    async fn look(&self) -> Option<Look> {
+        let Stored { leases, nodes, fence } = self.stored().await?;
+        let run = self.directory.as_deref().map_or(Ok(String::new()), runs::current).ok()?;
+        let boards = self.boards.all();
+        let mut servers = join_all(boards.iter().map(|board| self.reached(server(board)))).await;
+        let server_of =
+            |servers: &[Server], node: &str| servers.iter().position(|it| it.node() == node);
+        let door = |(node, kubelet): &(Node, i64)| {
+            let server = server_of(&servers, &node.metadata.name).map(|at| &servers[at]);
+            let door =
+                Door { address: node.address()?, kubelet: *kubelet, is_server: server.is_some() };
+            server.is_none_or(|it| !it.was_heard).then(|| (node.metadata.name.clone(), door))
+        };
+        // Where this program configures no K3s, it has no business with boards.
+        let knocks =
+            servers.iter().any(|it| it.report.as_ref().is_some_and(|it| it.terms.is_some()));
+        let knocked = self.knocks.at(nodes.iter().filter(|_| knocks).filter_map(door).collect());
+        for server in servers.iter_mut().filter(|server| !server.was_heard) {
+            server.reach = knocked.get(server.node()).copied().unwrap_or_default();
         }
+        let workers = View::of(&boards).boards.into_iter().filter_map(|board| board.state);
+        let leaving: Vec<_> =
+            workers.filter(|it| it.goes_down).filter_map(|it| it.facts.node).collect();
+        let signs = |(node, kubelet): &(Node, i64)| {
+            let name = node.metadata.name.clone();
+            let (reach, goes_down) = match server_of(&servers, &name).map(|at| &servers[at]) {
+                Some(server) => {
+                    (server.reach, server.report.as_ref().is_some_and(|it| it.goes_down))
+                }
+                None => (
+                    knocked.get(&name).copied().unwrap_or_default(),
+                    leaving.iter().any(|it| it.as_str() == name),
+                ),
+            };
+            (name, Signs { kubelet: *kubelet, mark: mark_of(node), reach, goes_down })
+        };
+        let (leads, nodes) =
+            (self.node.status().role == Role::Leader, nodes.iter().map(signs).collect());
+        Some(Look { leads, servers, nodes, leases, fence, run })
     }
 
-    /// On another thread: a block may have to come from the card. A store that cannot be read stops
-    /// the node by its own channel.
-    async fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&ReadTxn) -> Result<T, StoreError> + Send + 'static,
-    ) -> Option<T> {
-        let store = self.node.store().clone();
-        tokio::task::spawn_blocking(move || read(&store.read()?)).await.ok()?.ok()
+    async fn reached(&self, server: Server) -> Server {
+        let reach = match server.is_heard {
+            true => Reach::Answers,
+            false if server.was_heard && self.node.is_off(server.id).await => Reach::Off,
+            false => Reach::Unknown,
+        };
+        Server { reach, ..server }
     }
 
-    async fn carry_out(&self, action: Action, verdict: &mut Verdict) {
+    async fn carry_out(&self, action: Action, verdict: &mut Verdict) -> Option<()> {
         match action {
             Action::Release { board, leases, fence } => {
-                let names: Vec<_> = leases.iter().map(|(name, _)| name.clone()).collect();
-                if self.release(leases, fence).await.is_some() {
-                    let why = if fence.is_some() { "answers nothing" } else { "has ended its K3s" };
-                    let names = names.join(", ");
-                    announce!(EventId::LeaseReleased, { fields::BY } = %board, "{board} {why}: released its lease of {names}");
-                }
+                self.store.release(&board, leases, fence).await
             }
-            Action::Mark { node, kubelet, is_off } => {
-                if self.mark(&node, kubelet, is_off).await.is_some() {
-                    verdict.marked(&node, kubelet);
-                }
+            Action::Mark { node, kubelet, mark } => self.store.mark(&node, kubelet, mark).await,
+            Action::Evict { node, kubelet } => {
+                self.store.evict(&node, kubelet).await.map(|()| verdict.evicted(&node))
             }
-            Action::Lift { fence } => {
-                let key = fence::key(self.node.status().node);
-                let compare = vec![unchanged(key.clone(), fence)];
-                let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-                if self.write(compare, vec![Request::RequestDeleteRange(delete)]).await.is_some() {
-                    tracing::info!("the K3s that was fenced has ended: the next one may write");
-                }
-            }
+            Action::Lift { fence } => self.store.lift_fence(fence).await,
         }
     }
 
-    /// One transaction: there is no release without its fence, and no fence without a release.
-    async fn release(&self, leases: Vec<(String, i64)>, fence: Option<NodeId>) -> Option<()> {
-        let (mut compare, mut writes) = (Vec::new(), Vec::new());
-        for (name, revision) in leases {
-            let key = format!("{LEASES}{name}");
-            let lease = self.read(move |view| view.get(key.as_bytes(), None)).await??;
-            compare.push(unchanged(lease.key.clone(), revision));
-            writes.push(put(&lease, edits::released(&lease.value)?));
-        }
-        if let Some(member) = fence {
-            let id = lease_id_from(self.node.env().entropy.next_u64()).get();
-            let grant = LeaseGrantRequest { ttl: FENCE_SECONDS.try_into().ok()?, id };
-            self.propose(Command::LeaseGrant(grant)).await?;
-            let fence = PutRequest { key: fence::key(member), lease: id, ..PutRequest::default() };
-            writes.push(Request::RequestPut(fence));
-        }
-        self.write(compare, writes).await
-    }
-
-    /// The pods first: the controller manager marks them only if it finds the Node still ready.
-    async fn mark(&self, node: &str, kubelet: i64, is_off: bool) -> Option<()> {
-        let now = self.node.env().clock.wall().duration_since(UNIX_EPOCH).ok()?.as_secs();
-        let why = if is_off { "its board answers nothing" } else { "its kubelet is silent" };
-        let (key, message) = (format!("{NODES}{node}"), format!("k3s-server: {why}"));
-        let stored = self.read(move |view| view.get(key.as_bytes(), None)).await?;
-        let lost =
-            |stored: KeyValue| Some((edits::lost_node(&stored.value, &message, now)?, stored));
-        let Some((lost, stored)) = stored.and_then(lost) else { return Some(()) };
-
-        let name = node.to_owned();
-        let pods = self.read(move |view| lost_pods(view, &name, now)).await?;
-        let replace = |stored: &KeyValue, value: Vec<u8>| {
-            let is_silent = unchanged(format!("{KUBELETS}{node}").into(), kubelet);
-            let compare = vec![is_silent, unchanged(stored.key.clone(), stored.mod_revision)];
-            self.write(compare, vec![put(stored, value)])
+    /// Publishes [`NodesSeen`].
+    async fn show(&self, stored: &Stored) {
+        let seen = |(node, _): &(Node, i64)| {
+            let is_ready = node.is_ready() && mark_of(node).is_none();
+            (node.metadata.name.clone(), NodeSeen { is_ready, ..NodeSeen::default() })
         };
-        let written = join_all(pods.into_iter().map(|(pod, lost)| replace(&pod, lost))).await;
-        let count = written.into_iter().collect::<Option<Vec<()>>>()?.len();
-        replace(&stored, lost).await?;
-        announce!(
-            EventId::NodeLost,
-            { fields::COUNT } = count,
-            "{node} is lost, {why}: marked its Node and {count} of its pods as not ready"
-        );
-        Some(())
-    }
-
-    /// `None`: something has changed, or the outcome is unknown.
-    async fn write(&self, compare: Vec<Compare>, writes: Vec<Request>) -> Option<()> {
-        let success = writes.into_iter().map(|write| RequestOp { request: Some(write) }).collect();
-        let txn = TxnRequest { compare, success, failure: Vec::new() };
-        matches!(self.propose(Command::Txn(txn)).await?, Reply::Txn(txn) if txn.succeeded)
-            .then_some(())
-    }
-
-    async fn propose(&self, command: Command) -> Option<Reply> {
-        self.node.propose_as(command, Class::Urgent, self.deadline()).await.ok()?.reply.ok()
-    }
-
-    fn deadline(&self) -> Instant {
-        self.node.env().clock.now() + WRITE_TIMEOUT
+        let nodes = NodesSeen(stored.nodes.iter().map(seen).collect());
+        if let Some(nodes) = self.store.read(move |view| with_waiting(view, nodes)).await {
+            self.boards.publish(&nodes);
+        }
     }
 }
 
-fn below(prefix: &'static str) -> KeyRange {
-    // '0' is the character after '/'.
-    KeyRange::Span(prefix.into(), format!("{}0", prefix.trim_end_matches('/')).into())
+fn server(board: &Board) -> Server {
+    Server {
+        id: board.member.id,
+        name: board.member.name.clone(),
+        is_own: board.is_own,
+        is_voter: !board.member.learner,
+        is_heard: board.was_heard && board.silent_for < silence::HEARD,
+        was_heard: board.was_heard,
+        reach: Reach::Unknown,
+        report: board.section(),
+    }
 }
 
 fn stored(view: &ReadTxn, own: NodeId) -> Result<Stored, StoreError> {
+    let lease = |path: String| view.get(&schema::Lease::key(&path), None);
     let mut stored = Stored::default();
     for (_, name) in ELECTED {
-        let Some(lease) = view.get(format!("{LEASES}{name}").as_bytes(), None)? else { continue };
-        if let Some((holder, seconds)) = edits::holder(&lease.value) {
-            let revision = lease.mod_revision;
-            stored.leases.insert(name.to_owned(), Lease { revision, holder, seconds });
+        let Some(found) = lease(format!("{CONTROLLERS}{name}"))? else { continue };
+        if let Some(schema::Lease { spec }) = schema::Lease::read(&found.value) {
+            let lease =
+                Lease { revision: found.mod_revision, holder: spec.holder, seconds: spec.seconds };
+            stored.leases.insert(name.to_owned(), lease);
         }
     }
-    for lease in view.scan(&below(KUBELETS), view.revision(), None)?.kvs {
-        let node = String::from_utf8_lossy(&lease.key[KUBELETS.len()..]).into_owned();
-        stored.kubelets.insert(node, lease.mod_revision);
+    let mut nodes = Vec::new();
+    each_stored(view, Node::PREFIX, 0, &mut |found| nodes.extend(Node::read(&found.value)))?;
+    for node in nodes {
+        let kubelet = lease(format!("{KUBELETS}{}", node.metadata.name))?;
+        stored.nodes.push((node, kubelet.map_or(0, |lease| lease.mod_revision)));
     }
     stored.fence = view.get(&fence::key(own), None)?.map(|fence| fence.mod_revision);
     Ok(stored)
 }
 
-/// The ready pods of a Node, each with what it becomes. One at a time, so that the others take no
-/// memory.
-fn lost_pods(view: &ReadTxn, node: &str, now: u64) -> Result<Vec<(KeyValue, Vec<u8>)>, StoreError> {
-    let mut pods = Vec::new();
-    view.visit(&below(PODS), view.revision(), &mut |key, entry| {
-        let pod = view.load(key, entry)?;
-        pods.extend(edits::lost_pod(&pod.value, node, now).map(|lost| (pod, lost)));
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(pods)
-}
-
-fn unchanged(key: Bytes, revision: i64) -> Compare {
-    Compare {
-        key,
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(revision)),
-        ..Compare::default()
+fn with_waiting(view: &ReadTxn, mut nodes: NodesSeen) -> Result<NodesSeen, StoreError> {
+    if nodes.0.values().any(|node| !node.is_ready) {
+        each_pod(view, 0, &mut |objects, pod, _| {
+            let node = nodes.0.get_mut(&pod.spec.node_name).filter(|node| !node.is_ready);
+            if let Some(NodeSeen { waiting: (names, count), .. }) =
+                node.filter(|_| objects.waits(&pod))
+            {
+                *count += 1;
+                names.extend((*count <= NAMES_MAX).then(|| pod.path_of(&pod.metadata.name)));
+            }
+        })?;
     }
-}
-
-fn put(stored: &KeyValue, value: Vec<u8>) -> Request {
-    let (key, value, lease) = (stored.key.clone(), value.into(), stored.lease);
-    Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
+    Ok(nodes)
 }

@@ -1,25 +1,29 @@
-//! Tells Kubernetes what the datastore knows: which board is gone, and which only waits for a card.
+//! Tells Kubernetes what the datastore knows: which board is off, which shuts down, and which only
+//! waits for a card.
 //!
-//! K3s runs with times that outlast a pause of the cards
-//! ([`k3s_server_platform::k3s::handover::lease_policy`]). Left alone it would need a minute to
-//! miss a board. So the servers mark a lost board's Node and pods as not ready, and release the
-//! leases of its controllers. docs/decisions.md has the argument why that is safe.
+//! Kubernetes' own times hold for every board that answers. For one that is found off the servers
+//! act sooner: they take its pods out of their Services, release the leases of its controllers, and
+//! delete the pods that will run elsewhere. docs/decisions.md has the argument why that is safe.
 //!
 //! # Shape
 //!
-//! `verdict` decides from one look a second. `edits` reads and changes Kubernetes' objects as they
-//! are stored. [`NodeLifecycle`] looks, and proposes what was decided.
+//! `verdict` decides about boards and leases from one look a second, and `pods` about single pods.
+//! `knock` finds out whether a board is there. [`NodeLifecycle`] looks, and `writes` proposes what
+//! was decided.
 //!
 //! # Invariants
 //!
+//! - Nothing is marked or deleted on a board that answers any server, unless it says that it shuts
+//!   down.
 //! - A lease is released only if its holder has ended, or together with a fence for its board.
 //! - Nothing is written if the lease that the decision rests on was renewed meanwhile.
-//! - Nothing is deleted: Kubernetes evicts, by the pods' tolerations. A kubelet that is there
-//!   corrects every mark.
-//! - Without all of this Kubernetes comes to the same end, only later.
+//! - A Node's conditions are Kubernetes' own, so its tolerations run out when they would anyway.
+//! - A mark ends with the kubelet's next report.
 
 mod duty;
-mod edits;
+mod knock;
+mod pods;
 mod verdict;
+mod writes;
 
-pub use duty::NodeLifecycle;
+pub use duty::{NodeLifecycle, NodeSeen, NodesSeen};

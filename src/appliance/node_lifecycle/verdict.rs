@@ -1,35 +1,30 @@
-//! Decides which leases are released and which nodes are marked as lost. Pure: every server feeds
-//! it one [`Look`] after the other, so that a new leader has seen as much as the old one.
+//! Decides which leases are released, which boards are marked, and whose pods may move. Pure: every
+//! server feeds it one [`Look`] after the other, so that a new leader has seen as much as the old
+//! one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use crate::boards::silence;
 use k3s_server_base::types::NodeId;
-use k3s_server_platform::k3s::handover::lease_policy::{
-    CONTROLLER_MANAGER_LEASE, LEASE_SECONDS, LeasePolicy,
-};
+use k3s_server_cluster::raft::majority;
+use k3s_server_platform::k3s::handover::lease_policy::{LEASE_SECONDS, LeasePolicy};
 
-/// A server reports once a second. After this its host is asked whether it is there at all.
-pub(super) const HEARD: Duration = Duration::from_secs(2);
+/// For so long a board must have answered nothing while others did: 8 s after its last word. A
+/// cable that was out for 5 s is back by then, and so is the last port of a switch.
+const OFF: Duration = silence::OFF.saturating_sub(silence::HEARD);
 
-/// After so long without a report a board is lost, if its host is off: a cable that was out for 5 s
-/// is back by then.
-const SILENT: Duration = Duration::from_secs(8);
-
-/// For so long its host must have answered nothing while a quorum was heard. The ports of a switch
-/// do not come back at the same moment.
-const OFF: Duration = Duration::from_secs(4);
+/// The same before its pods are deleted, which cannot be undone. A kubelet that is there has
+/// reported meanwhile.
+const GONE: Duration = Duration::from_secs(12);
 
 /// A controller renews its lease every 2 s, and each renewal may wait 1 s to be batched.
 const UNRENEWED: Duration = Duration::from_secs(5);
 
-/// A kubelet reports every 10 s, and two reports may get lost.
-const KUBELET_SILENT: Duration = Duration::from_secs(25);
-
-/// For so long after a server has stopped serving, kubelets may be looking for another one.
-const DISTURBANCE: Duration = Duration::from_secs(60);
+/// Without a quorum for so long, the house may have lost its power.
+const BLACKOUT: Duration = Duration::from_secs(3);
 
 /// What a server tells the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +32,20 @@ const DISTURBANCE: Duration = Duration::from_secs(60);
 pub(super) struct Report {
     /// `None`: this program does not configure a K3s there.
     pub(super) terms: Option<LeasePolicy>,
-    /// Its card has kept an fsync waiting for seconds.
-    pub(super) card_pauses: bool,
+    /// The Nodes whose boards it has found off.
+    pub(super) off: BTreeSet<String>,
+    /// Its board shuts down.
+    pub(super) goes_down: bool,
+}
+
+/// What a board does when it is called.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Reach {
+    Answers,
+    /// Nothing, where it would answer if it ran.
+    Off,
+    #[default]
+    Unknown,
 }
 
 /// One member.
@@ -48,11 +55,12 @@ pub(super) struct Server {
     pub(super) name: String,
     pub(super) is_own: bool,
     pub(super) is_voter: bool,
-    pub(super) silent_for: Duration,
-    /// Its host has just answered nothing.
-    pub(super) is_off: bool,
-    /// Its K3s is down or starting, or is fenced.
-    pub(super) is_k3s_away: bool,
+    /// Its reports come.
+    pub(super) is_heard: bool,
+    /// Any has come since this server's start.
+    pub(super) was_heard: bool,
+    /// Of its host.
+    pub(super) reach: Reach,
     /// `None`: it was never heard, or its release knows no fences.
     pub(super) report: Option<Report>,
 }
@@ -62,18 +70,12 @@ impl Server {
         self.report.as_ref()?.terms.as_ref()
     }
 
-    fn is_heard(&self) -> bool {
-        self.silent_for < HEARD
-    }
-
-    fn node(&self) -> &str {
+    pub(super) fn node(&self) -> &str {
         self.terms().map_or(&self.name, |terms| &terms.node)
     }
 
-    /// Whether a kubelet's report may get stuck in its API server.
-    fn is_in_the_way(&self) -> bool {
-        let pauses = self.report.as_ref().is_some_and(|report| report.card_pauses);
-        !self.is_heard() || self.is_k3s_away || pauses
+    fn host(&self) -> &str {
+        self.terms().map_or(&self.name, |terms| &terms.host)
     }
 }
 
@@ -86,15 +88,23 @@ pub(super) struct Lease {
     pub(super) seconds: u64,
 }
 
-/// What the own store has.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Stored {
-    /// By name.
-    pub(super) leases: BTreeMap<String, Lease>,
-    /// The revision of each kubelet's lease, by the name of its Node.
-    pub(super) kubelets: BTreeMap<String, i64>,
-    /// The revision of this server's fence.
-    pub(super) fence: Option<i64>,
+/// Why a board's pods are out of their Services.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mark {
+    Off,
+    ShutDown,
+}
+
+/// One Node and its board.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Signs {
+    /// The revision of its kubelet's lease.
+    pub(super) kubelet: i64,
+    /// Its mark, and that revision when it was made.
+    pub(super) mark: Option<(Mark, i64)>,
+    pub(super) reach: Reach,
+    /// The last word of its board was that it shuts down.
+    pub(super) goes_down: bool,
 }
 
 /// All that a server knows at one moment.
@@ -102,10 +112,61 @@ pub(super) struct Stored {
 pub(super) struct Look {
     pub(super) leads: bool,
     pub(super) servers: Vec<Server>,
-    pub(super) stored: Stored,
-    /// Names the K3s of this board. Read after `stored`: what is there was written by this run or
+    /// By name.
+    pub(super) nodes: BTreeMap<String, Signs>,
+    pub(super) leases: BTreeMap<String, Lease>,
+    /// The revision of this server's fence.
+    pub(super) fence: Option<i64>,
+    /// Names the K3s of this board. Read after the store: what is there was written by this run or
     /// by an earlier one.
     pub(super) run: String,
+}
+
+impl Look {
+    /// Whether some server has terms, and this holds for all that have.
+    fn all_terms(&self, holds: impl Fn(&LeasePolicy) -> bool) -> bool {
+        let mut terms = self.servers.iter().filter_map(Server::terms).peekable();
+        terms.peek().is_some() && terms.all(holds)
+    }
+
+    /// Whether a toleration of 12 s can only be that of a former release.
+    pub(super) fn mends_tolerations(&self) -> bool {
+        self.all_terms(|terms| !terms.sets_tolerations)
+    }
+
+    fn own(&self) -> Option<&Server> {
+        self.servers.iter().find(|server| server.is_own)
+    }
+
+    /// The leases of a server that may be released for it, with their revisions.
+    fn held_by<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = (String, i64)> + 'a {
+        // One that was never heard holds a lease of our length only if it has our terms.
+        let terms =
+            if server.was_heard { server.terms() } else { self.own().and_then(Server::terms) };
+        // Each of the others may lead next, and none may pass for this one.
+        let is_distinct = |other: &Server| {
+            let knows_fences = other.report.is_some() || !other.was_heard;
+            other.id == server.id || (knows_fences && other.host() != server.host())
+        };
+        let terms = terms.filter(|_| self.servers.iter().all(is_distinct));
+        let is_its = move |(name, lease): &(&String, &Lease)| {
+            terms.is_some_and(|terms| terms.leases.contains(*name))
+                && lease.seconds == LEASE_SECONDS
+                && lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == server.host())
+        };
+        self.leases.iter().filter(is_its).map(|(name, lease)| (name.clone(), lease.revision))
+    }
+
+    /// What a server does last when its board shuts down.
+    pub(super) fn farewell(&self) -> Vec<Action> {
+        let Some(own) = self.own() else { return Vec::new() };
+        let leases: Vec<_> = self.held_by(own).filter(|_| self.run.is_empty()).collect();
+        let release =
+            Action::Release { board: own.name.clone(), leases: leases.clone(), fence: None };
+        let signs = self.nodes.get(own.node()).filter(|_| self.all_terms(|it| it.marks_boards));
+        let mark = signs.map(|signs| Action::mark(own.node(), signs, Some(Mark::ShutDown)));
+        mark.into_iter().chain((!leases.is_empty()).then_some(release)).collect()
+    }
 }
 
 /// What to do. Each names the revisions that it rests on.
@@ -113,10 +174,18 @@ pub(super) struct Look {
 pub(super) enum Action {
     /// Release these leases of a board; with a fence, unless its K3s is known to have ended.
     Release { board: String, leases: Vec<(String, i64)>, fence: Option<NodeId> },
-    /// Mark a Node and its pods.
-    Mark { node: String, kubelet: i64, is_off: bool },
+    /// Mark a Node and its pods, or take the Node's mark away.
+    Mark { node: String, kubelet: i64, mark: Option<Mark> },
+    /// Delete those of a Node's pods that will run elsewhere.
+    Evict { node: String, kubelet: i64 },
     /// Remove the own fence: the K3s that it was made for has ended.
     Lift { fence: i64 },
+}
+
+impl Action {
+    fn mark(node: &str, signs: &Signs, mark: Option<Mark>) -> Self {
+        Self::Mark { node: node.to_owned(), kubelet: signs.kubelet, mark }
+    }
 }
 
 /// Since when a value is the same, and what else was true at that moment.
@@ -153,17 +222,16 @@ impl<V: PartialEq> Since<V, Instant> {
 #[derive(Debug, Default)]
 pub(super) struct Verdict {
     renewed: Since<i64, Instant>,
-    reported: Since<i64, Instant>,
-    /// As `reported`, but only since kubelets can be expected to get through.
-    expected: Since<i64, Instant>,
-    off: Since<NodeId, Instant>,
-    in_the_way: Since<NodeId, Instant>,
+    /// Of servers, and of Nodes with their kubelet's last report.
+    servers_off: Since<NodeId, Instant>,
+    nodes_off: Since<i64, Instant>,
+    /// The Nodes whose boards have answered since the last blackout. The others are only late.
+    seen: BTreeSet<String>,
+    had_quorum: Option<Instant>,
     /// The run of K3s in which each holder was first seen.
     holders: Since<String, String>,
     /// The own fence, and the run of K3s in which it was first seen.
     fence: Option<(i64, String)>,
-    /// The Nodes that were marked, each with its kubelet's last report.
-    marked: BTreeMap<String, i64>,
 }
 
 impl Verdict {
@@ -175,82 +243,91 @@ impl Verdict {
             actions.push(Action::Lift { fence: *fence });
         }
         actions.extend(look.servers.iter().filter_map(|server| self.release(now, look, server)));
-        let mut terms = look.servers.iter().filter_map(Server::terms).peekable();
-        if look.leads && terms.peek().is_some() && terms.all(|terms| terms.marks_nodes) {
-            let kubelets = look.stored.kubelets.iter();
-            actions.extend(kubelets.filter_map(|(node, at)| self.mark(now, look, node, *at)));
-        }
+        actions.extend(
+            look.nodes.iter().filter_map(|(node, signs)| self.judge(now, look, node, signs)),
+        );
         actions
     }
 
-    /// A Node and all its pods are marked.
-    pub(super) fn marked(&mut self, node: &str, kubelet: i64) {
-        self.marked.insert(node.to_owned(), kubelet);
+    /// The pods of this Node that can move are deleted.
+    pub(super) fn evicted(&mut self, node: &str) {
+        self.seen.remove(node);
+    }
+
+    /// For the own report.
+    pub(super) fn found_off(&self, now: Instant) -> BTreeSet<String> {
+        let names = self.nodes_off.0.keys();
+        names.filter(|node| self.nodes_off.has_lasted(node, OFF, now)).cloned().collect()
+    }
+
+    /// Whether a board has just fallen silent, so that the next look should come soon.
+    pub(super) fn is_in_suspense(&self, now: Instant) -> bool {
+        self.nodes_off.0.values().any(|(_, since)| now < *since + GONE)
     }
 
     fn note(&mut self, now: Instant, look: &Look) {
-        let Look { servers, stored, run, .. } = look;
-        let leases = || stored.leases.iter().map(|(name, lease)| (name.clone(), lease));
+        let Look { servers, nodes, run, .. } = look;
+        let leases = || look.leases.iter().map(|(name, lease)| (name.clone(), lease));
         self.renewed.note(leases().map(|(name, lease)| (name, lease.revision)), &now);
         self.holders.note(leases().map(|(name, lease)| (name, lease.holder.clone())), run);
-        self.reported.note(stored.kubelets.clone(), &now);
-        self.marked.retain(|node, at| stored.kubelets.get(node) == Some(&*at));
-        let before = self.fence.take().filter(|(fence, _)| Some(*fence) == stored.fence);
-        self.fence = before.or_else(|| Some((stored.fence?, run.clone())));
+        let before = self.fence.take().filter(|(fence, _)| Some(*fence) == look.fence);
+        self.fence = before.or_else(|| Some((look.fence?, run.clone())));
 
         let voters = || servers.iter().filter(|server| server.is_voter);
-        let has_quorum = voters().count() < 2 * voters().filter(|one| one.is_heard()).count();
-        let off = servers.iter().filter(|server| has_quorum && server.is_off);
-        self.off.note(off.map(|server| (server.name.clone(), server.id)), &now);
-
-        // The controller manager's renewals show that an API server writes.
-        let writes = stored.leases.contains_key(CONTROLLER_MANAGER_LEASE)
-            && !self.renewed.has_lasted(CONTROLLER_MANAGER_LEASE, UNRENEWED, now);
-        let in_the_way = || servers.iter().filter(|server| server.is_in_the_way());
-        self.in_the_way.note(in_the_way().map(|server| (server.name.clone(), server.id)), &now);
-        let is_past = |server: &Server| self.in_the_way.has_lasted(&server.name, DISTURBANCE, now);
-        let is_calm = writes && in_the_way().all(is_past);
-        // The pods of a server go on while its datastore or its K3s is away.
-        let is_excused = |node: &str| in_the_way().any(|server| server.node() == node);
-        let kubelets = stored.kubelets.clone().into_iter();
-        self.expected.note(kubelets.filter(|(node, _)| is_calm && !is_excused(node)), &now);
-    }
-
-    fn is_lost(&self, now: Instant, server: &Server) -> bool {
-        SILENT <= server.silent_for && self.off.has_lasted(&server.name, OFF, now)
+        let has_quorum = majority(voters().count()) <= voters().filter(|it| it.is_heard).count();
+        // The only server is its own quorum, also when its cable is out.
+        let own_node = look.own().map(Server::node);
+        let answering = || nodes.iter().filter(|(_, signs)| signs.reach == Reach::Answers);
+        let is_connected = has_quorum
+            && (1 < voters().count() || answering().any(|(node, _)| Some(&**node) != own_node));
+        let off = servers.iter().filter(|server| is_connected && server.reach == Reach::Off);
+        self.servers_off.note(off.map(|server| (server.name.clone(), server.id)), &now);
+        let off = nodes.iter().filter(|(_, signs)| is_connected && signs.reach == Reach::Off);
+        self.nodes_off.note(off.map(|(node, signs)| (node.clone(), signs.kubelet)), &now);
+        if is_connected {
+            self.had_quorum = Some(now);
+            self.seen.extend(answering().map(|(node, _)| node.clone()));
+        } else if self.had_quorum.is_some_and(|at| at + BLACKOUT <= now) {
+            self.seen.clear();
+        }
     }
 
     fn release(&self, now: Instant, look: &Look, server: &Server) -> Option<Action> {
-        let terms = server.terms()?;
-        // Each of the others may lead next, and none may pass for this one.
-        let is_distinct = |other: &Server| {
-            other.report.is_some() && other.terms().is_none_or(|theirs| theirs.host != terms.host)
+        let is_lost = look.leads && self.servers_off.has_lasted(&server.name, OFF, now);
+        let is_due = |(name, _): &(String, i64)| {
+            let has_ended =
+                server.is_own && self.holders.of(name).is_some_and(|run| *run != look.run);
+            self.renewed.has_lasted(name, UNRENEWED, now) && (is_lost || has_ended)
         };
-        let mut others = look.servers.iter().filter(|other| other.id != server.id);
-        let is_lost = look.leads && self.is_lost(now, server);
-        if !(server.is_own || is_lost) || !others.all(is_distinct) {
-            return None;
-        }
-        let is_due = |(name, lease): &(&String, &Lease)| {
-            let has_ended = self.holders.of(name).is_some_and(|run| *run != look.run);
-            terms.leases.contains(*name)
-                && lease.seconds == LEASE_SECONDS
-                && lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == terms.host)
-                && self.renewed.has_lasted(name, UNRENEWED, now)
-                && (is_lost || has_ended)
-        };
-        let leases = look.stored.leases.iter().filter(is_due);
-        let leases: Vec<_> = leases.map(|(name, lease)| (name.clone(), lease.revision)).collect();
+        let leases: Vec<_> = look.held_by(server).filter(is_due).collect();
         let (board, fence) = (server.name.clone(), is_lost.then_some(server.id));
         (!leases.is_empty()).then_some(Action::Release { board, leases, fence })
     }
 
-    fn mark(&self, now: Instant, look: &Look, node: &str, kubelet: i64) -> Option<Action> {
-        let is_off = look.servers.iter().any(|one| one.node() == node && self.is_lost(now, one))
-            && self.reported.has_lasted(node, UNRENEWED, now);
-        let is_due = is_off || self.expected.has_lasted(node, KUBELET_SILENT, now);
-        let action = || Action::Mark { node: node.to_owned(), kubelet, is_off };
-        (is_due && !self.marked.contains_key(node)).then(action)
+    fn judge(&self, now: Instant, look: &Look, node: &str, signs: &Signs) -> Option<Action> {
+        let current = signs.mark.filter(|(_, at)| *at == signs.kubelet).map(|(mark, _)| mark);
+        let agrees = |server: &Server| {
+            let has_found = server.report.as_ref().is_some_and(|report| report.off.contains(node));
+            server.is_own || !server.is_heard || has_found
+        };
+        let is_off = self.nodes_off.has_lasted(node, OFF, now) && look.servers.iter().all(agrees);
+        let mark = |mark| Some(Action::mark(node, signs, mark));
+        if !look.all_terms(|terms| terms.marks_boards) || !(is_off || signs.goes_down) {
+            return mark(None).filter(|_| signs.mark.is_some() && current.is_none());
+        }
+        // Kubernetes evicts nothing either when most of its nodes are lost.
+        let is_alone = 2 * self.nodes_off.0.len() < look.nodes.len();
+        match current {
+            _ if !look.leads => None,
+            // A kubelet that still runs calls its pods ready again.
+            _ if signs.goes_down && signs.reach == Reach::Answers => mark(Some(Mark::ShutDown)),
+            None => mark(Some(if signs.goes_down { Mark::ShutDown } else { Mark::Off })),
+            Some(Mark::Off) if is_alone && self.seen.contains(node) => {
+                let evict = || Action::Evict { node: node.to_owned(), kubelet: signs.kubelet };
+                self.nodes_off.has_lasted(node, GONE, now).then(evict)
+            }
+            Some(Mark::Off | Mark::ShutDown) => None,
+        }
     }
 }
 

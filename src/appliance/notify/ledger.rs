@@ -63,7 +63,10 @@ pub(super) struct Teller {
 }
 
 fn key(condition: &Condition) -> String {
-    format!("{}/{}", condition.id, condition.board.as_deref().unwrap_or_default())
+    // Each restore is news of its own.
+    let about =
+        if condition.is_news() { Some(&condition.sentence) } else { condition.board.as_ref() };
+    format!("{}/{}", condition.id, about.map_or("", String::as_str))
 }
 
 impl Teller {
@@ -105,7 +108,7 @@ impl Teller {
         for (key, seen) in &mut self.seen {
             let (gap, was_alarm) = (now.duration_since(seen.at), seen.alarm.take().is_some());
             match holding.get(key) {
-                Some(condition) if condition.is_alarm() => {
+                Some(condition) if condition.is_alarm() || condition.is_news() => {
                     if was_alarm {
                         seen.alarm_for += gap;
                     } else if self.delay <= gap {
@@ -156,7 +159,7 @@ impl Teller {
         let slow = SLOW_TO_FIND.iter().find(|(kind, _)| told.condition.is(*kind));
         let least = slow.map_or(0, |(_, doublings)| *doublings);
         let wait = self.delay * (1 << told.flaps.clamp(least, DOUBLINGS_MAX));
-        let is_due = !told.is_over && wait <= absent_for;
+        let is_due = !told.is_over && !told.condition.is_news() && wait <= absent_for;
         is_due.then(|| Told { count: told.count + 1, is_over: true, ..told.clone() })
     }
 

@@ -73,6 +73,9 @@ impl Message {
             About::Begin(one) if one.severity == Severity::Critical => {
                 ("begin", Some(one), (5, "rotating_light", 8))
             }
+            About::Begin(one) if one.is_news() => {
+                ("begin", Some(one), (3, "information_source", 4))
+            }
             About::Begin(one) => ("begin", Some(one), (4, "warning", 5)),
             About::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
             About::Test => ("test", None, (3, "wave", 4)),

@@ -17,7 +17,6 @@ mod ledger;
 mod message;
 mod post;
 mod service;
+pub mod trial;
 
-pub use message::Message;
-pub use post::{Delivered, Undelivered, beat, send};
-pub use service::{Outlook, Sender, Shown, View, run, without_receiver};
+pub use service::{Outlook, Sender, Service, Shown, View, without_receiver};

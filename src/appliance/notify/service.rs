@@ -12,6 +12,7 @@ use super::post::{self, Delivered, Undelivered};
 use crate::boards::{Board, Boards, K3sHealth, Section};
 use crate::conditions::{self, Condition, Kind, Monitor};
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::{Clock, threads};
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
@@ -27,6 +28,9 @@ const HEARTBEAT: Duration = Duration::from_secs(60);
 /// Another server sends in the place of one that has been silent for so long.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
+/// For so long a server that joins may hear no leader: others may be filled before it.
+const UNLED_MAX: Duration = Duration::from_mins(5);
+
 /// Pauses after a failure: doubled from the first to the second. A receiver may ask for the third.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(300);
@@ -41,8 +45,8 @@ pub enum View {
     /// It is starting or stopping, and knows nothing.
     #[default]
     Unknown,
-    /// It has started without a quorum, and knows only that.
-    Waiting(Condition),
+    /// It cannot start, and knows only why.
+    Waiting(Vec<Condition>),
     /// It takes part.
     Boards(Boards),
 }
@@ -50,9 +54,10 @@ pub enum View {
 impl View {
     /// Of a server that waits at its start. Which of the others are away it cannot know for sure.
     pub fn waiting(monitor: &Monitor) -> Self {
-        let outage = |all: &[Condition]| all.iter().find(|one| one.is(Kind::NoQuorum)).cloned();
-        let outage = monitor.overview().and_then(|overview| outage(&overview.conditions));
-        outage.map_or(Self::Unknown, Self::Waiting)
+        let mut all =
+            monitor.overview().map(|overview| overview.conditions.clone()).unwrap_or_default();
+        all.retain(|one| !one.is(Kind::ServerAway));
+        if all.is_empty() { Self::Unknown } else { Self::Waiting(all) }
     }
 }
 
@@ -134,23 +139,9 @@ pub fn without_receiver(all: &[Board]) -> Vec<&str> {
     lacking.map(|board| board.member.name.as_str()).collect()
 }
 
-/// Runs for as long as the process, or ends at once if the configuration names no receiver.
-pub fn run(
-    config: &Config,
-    clock: Arc<dyn Clock>,
-    outlook: Outlook,
-) -> impl Future<Output = ()> + use<> {
-    let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
-    let name = config.node_name.clone();
-    let service = Service { name, clock, outlook, timings: Timings::of_process() };
-    async move {
-        let messages = async { service.send_messages(receiver?).await };
-        let beats = async { service.call_heartbeat(heartbeat?).await };
-        tokio::join!(messages, beats);
-    }
-}
-
-struct Service {
+/// Sends for one process.
+#[derive(Clone)]
+pub struct Service {
     name: String,
     clock: Arc<dyn Clock>,
     outlook: Outlook,
@@ -158,12 +149,18 @@ struct Service {
 }
 
 impl Service {
-    async fn send_messages(&self, receiver: Receiver) -> Option<()> {
+    /// For the server with this configuration.
+    pub fn new(config: &Config, clock: Arc<dyn Clock>, outlook: Outlook) -> Self {
+        Self { name: config.node_name.clone(), clock, outlook, timings: Timings::of_process() }
+    }
+
+    /// Sends what is due, for as long as the process runs.
+    pub async fn send_messages(self, receiver: Receiver) {
         let mut teller = Teller::new(self.timings.pause(DELAY));
         let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
-        let mut uneven = Uneven::default();
+        let (mut uneven, mut unled) = (Uneven::default(), None);
         loop {
-            let is_own_turn = self.look(&mut teller, failures, &mut uneven);
+            let is_own_turn = self.look(&mut teller, failures, &mut uneven, &mut unled);
             let now = self.clock.now();
             let due = teller.due(now);
             if due.is_none() {
@@ -172,7 +169,7 @@ impl Service {
                 (failures, retries) = (0, 0);
             }
             let Some(told) = due.filter(|_| is_own_turn && not_before <= now) else {
-                self.clock.sleep(LOOK).await;
+                duty::rest(&*self.clock, LOOK).await;
                 continue;
             };
             let receiver = receiver.clone();
@@ -201,21 +198,42 @@ impl Service {
     }
 
     /// Shows the teller what holds and what was told. Returns whether this server sends.
-    fn look(&self, teller: &mut Teller, failures: u32, uneven: &mut Uneven) -> bool {
+    fn look(
+        &self,
+        teller: &mut Teller,
+        failures: u32,
+        uneven: &mut Uneven,
+        unled: &mut Option<Instant>,
+    ) -> bool {
         let now = self.clock.now();
         let boards = match self.outlook.view() {
             View::Unknown => {
                 teller.cannot_look(now);
                 return false;
             }
-            View::Waiting(condition) => {
-                teller.look(now, &[condition]);
+            View::Waiting(conditions) => {
+                teller.look(now, &conditions);
                 // What else was told before is not known to be over.
                 teller.cannot_look(now);
                 return true;
             }
             View::Boards(boards) => boards,
         };
+        if boards.all().is_empty() {
+            // It is being filled, and a leader that does that tells the owner what there is to
+            // tell.
+            let since = *unled.insert(unled.filter(|_| !boards.has_leader()).unwrap_or(now));
+            let is_stranded = since + self.timings.pause(UNLED_MAX) <= now;
+            teller.look(
+                now,
+                is_stranded
+                    .then(|| conditions::not_taken_in(&self.name, self.clock.wall()))
+                    .as_slice(),
+            );
+            teller.cannot_look(now);
+            return is_stranded;
+        }
+        *unled = None;
         boards.all().iter().filter_map(Board::section::<Sender>).for_each(|sender| {
             teller.merge(sender.ledger);
         });
@@ -232,18 +250,17 @@ impl Service {
         doubled.max(asked.unwrap_or_default().min(RETRY_ASKED_MAX))
     }
 
-    async fn call_heartbeat(&self, url: Secret) -> Option<()> {
+    /// Calls the heartbeat while all is well, for as long as the process runs.
+    pub async fn call_heartbeat(self, url: Secret) {
         let (mut failures, mut not_before) = (0, self.clock.now());
         loop {
-            self.clock.sleep(LOOK).await;
+            duty::rest(&*self.clock, LOOK).await;
             let View::Boards(boards) = self.outlook.view() else { continue };
             boards.publish(&Beats { failures });
             let all = boards.all();
-            // A server that has just started does not know yet that another one is away.
-            let is_known = all.iter().all(|board| board.was_heard || SILENT_MAX < board.silent_for);
             let rank =
                 |board: &Board| Some(board.section::<Beats>()?.failures / FAILURES_IN_A_TURN);
-            let is_due = is_known && is_own_turn(&all, rank) && not_before <= self.clock.now();
+            let is_due = is_own_turn(&all, rank) && not_before <= self.clock.now();
             if !is_due || conditions::list(&all).iter().any(Condition::is_alarm) {
                 continue;
             }

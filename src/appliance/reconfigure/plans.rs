@@ -54,7 +54,7 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &View) -> Plan {
         // A worker asks a server for these flags when it starts.
         (false, false, _) => vec![apply, restart(Scope::Workers)],
     };
-    Plan { name: name(flag), passes }
+    Plan::of(&name(flag), passes)
 }
 
 /// For a token that the cluster has already.

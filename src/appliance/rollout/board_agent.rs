@@ -10,9 +10,12 @@ use super::job::{BoardState, Order, RootState, Task};
 use super::mailbox::{Files, Mailbox};
 use crate::boards::K3sState;
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::pki::validity::certificate_time;
+use k3s_server_platform::k3s::runs;
 use k3s_server_settings::config::Config;
 
 /// Between two looks at the certificates, and between two attempts to renew them.
@@ -62,7 +65,8 @@ impl BoardAgent {
         let today = certificate_time(self.env.clock.wall());
         let is_due = facts.certificates_end.is_some_and(|end| certificates::is_due(end, today));
         let wants_renewal = self.renews && is_due && is_ready;
-        BoardState { trouble: None, lacks_root, k3s, facts, job, wants_renewal }
+        let goes_down = run_dir::of_handover().is_some_and(|it| runs::goes_down(&it));
+        BoardState { trouble: None, lacks_root, k3s, facts, job, wants_renewal, goes_down }
     }
 
     /// Hands a job to root. One that does not arrive is still due the next time.
@@ -70,6 +74,13 @@ impl BoardAgent {
         match self.mailbox.order(order) {
             Ok(()) => announce!(EventId::RolloutStep, "this board {}", order.task),
             Err(error) => tracing::warn!(%error, "a job of a rollout was not passed to root"),
+        }
+    }
+
+    /// Has root end a drain. One that does not arrive is asked for again.
+    pub(super) fn abort(&self, id: u64) {
+        if let Err(error) = self.mailbox.abort(id) {
+            duty::failed(format_args!("a drain was not ended: {error}"));
         }
     }
 
@@ -85,7 +96,7 @@ impl BoardAgent {
         if at <= now && state.wants_renewal && state.working().is_none() {
             self.renews_alone = Some(now + DAILY);
             let task = Task::Act(Action::RenewCertificates);
-            self.order(&Order { id: self.env.entropy.next_u64(), task, token: None });
+            self.order(&Order::new(self.env.entropy.next_u64(), task));
         }
     }
 }

@@ -44,6 +44,13 @@ pub async fn wish(connection: &Connection, wish: Wish) -> Result<Rollout, Rollou
     change(connection, |before| turns::grant(before, wish)).await
 }
 
+/// Deletes the records of rollouts that cannot be read, and says whether there was one. Workers
+/// report again by themselves.
+pub async fn discard_unreadable(connection: &Connection) -> Result<bool, RolloutError> {
+    let workers = record::discard_unreadable::<Workers>(connection).await?;
+    Ok(record::discard_unreadable::<Rollout>(connection).await? || workers)
+}
+
 /// The leader may write the record at the same moment.
 async fn change(
     connection: &Connection,

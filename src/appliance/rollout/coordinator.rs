@@ -15,8 +15,10 @@ use super::plan::{Plan, Rollout, Scope, Stage, State, Workers};
 use super::turns::{self, Stopwatch};
 use super::view::{Report, View};
 use crate::boards::record::{self, RecordError, Revised};
+use crate::boards::silence;
 use crate::boards::{Boards, K3sHealth};
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, trouble};
 use k3s_server_base::timings::Timings;
@@ -28,9 +30,6 @@ use k3s_server_store::apply;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A worker that has not reported for so long does not answer.
-const VISIT_LIFE: Duration = Duration::from_secs(15);
 
 /// A server's part in rollouts. Clones share everything.
 #[derive(Clone)]
@@ -106,19 +105,28 @@ impl Coordinator {
         };
         let mut changes = self.boards.changes();
         loop {
-            if let Err(error) = self.round(&mut rounds).await {
-                tracing::debug!(%error, "a rollout did not go on");
+            match self.round(&mut rounds).await {
+                // That has a condition of its own.
+                Ok(()) | Err(RolloutError::Record(RecordError::Propose(_))) => {}
+                Err(error) => duty::failed(error),
             }
             tokio::select! {
                 biased;
                 () = changes.changed() => {}
-                () = self.node.env().clock.sleep(Timings::of_process().pause(INTERVAL)) => {}
+                () = duty::rest(&*self.node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
             }
         }
     }
 
     async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
-        let Revised { value, revision } = record::get::<Rollout>(&self.node)?;
+        // Reports and renewals go on without a record that cannot be read.
+        let (Revised { value, revision }, is_readable) = match record::get::<Rollout>(&self.node) {
+            Err(error @ RecordError::Unreadable(..)) => {
+                duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
+                (Revised { value: None, revision: 0 }, false)
+            }
+            found => (found?, true),
+        };
         rounds.tell(value.as_ref());
         let rollout = value.filter(|rollout| !rollout.is_over());
         let status = status::status(&self.node);
@@ -132,6 +140,7 @@ impl Coordinator {
             self.node.will_stop(report.is_leaving);
             rounds.is_leaving = report.is_leaving;
         }
+        rounds.end_unwanted_drain(rollout.as_ref(), &report.board, name);
         if let Some(job) = rollout.as_ref().and_then(|rollout| turns::due(rollout, &view, name)) {
             self.take(rounds, job).await;
             return Ok(());
@@ -140,6 +149,9 @@ impl Coordinator {
         if states.all(|state| state.working().is_none()) {
             rounds.local.renew_if_urgent(name, &report.board);
         }
+        if report.leads {
+            self.forget_promoted().await?;
+        }
         match rollout {
             Some(rollout) if report.leads => {
                 let waited = rounds.stopwatch.read(&rollout, revision, &view, now);
@@ -147,7 +159,7 @@ impl Coordinator {
                     record::swap(&self.node, revision, Some(&next)).await?;
                 }
             }
-            None if report.leads => self.renew(rounds, &view, now).await?,
+            None if report.leads && is_readable => self.renew(rounds, &view, now).await?,
             Some(_) | None => rounds.stopwatch = Stopwatch::default(),
         }
         Ok(())
@@ -174,9 +186,13 @@ impl Coordinator {
         let resets = threads::blocking(|| apply::resets(&self.node.store().read()?))?;
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
         let history = [&status.cluster.get().to_le_bytes()[..], &last_reset].concat();
-        let known = record::get::<Workers>(&self.node)?.value.unwrap_or_default();
+        let known = record::get::<Workers>(&self.node).inspect_err(|error| {
+            duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"))
+        });
+        let mut known = known.ok().and_then(|known| known.value).unwrap_or_default();
+        known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
         let (now, mut visits) = (self.node.env().clock.now(), self.visits());
-        visits.retain(|_, (at, _)| now.saturating_duration_since(*at) < VISIT_LIFE);
+        visits.retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNANSWERED);
         let worker = |name: String| {
             let state = visits.get(&name).map(|(_, state)| state.clone());
             (name, state)
@@ -192,6 +208,20 @@ impl Coordinator {
         })
     }
 
+    /// A worker that has become a server is one board.
+    async fn forget_promoted(&self) -> Result<(), RecordError> {
+        let Ok(Revised { value: Some(mut workers), revision }) = record::get::<Workers>(&self.node)
+        else {
+            return Ok(());
+        };
+        let (before, members) = (workers.keys.len(), self.node.status().members);
+        workers.keys.retain(|name, _| members.iter().all(|member| member.name != *name));
+        if workers.keys.len() < before {
+            record::swap(&self.node, revision, Some(&workers)).await?;
+        }
+        Ok(())
+    }
+
     fn missed(&self) -> Option<String> {
         let silent =
             self.view().boards.into_iter().find(|one| !one.is_worker && one.state.is_none());
@@ -205,17 +235,18 @@ impl Coordinator {
         if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
         }
-        if let Some(job) = self.due_now(&job.board).await {
-            rounds.local.order(&Order::from(&job));
+        if let Some(order) = self.due_now(&job.board).await {
+            rounds.local.order(&order);
         }
     }
 
     /// The job that a board may begin, by the record as a quorum has it now.
-    pub(super) async fn due_now(&self, name: &str) -> Option<Job> {
+    pub(super) async fn due_now(&self, name: &str) -> Option<Order> {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
-        turns::due(&rollout, &self.view(), name).cloned()
+        let order = Order::from(turns::due(&rollout, &self.view(), name)?);
+        Some(Order { ignores_budgets: rollout.ignores_budgets, ..order })
     }
 
     /// Only while all are well: a rollout that waits would be in the operator's way.
@@ -247,6 +278,14 @@ impl Coordinator {
 }
 
 impl Rounds {
+    /// Root ends no other job for this.
+    fn end_unwanted_drain(&self, rollout: Option<&Rollout>, own: &BoardState, name: &str) {
+        let errand = rollout.and_then(|it| it.errand.as_ref()).filter(|it| it.board == name);
+        let wanted = rollout.and_then(turns::wanted_errand).map(|errand| errand.id);
+        let id = own.working().map(|job| job.id).or(errand.map(|errand| errand.id));
+        id.filter(|id| Some(*id) != wanted).into_iter().for_each(|id| self.local.abort(id));
+    }
+
     /// Every server's journal follows a rollout, from the first time that it is seen under way.
     fn tell(&mut self, rollout: Option<&Rollout>) {
         let Some(rollout) = rollout.filter(|one| !one.is_over() || self.told.is_some()) else {

@@ -1,6 +1,8 @@
 //! A server's answers to workers: a key for one that knows the token, and a job for one that
 //! reports with its key.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -16,6 +18,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::visit::Desk;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_platform::nodes::address;
 use k3s_server_platform::nodes::password;
 
 /// Every server's report names all of them, each second.
@@ -28,6 +31,8 @@ pub(super) struct Question {
     pub(super) name: String,
     pub(super) key: String,
     pub(super) state: BoardState,
+    /// All that it has; none if that is not known.
+    pub(super) addresses: Vec<IpAddr>,
 }
 
 /// A server's answer.
@@ -85,10 +90,16 @@ impl WorkerDesk {
         Ok(Answer { key, ..Answer::default() })
     }
 
-    async fn hear(&self, Question { name, key, state }: Question) -> Result<Answer, Status> {
+    async fn hear(
+        &self,
+        Question { name, key, state, addresses }: Question,
+    ) -> Result<Answer, Status> {
         let workers = record::get::<Workers>(&self.server.node).map_err(unavailable)?;
         if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
             return Err(Status::unauthenticated("no worker has this name and key"));
+        }
+        if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
+            address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
         }
         let view = self.server.view();
         let is_due = view.rollout.as_ref().and_then(|one| turns::due(one, &view, &name)).is_some();
@@ -99,7 +110,7 @@ impl WorkerDesk {
         let order = job.map(|job| {
             let needs_token = matches!(&job.task, Task::Act(action) if action.needs_token());
             let token = needs_token.then(|| self.password.password().text());
-            Order { token, ..Order::from(&job) }
+            Order { token, ..job }
         });
         Ok(Answer { order, is_busy: view.rollout.is_some(), ..Answer::default() })
     }

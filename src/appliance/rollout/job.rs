@@ -61,11 +61,21 @@ pub struct Order {
     /// For a worker: the password of the cluster's token.
     #[serde(default)]
     pub token: Option<String>,
+    /// For a drain: the rollout's.
+    #[serde(default)]
+    pub ignores_budgets: bool,
+}
+
+impl Order {
+    /// With nothing but its task.
+    pub const fn new(id: u64, task: Task) -> Self {
+        Self { id, task, token: None, ignores_budgets: false }
+    }
 }
 
 impl From<&Job> for Order {
     fn from(job: &Job) -> Self {
-        Self { id: job.id, task: job.task.clone(), token: None }
+        Self::new(job.id, job.task.clone())
     }
 }
 
@@ -132,6 +142,8 @@ pub struct BoardState {
     pub job: Option<JobState>,
     /// By its own clock and configuration, K3s' certificates are to be renewed.
     pub wants_renewal: bool,
+    /// It shuts down.
+    pub goes_down: bool,
 }
 
 impl BoardState {

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{Action, Context, FollowUp, NodeName, Work};
 use super::certificates;
-use super::drain::{drain, uncordon};
+use super::cordon::{cordon, uncordon};
 use super::job::{JobState, Order, Outcome, RootFacts, RootState, Task};
 use super::mailbox::Files;
 use k3s_server_base::env::{Env, small_file};
@@ -29,6 +29,8 @@ use k3s_server_cluster::token::Token;
 use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::k3s::kubectl::Kubectl;
 use k3s_server_platform::k3s::{Places, program};
+use k3s_server_platform::nodes::drain::Drain;
+use k3s_server_platform::nodes::drain::DrainError;
 use k3s_server_platform::requests::Request;
 use k3s_server_platform::systemctl;
 use k3s_server_settings::config::Config;
@@ -70,7 +72,10 @@ struct Unfinished {
 
 /// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
 impl Work for FollowUp {
-    fn perform(&self, _context: &Context<'_>) -> Result<FollowUp, String> {
+    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+        if *self == Self::RestartK3s && k3s_unit(context.is_worker).is_none() {
+            return Err("there is no K3s to restart: it is not installed, or masked".to_owned());
+        }
         Ok(*self)
     }
 }
@@ -217,7 +222,7 @@ impl<'a> JobRunner<'a> {
             Task::Act(action) => return self.act(job, &*(self.work_of)(&action)),
             Task::Reboot if job.boot == boot() => self.reboot(),
             Task::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
-            Task::Drain(node) => self.errand(drain, &node),
+            Task::Drain(node) => self.drain(&job.order, &node),
             Task::Uncordon(node) => self.errand(uncordon, &node),
         };
         Ok(done.map(|()| Outcome::Done))
@@ -298,28 +303,46 @@ impl<'a> JobRunner<'a> {
         Err("the board has not rebooted".to_owned())
     }
 
-    fn errand(
+    fn drain(&self, order: &Order, node: &NodeName) -> Result<(), String> {
+        if !self.errand(cordon, node)? {
+            return Ok(());
+        }
+        let drain = Drain {
+            kubectl: &Kubectl::of(self.config),
+            node: node.as_str(),
+            ignores_budgets: order.ignores_budgets,
+            limit: Timings::of_process().turn_patience / 2,
+            is_wanted: &|| !self.files.is_aborted(order.id),
+        };
+        let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));
+        drain.run(&*self.env.clock, progress).map_err(|error| match error {
+            DrainError::Budget { .. } => {
+                format!(
+                    "{error}; `k3s-server rollout resume --ignore-budgets` reboots all the same"
+                )
+            }
+            DrainError::Api(_) | DrainError::Ended => error.to_string(),
+        })
+    }
+
+    fn errand<T>(
         &self,
-        errand: fn(&Kubectl, &NodeName) -> io::Result<()>,
+        errand: fn(&Kubectl, &NodeName) -> io::Result<T>,
         node: &NodeName,
-    ) -> Result<(), String> {
+    ) -> Result<T, String> {
         let kubectl = Kubectl::of(self.config);
         let deadline = self.env.clock.now() + ERRAND_RETRIES;
         loop {
-            let Err(error) = errand(&kubectl, node) else { return Ok(()) };
-            if deadline <= self.env.clock.now() {
-                return Err(error.to_string());
+            let done = errand(&kubectl, node);
+            if done.is_ok() || deadline <= self.env.clock.now() {
+                return done.map_err(|error| error.to_string());
             }
             std::thread::sleep(Timings::of_process().pause(ERRAND_PAUSE));
         }
     }
 
-    /// `None` on a board without K3s, or where its owner has masked it.
     fn k3s_unit(&self) -> Option<&'static str> {
-        let unit = if self.config.boolean("agent") { systemctl::K3S_AGENT } else { systemctl::K3S };
-        let is_loaded =
-            || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
-        (program::is_installed() && is_loaded()).then_some(unit)
+        k3s_unit(self.config.boolean("agent"))
     }
 
     /// Both units tell systemd when they are ready.
@@ -349,6 +372,13 @@ impl<'a> JobRunner<'a> {
             std::thread::sleep(timings.pause(POLL));
         }
     }
+}
+
+/// `None` on a board without K3s, or where its owner has masked it.
+fn k3s_unit(is_worker: bool) -> Option<&'static str> {
+    let unit = if is_worker { systemctl::K3S_AGENT } else { systemctl::K3S };
+    let is_loaded = || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
+    (program::is_installed() && is_loaded()).then_some(unit)
 }
 
 /// How long a unit has been active; `None` if it is not, or a restart waits.

@@ -20,8 +20,9 @@ use k3s_server_base::run_dir;
 use k3s_server_platform::k3s::token::take::read_below;
 use k3s_server_platform::requests::Request;
 
-/// The daemon's file.
+/// The daemon's files.
 const ORDER: &str = "order";
+const ABORT: &str = "abort";
 
 /// Root's file.
 const STATE: &str = "state";
@@ -32,6 +33,10 @@ pub trait Mailbox: Send + Sync {
     fn state(&self) -> Option<RootState>;
     /// Hands a job over.
     fn order(&self, order: &Order) -> io::Result<()>;
+    /// Has root end the job with this id, if it is a drain.
+    fn abort(&self, _id: u64) -> io::Result<()> {
+        Ok(())
+    }
     /// Has root look at K3s' files again.
     fn ask_facts(&self) -> io::Result<()>;
 }
@@ -64,6 +69,12 @@ impl Files {
         Ok(serde_json::from_slice(&read_below(self.daemon()?, &[ORDER])?)?)
     }
 
+    /// Whether the daemon no longer wants this job.
+    pub(super) fn is_aborted(&self, id: u64) -> bool {
+        let said = self.daemon().and_then(|daemon| read_below(daemon, &[ABORT]));
+        said.is_ok_and(|said| said == id.to_string().as_bytes())
+    }
+
     /// Root has taken the order, or refuses it.
     pub(super) fn remove_order(&self) -> io::Result<()> {
         small_file::withdraw(&self.daemon()?.join(ORDER)).map(drop)
@@ -91,6 +102,10 @@ impl Mailbox for Files {
 
     fn order(&self, order: &Order) -> io::Result<()> {
         replace(&self.daemon()?.join(ORDER), order, 0o600)
+    }
+
+    fn abort(&self, id: u64) -> io::Result<()> {
+        replace(&self.daemon()?.join(ABORT), &id, 0o600)
     }
 
     fn ask_facts(&self) -> io::Result<()> {

@@ -16,12 +16,19 @@ pub struct Plan {
     pub name: String,
     /// One after the other.
     pub passes: Vec<Pass>,
+    /// The owner has said that no disruption budget holds a reboot up.
+    pub ignores_budgets: bool,
 }
 
 impl Plan {
     /// With a single pass.
     pub fn one(name: &str, action: Action, on: Scope) -> Self {
-        Self { name: name.to_owned(), passes: vec![Pass { action, on }] }
+        Self::of(name, vec![Pass { action, on }])
+    }
+
+    /// With these.
+    pub fn of(name: &str, passes: Vec<Pass>) -> Self {
+        Self { name: name.to_owned(), passes, ignores_budgets: false }
     }
 }
 
@@ -118,6 +125,9 @@ pub struct Rollout {
     pub cordoned: Option<NodeName>,
     /// The id of the last job or errand.
     pub last_job: u64,
+    /// The plan's, or that of a resume.
+    #[serde(default)]
+    pub ignores_budgets: bool,
 }
 
 impl Record for Rollout {

@@ -77,6 +77,7 @@ pub fn begin(
         errand: before.and_then(|before| before.errand.clone()),
         cordoned: before.and_then(|before| before.cordoned.clone()),
         last_job: id,
+        ignores_budgets: plan.ignores_budgets,
     })
 }
 
@@ -87,7 +88,9 @@ pub enum Wish {
     Pause,
     /// Go on. A step that has failed is tried again.
     Resume,
-    /// No further turn. A job that has begun is not interrupted.
+    /// The same, and no disruption budget holds a reboot up any more.
+    ResumePastBudgets,
+    /// No further turn. A drain ends; another job that has begun is not interrupted.
     Cancel,
 }
 
@@ -99,6 +102,11 @@ pub fn grant(rollout: Option<&Rollout>, wish: Wish) -> Result<Rollout, RolloutEr
         // It has stopped already, and the reason stays.
         Wish::Pause => {}
         Wish::Resume => next.state = State::Running,
+        Wish::ResumePastBudgets => {
+            (next.state, next.ignores_budgets) = (State::Running, true);
+            // One that waits for a budget begins again.
+            next.errand.take_if(|errand| matches!(errand.task, Task::Drain(_)));
+        }
         Wish::Cancel => cancel(&mut next, "by a command"),
     }
     Ok(next)
@@ -106,6 +114,13 @@ pub fn grant(rollout: Option<&Rollout>, wish: Wish) -> Result<Rollout, RolloutEr
 
 pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
     (rollout.state, rollout.job) = (State::Cancelled(why.to_owned()), None);
+}
+
+/// The errand, unless it is the drain of a rollout that no longer goes on. That one is still given
+/// to its server, which ends it at once: so the record knows that it will cordon nothing later.
+pub fn wanted_errand(rollout: &Rollout) -> Option<&Job> {
+    let drains = rollout.goes_on() && rollout.stage == Stage::Draining;
+    rollout.errand.as_ref().filter(|errand| drains || !matches!(errand.task, Task::Drain(_)))
 }
 
 /// The job or errand that this board may begin now.
@@ -124,7 +139,9 @@ pub fn due<'r>(rollout: &'r Rollout, view: &View, name: &str) -> Option<&'r Job>
 pub fn doing(rollout: &Rollout, view: &View) -> Option<String> {
     let board = &rollout.step().filter(|_| rollout.goes_on())?.board;
     if let Some(errand) = &rollout.errand {
-        return Some(format!("{} {}", errand.board, errand.task));
+        let working = view.state(&errand.board).and_then(|state| state.working());
+        let doing = working.map_or_else(|| errand.task.to_string(), |job| job.doing.clone());
+        return Some(format!("{} {doing}", errand.board));
     }
     if let Some(working) = view.state(board).and_then(|state| state.working()) {
         return Some(format!("{board} {}", working.doing));
@@ -153,6 +170,8 @@ fn lateness(rollout: &Rollout, view: &View) -> Option<String> {
         // Its node is drained meanwhile.
         Stage::Rebooting if is_held_back(rollout, view) => view.unwell(Some(&board.name)),
         Stage::Returning => board.unwell(),
+        Stage::Draining if board.state.is_none() => board.unwell(),
+        Stage::Draining if rollout.errand.is_none() => view.unwell(Some(&board.name)),
         Stage::Waiting | Stage::Acting | Stage::Draining | Stage::Rebooting => None,
     }
 }
@@ -233,6 +252,7 @@ fn follow_errand(rollout: &mut Rollout, view: &View, waited: Waited, patience: D
     let Some(errand) = rollout.errand.clone() else { return };
     let has_rested = patience / ERRAND_DIVISOR <= waited.unchanged;
     let has_ended = match view.outcome(&errand) {
+        Some(_) if wanted_errand(rollout).is_none() => true,
         Some(Outcome::Failed(why)) => {
             let was_going = rollout.goes_on();
             stop(rollout, format!("{}, which {}: {why}", errand.board, errand.task));

@@ -101,7 +101,7 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
     let pass = |on| Pass { action: Action::RestartK3s, on };
     let named = Scope::Boards(vec!["w".into(), "c".into(), "c".into()]);
     let scopes = [Scope::OneServer, Scope::All, Scope::Servers, Scope::Workers, named];
-    let plan = Plan { name: "test".into(), passes: scopes.map(pass).into() };
+    let plan = Plan::of("test", scopes.map(pass).into());
 
     let order = |view: &View| -> String {
         begin(None, view, &plan, 7).unwrap().steps.into_iter().map(|step| step.board).collect()
@@ -211,6 +211,33 @@ fn pause_finishes_the_turn_and_cancel_only_its_errands() {
         assert_eq!(scene.rest(), expected);
         assert_eq!(scene.rollout.is_over(), wish == Wish::Cancel);
     }
+}
+
+#[test]
+fn drain_that_a_budget_holds_stops_the_rollout_and_only_the_owners_flag_goes_past() {
+    let mut scene = Scene::of(Action::Reboot);
+    scene.report(Some(Outcome::Failed("the budget web".to_owned())));
+    assert_eq!(scene.stopped(), "a, which drains b: the budget web");
+    assert_eq!(scene.rest(), ["a uncordons b"]);
+    for (wish, ignores_budgets) in [(Wish::Resume, false), (Wish::ResumePastBudgets, true)] {
+        scene.wish(wish);
+        assert_eq!(scene.rollout.ignores_budgets, ignores_budgets);
+    }
+    assert_eq!(scene.succeed(), "a uncordons b");
+    assert!(wanted_errand(&scene.rollout).is_some());
+    scene.wish(Wish::Cancel);
+    assert_eq!(wanted_errand(&scene.rollout), None);
+}
+
+#[test]
+fn board_that_dies_before_its_drain_stops_the_rollout() {
+    let mut scene = Scene::of(Action::Reboot);
+    scene.report(Some(Outcome::Failed("no API".to_owned())));
+    scene.rest();
+    scene.board("b").state = None;
+    scene.wish(Wish::Resume);
+    scene.wait(PATIENCE);
+    assert_eq!(scene.stopped(), "b does not answer, for 10 minutes");
 }
 
 #[test]

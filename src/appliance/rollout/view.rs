@@ -1,16 +1,13 @@
 //! What each server reports about rollouts, and the picture of all boards that follows from it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::job::{BoardState, Job, Outcome};
 use super::plan::Rollout;
+use crate::boards::silence;
 use crate::boards::{Board, Section};
-
-/// Servers report every second.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 /// A server's section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +90,7 @@ impl View {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
         for board in boards {
-            let answers = board.was_heard && board.silent_for < ANSWERS_WITHIN;
+            let answers = board.was_heard && board.silent_for < silence::UNANSWERED;
             let name = board.member.name.clone();
             let Some(report) = board.section::<Report>().filter(|_| answers) else {
                 view.boards.push(RolloutBoard {
@@ -187,7 +184,7 @@ mod tests {
     fn silent_server_older_server_and_the_worse_report_of_a_worker_count() {
         let (ready, down) = (Some(K3sState::Ready), Some(K3sState::Down));
         let mut silent = with_worker("b", ready);
-        silent.silent_for = ANSWERS_WITHIN;
+        silent.silent_for = silence::UNANSWERED;
         for (own, other, expected) in [
             (None, with_worker("b", ready), None),
             (None, with_worker("b", None), Some("w does not answer")),

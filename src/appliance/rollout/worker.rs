@@ -2,6 +2,7 @@
 //! answer to root.
 
 use std::fs;
+use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,12 +14,15 @@ use tonic::Code;
 use super::board_agent::BoardAgent;
 use super::desk::{Answer, Question};
 use super::job::BoardState;
+use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::visit::{Visit, VisitError};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
+use k3s_server_platform::k3s::own_address;
+use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 
 /// In the data directory.
@@ -31,6 +35,12 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// For a server that is off. The next one must be reached before the last report is too old.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// So long a board that shuts down tries to say so.
+const FAREWELL_MAX: Duration = Duration::from_secs(5);
+
+/// kube-proxy may give a board the address of every Service.
+const ADDRESSES_MAX: usize = 32;
 
 /// Between two proofs of the token. Each costs the server a write, or a warning in its journal.
 const PROOF_PAUSE_FIRST: Duration = Duration::from_secs(2);
@@ -82,6 +92,23 @@ pub async fn run(config: &Config, env: &Env) {
         let pause = if answer.is_busy { BUSY_INTERVAL } else { INTERVAL };
         env.clock.sleep(Timings::of_process().pause(pause)).await;
     }
+}
+
+/// Tells a server that this board shuts down, if it does.
+pub async fn farewell(config: &Config, env: &Env) {
+    let state = BoardAgent::of_host(env, config).state(K3sState::Down);
+    let told = async { Worker::new(config, env).report(&state).await };
+    if state.goes_down && !tokio::time::timeout(FAREWELL_MAX, told).await.is_ok_and(|it| it.is_ok())
+    {
+        tracing::info!("the cluster was not told that this board shuts down");
+    }
+}
+
+/// Without those that each pod's interface brings.
+fn addresses() -> Vec<IpAddr> {
+    let all = own_address::addresses().unwrap_or_default();
+    let all: Vec<_> = all.into_iter().filter(|address| !needs_scope(address)).collect();
+    if all.len() <= ADDRESSES_MAX { all } else { Vec::new() }
 }
 
 fn encode(question: &Question) -> Bytes {
@@ -149,9 +176,9 @@ impl<'a> Worker<'a> {
         let name = self.config.node_name.clone();
         // Another cluster gets no key, and shows by its refusal that it knows of workers.
         let is_known = self.known.authority == visit.authority().to_string();
-        let (key, state) =
-            if is_known { (self.known.key.clone(), state.clone()) } else { Default::default() };
-        match visit.send(encode(&Question { name: name.clone(), key, state })).await {
+        let own = || (self.known.key.clone(), state.clone(), addresses());
+        let (key, state, addresses) = if is_known { own() } else { Default::default() };
+        match visit.send(encode(&Question { name: name.clone(), key, state, addresses })).await {
             Ok(answer) if is_known => return Ok(answer.to_vec()),
             Ok(_) => return Err("it answers without asking for a proof".to_owned()),
             Err(VisitError::Refused(status)) if status.code() == Code::Unauthenticated => {}

@@ -42,8 +42,12 @@ fn worst_page(text: &str) -> String {
             (one.sentence, one.remedy) = (said(), format!("`{text}`"));
             overview.conditions.push(one);
         }
-        monitor.show(overview);
+        monitor.show(overview.clone());
         clock.advance(Duration::from_mins(15));
+        if step == 99 {
+            assert_eq!(monitor.overview(), None, "an old overview is not shown");
+            monitor.show(overview);
+        }
     }
     page(text, &monitor.snapshot(), &Report::default()).into_string()
 }

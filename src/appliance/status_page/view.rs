@@ -118,6 +118,14 @@ fn summary(overview: &Overview) -> String {
 
 fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
     let unshown = overview.conditions.len().saturating_sub(CONDITIONS_MAX);
+    // A phone shows one board at a time.
+    let mut boards: Vec<_> = overview.boards.iter().collect();
+    boards.sort_by_key(|board| {
+        !overview
+            .conditions
+            .iter()
+            .any(|one| one.is_alarm() && one.board.as_ref() == Some(&board.name))
+    });
     html! {
         @if !overview.conditions.is_empty() {
             section {
@@ -133,7 +141,7 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
         section {
             h2 { "Boards" }
             div.boards {
-                @for one in &overview.boards { (board(one, overview, snapshot.graphs.get(&one.id))) }
+                @for one in boards { (board(one, overview, snapshot.graphs.get(&one.id))) }
             }
         }
         div.columns {

@@ -134,7 +134,7 @@ pub async fn prepare(
         hold::hold_format(connection).await.map_err(RolloutError::from)?;
     }
     let pass = |upgrade| Pass { action: Action::Upgrade(upgrade), on: Scope::All };
-    Ok((Plan { name: name.to_owned(), passes: upgrades.into_iter().map(pass).collect() }, backup))
+    Ok((Plan::of(name, upgrades.into_iter().map(pass).collect()), backup))
 }
 
 async fn backups(

@@ -14,6 +14,7 @@ use k3s_server_cluster::raft::{Node, Role};
 use crate::boards::Changes;
 use crate::boards::record::{self, Record, RecordError, Revised};
 use crate::rollout::{Action, Rollout, State};
+use k3s_server_base::duty;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -50,12 +51,12 @@ pub async fn release_format(node: Node, mut changes: Changes) {
         tokio::select! {
             biased;
             () = changes.changed() => {}
-            () = node.env().clock.sleep(Timings::of_process().pause(INTERVAL)) => {}
+            () = duty::rest(&*node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
         }
         if node.status().role == Role::Leader
             && let Err(error) = release(&node).await
         {
-            tracing::debug!(%error, "the hold on the data format stays for now");
+            duty::failed(error);
         }
     }
 }

@@ -13,6 +13,7 @@ use k3s_server_base::env::Clock;
 use super::{k3s, keys};
 use crate::boards::{Boards, Section};
 use crate::rollout::upgrade::Key;
+use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_platform::installer::release::Version;
 use k3s_server_platform::k3s::program;
@@ -54,7 +55,7 @@ impl Installed {
                 boards.publish(&installed);
                 known = stamps;
             }
-            clock.sleep(INTERVAL).await;
+            duty::rest(&*clock, INTERVAL).await;
         }
     }
 }

@@ -24,32 +24,7 @@ pub mod keys;
 mod schedule;
 mod work;
 
-use std::sync::Arc;
-
-use futures_util::future::{OptionFuture, join3};
-
 pub use self::installed::Installed;
-use self::schedule::Schedule;
-use crate::boards::Boards;
-use crate::rollout::Coordinator;
-use k3s_server_cluster::raft::Node;
-use k3s_server_settings::config::Config;
 
-/// A server's part, for as long as the node runs.
-pub fn run(
-    config: &Config,
-    node: &Node,
-    boards: &Boards,
-    rollouts: &Coordinator,
-) -> impl Future<Output = ()> + use<> {
-    let schedule = Schedule::of(config, node, boards, rollouts).map(Schedule::run);
-    let installed = Installed::publish(boards.clone(), Arc::clone(&node.env().clock));
-    let all = join3(
-        installed,
-        hold::release_format(node.clone(), boards.changes()),
-        OptionFuture::from(schedule),
-    );
-    async move {
-        all.await;
-    }
-}
+pub use hold::release_format;
+pub use schedule::Schedule;

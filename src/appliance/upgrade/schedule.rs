@@ -23,6 +23,7 @@ use crate::boards::Boards;
 use crate::boards::record::{self, Record, RecordError};
 use crate::rollout::upgrade::{Source, Upgrade};
 use crate::rollout::{Coordinator, Rollout, turns};
+use k3s_server_base::duty;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_platform::installer::newest_patch;
 use k3s_server_platform::installer::release::CHANNELS;
@@ -95,7 +96,9 @@ impl Schedule {
         // Why the window that is open has not been tried yet.
         let mut obstacle = None;
         loop {
-            clock.sleep(timings.pause(INTERVAL)).await;
+            duty::rest(&**clock, timings.pause(INTERVAL)).await;
+            // An upgrade begins with a backup.
+            duty::allow(LENGTH);
             let now = clock.wall();
             if !is_believed(now, clock.is_synchronized(), settled <= clock.now()) {
                 continue;
@@ -107,7 +110,7 @@ impl Schedule {
             }
             match self.look(now).await {
                 Ok(found) => obstacle = found,
-                Err(error) => tracing::debug!(%error, "the window was not looked at"),
+                Err(error) => duty::failed(error),
             }
         }
     }

@@ -231,7 +231,7 @@ events! {
     /// Another server was reset to a cluster of its own, and this one's goes on: there are two with
     /// one name.
     SplitCluster = 0x2f6d1c0b97e84f0aa45be3d8716c90f2, ERROR,
-        "decide whose data counts; then, on each server of the other side, write `server:` with the address of a server that stays into /etc/k3s/config.yaml and run `k3s-server join`";
+        "decide whose data counts, and run `k3s-server yield` on a server of the other side";
     /// A backup was restored on another server, and this one takes that data.
     RestoreFollowed = 0x6e41b7d2a90c4f35b8d7c1e05a3f9264, INFO;
     /// This server is a cluster of its own, and its configuration file names another one.

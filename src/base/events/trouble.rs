@@ -40,7 +40,7 @@ fn ended_by(event: EventId) -> &'static [EventId] {
 }
 
 /// Whether an error is said once, and holds until something ends it.
-const fn is_state(event: EventId) -> bool {
+pub const fn is_state(event: EventId) -> bool {
     use EventId as E;
     matches!(
         event,
@@ -112,6 +112,11 @@ pub fn notice(text: Option<String>) {
 /// What holds now.
 pub fn standing() -> Option<String> {
     NOTICE.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// The events whose errors are not over.
+pub fn lasting() -> Vec<EventId> {
+    errors().0.iter().filter_map(|(event, ..)| event.filter(|event| is_state(*event))).collect()
 }
 
 /// The last error of this process that is not over.

@@ -23,7 +23,9 @@ use super::call::confirm;
 use super::failure::Failure;
 use super::options::Format;
 use super::options::{AFTER_HELP, formats, on_server};
+use super::rollout;
 use super::table;
+use k3s_server_appliance::conditions::left_behind;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -60,6 +62,7 @@ pub(super) fn parser() -> clap::Command {
                         .action(ArgAction::SetTrue)
                         .help("Do not ask"),
                 )
+                .arg(rollout::ignore_budgets())
                 .after_help(AFTER_HELP),
         )
         .subcommand(
@@ -73,7 +76,10 @@ pub(super) fn parser() -> clap::Command {
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     let (connection, member) = (call.connection()?, call.word("member"));
     let done = match call.subcommand() {
-        Some("remove") => block_on(remove(&connection, &member, call.flag("yes"), call.out)),
+        Some("remove") => {
+            let (is_sure, ignores_budgets) = (call.flag("yes"), rollout::ignores_budgets(call));
+            block_on(remove(&connection, &member, is_sure, ignores_budgets, call.out))
+        }
         Some("promote") => block_on(promote(&connection, &member, call.out)),
         _ => block_on(list(&connection, call.format(), call.out)),
     };
@@ -160,6 +166,11 @@ impl Row {
 }
 
 impl Roll {
+    /// Whether this member has not answered.
+    pub(super) fn misses(&self, id: NodeId) -> bool {
+        self.rows.iter().any(|row| row.id() == id && row.answer.is_none())
+    }
+
     /// As most members that answer say.
     fn leader(&self) -> Option<u64> {
         let said = |row: &Row| row.answer.map(|answer| answer.leader).filter(|id| *id != 0);
@@ -370,11 +381,19 @@ async fn remove(
     connection: &Connection,
     wanted: &str,
     is_sure: bool,
+    ignores_budgets: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
     let roll = Roll::gather(connection, channel).await?;
+    if roll.find(wanted).is_err()
+        && left_behind::give_up(connection, wanted)
+            .await
+            .map_err(|error| AdminError::Refused(error.to_string()))?
+    {
+        return Ok(writeln!(out, "{wanted} was left behind by a reset, and is no longer missed")?);
+    }
     let row = roll.find(wanted)?;
     let name = roll.find(row.name()).is_ok().then(|| row.name());
     let node = NodeOfMember::find(connection, row.id(), name, out).await?;
@@ -388,7 +407,7 @@ async fn remove(
     }
     let after = roll.without(row.id());
     // No pod is moved for a removal that the cluster will refuse, and a dead board ends none.
-    node.prepare(row.answer.is_some() && after.needed() <= after.answering, out)?;
+    node.prepare(row.answer.is_some() && after.needed() <= after.answering, ignores_budgets, out)?;
     let removal = async {
         // The question and the drain may have outlasted a connection.
         let mut client = ClusterClient::new(connection.open().await?);

@@ -1,15 +1,18 @@
 //! What `member remove` does and says about the member's Node and its volumes.
 //!
-//! Nothing here keeps a member from being removed: the Kubernetes API may be down because of it.
+//! Only a disruption budget keeps a member from being removed: the Kubernetes API may be down
+//! because of it.
 
 use std::io::{self, Write};
 
+use crate::cli::admin::AdminError;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
 use k3s_server_platform::k3s::Places;
 use k3s_server_platform::k3s::kubectl::Kubectl;
 use k3s_server_platform::k3s::token::store::Tokens as _;
 use k3s_server_platform::nodes::departure::{DRAIN_LIMIT, Departure};
+use k3s_server_platform::nodes::drain::DrainError;
 use k3s_server_platform::nodes::volumes;
 
 /// The Node, where this board can reach it.
@@ -49,7 +52,12 @@ impl NodeOfMember {
     }
 
     /// Before the removal.
-    pub(super) fn prepare(&self, drains: bool, out: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn prepare(
+        &self,
+        drains: bool,
+        ignores_budgets: bool,
+        out: &mut dyn Write,
+    ) -> Result<(), AdminError> {
         let Some(departure) = &self.0 else { return Ok(()) };
         let node = &departure.node;
         if let Err(error) = departure.mark() {
@@ -60,9 +68,18 @@ impl NodeOfMember {
         }
         writeln!(out, "draining the Node {node}, for {} s at most", DRAIN_LIMIT.as_secs())?;
         out.flush()?;
-        match departure.drain() {
+        let progress =
+            &mut |waits: &str| drop(writeln!(out, "  {waits}").and_then(|()| out.flush()));
+        match departure.drain(ignores_budgets, progress) {
             Ok(()) => Ok(()),
-            Err(error) => writeln!(out, "the pods that are left end with the removal: {error}"),
+            Err(error @ DrainError::Budget { .. }) => {
+                self.take_back(out)?;
+                let way = "with --ignore-budgets its pods end all the same";
+                Err(AdminError::Refused(format!("nothing was removed: {error}; {way}")))
+            }
+            Err(error) => {
+                Ok(writeln!(out, "the pods that are left end with the removal: {error}")?)
+            }
         }
     }
 
@@ -79,7 +96,10 @@ impl NodeOfMember {
         let Some(departure) = &self.0 else { return Ok(()) };
         let node = &departure.node;
         if !is_own && departure.delete().is_ok() {
-            writeln!(out, "the Node {node} is deleted")?;
+            writeln!(
+                out,
+                "the Node {node} is deleted; Kubernetes lists it until it has cleaned up"
+            )?;
         } else {
             writeln!(out, "the other servers delete the Node {node}")?;
         }

@@ -21,7 +21,7 @@ use super::failure::Failure;
 use super::member::{self, Roll};
 use super::options::Format;
 use super::options::{formats, on_server};
-use k3s_server_appliance::boards;
+use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::Overview;
 use k3s_server_appliance::conditions::words::{micros, size, to_the_minute};
 use k3s_server_base::env::host;
@@ -34,6 +34,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{self, Connection, ConnectionError};
 use k3s_server_cluster::identity::Identity;
+use k3s_server_data::aside::{self, Aside};
 use k3s_server_platform::k3s::installation::Installation;
 use k3s_server_platform::k3s::program;
 use k3s_server_platform::k3s::worker::is_worker;
@@ -64,6 +65,7 @@ struct Page {
     has_k3s: bool,
     synchronized: Option<bool>,
     disk: Disk,
+    aside: Vec<Aside>,
     board: Board,
     celsius: Option<f64>,
     supply: Option<Supply>,
@@ -151,6 +153,21 @@ async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), Ad
     Ok((status, Roll::gather(connection, channel).await.ok()))
 }
 
+/// The server takes some seconds to call another one away. One that has answered neither this
+/// command nor that server's next call is away now.
+async fn reports(connection: &Connection, roll: Option<&Roll>) -> Option<Vec<boards::Board>> {
+    let mut all = boards::ask(connection).await.ok()?;
+    let is_silent = |one: &boards::Board| roll.is_some_and(|roll| roll.misses(one.member.id));
+    if all.iter().any(|one| is_silent(one) && one.silent_for < silence::HEARD) {
+        tokio::time::sleep(silence::HEARD).await;
+        all = boards::ask(connection).await.ok()?;
+    }
+    for one in all.iter_mut().filter(|one| is_silent(one) && silence::HEARD <= one.silent_for) {
+        one.silent_for = one.silent_for.max(silence::AWAY);
+    }
+    Some(all)
+}
+
 impl Page {
     async fn gather(config: &Config, connection: &Connection) -> Self {
         let unit = UnitState::of(systemctl::DATASTORE);
@@ -171,7 +188,10 @@ impl Page {
                 error.to_string()
             }),
         };
-        let reports = if server.is_ok() { boards::ask(connection).await.ok() } else { None };
+        let reports = match &server {
+            Ok((_, roll)) => reports(connection, roll.as_ref()).await,
+            Err(_) => None,
+        };
         let volumes = if reports.is_some() { volumes::ask(connection).await.ok() } else { None };
         Self {
             volumes: volumes.unwrap_or_default(),
@@ -185,6 +205,7 @@ impl Page {
             has_k3s,
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
+            aside: aside::list(directory).unwrap_or_default(),
             board: hardware::look(Path::new("/"), directory),
             celsius: hardware::temperature(Path::new("/")),
             supply: Supply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
@@ -301,6 +322,9 @@ impl Page {
         if let Some(mount) = &self.board.mount {
             line(&mut text, "mount", &mounted(mount, self.free_bytes));
         }
+        for one in &self.aside {
+            line(&mut text, "set aside", &super::aside::sentence(one));
+        }
         line(&mut text, "clock", clock(self.synchronized));
         text
     }
@@ -358,6 +382,7 @@ impl Page {
                 "cluster": self.disk.known().map(|identity| identity.cluster.to_string()),
                 "starts": self.disk.known().map(|identity| identity.epoch),
             },
+            "aside": super::aside::as_json(&self.aside),
             "board": self.board.model,
             "temperature_celsius": self.celsius,
             "supply": self.supply.map(supply_json),
@@ -680,6 +705,7 @@ mod tests {
 
     fn page(server: Result<(ServerStatus, Option<Roll>), String>) -> Page {
         Page {
+            aside: Vec::new(),
             worker_of: None,
             server,
             overview: None,

@@ -24,6 +24,7 @@ use thiserror::Error;
 
 use crate::raft::{Node, ProposeError};
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::cluster_change::Change;
@@ -138,11 +139,15 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                     last = cluster;
                 }
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "the critical flags cannot be read"),
+                Err(error) => {
+                    duty::failed(format_args!("the critical flags cannot be read: {error}"));
+                    looked_at = None;
+                }
             }
         }
         let interval = Timings::of_process().pause(LOOK_INTERVAL);
-        clock.sleep(if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval }).await;
+        duty::rest(&*clock, if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval })
+            .await;
     }
 }
 

@@ -27,6 +27,8 @@ use tokio::sync::oneshot;
 pub struct Caps {
     /// Established ones, in all.
     pub total: usize,
+    /// Of these, so many are for loopback only.
+    pub for_loopback: usize,
     /// Established ones from one address, loopback excepted.
     pub per_address: usize,
     /// Still in the handshake, in all.
@@ -44,6 +46,7 @@ impl Caps {
     /// For the etcd API: more than any cluster of Pis needs, and well below the descriptor limit.
     pub const CLIENTS: Self = Self {
         total: 2_048,
+        for_loopback: 0,
         per_address: 512,
         handshakes: 512,
         handshakes_per_address: 32,
@@ -52,6 +55,7 @@ impl Caps {
     /// For peers: a budget of their own, so clients cannot use it up.
     pub const PEERS: Self = Self {
         total: 256,
+        for_loopback: 0,
         per_address: 64,
         handshakes: 128,
         handshakes_per_address: 16,
@@ -60,6 +64,7 @@ impl Caps {
     /// For nodes that have only a token. They need one connection each, for a second or two.
     pub const JOINERS: Self = Self {
         total: 16,
+        for_loopback: 0,
         per_address: 4,
         handshakes: 16,
         handshakes_per_address: 4,
@@ -67,12 +72,17 @@ impl Caps {
     };
     /// For metrics and health.
     pub const OBSERVERS: Self = Self {
-        total: 64,
+        total: 80,
+        for_loopback: 16,
         per_address: 16,
         handshakes: 64,
         handshakes_per_address: 16,
         yields_after: None,
     };
+
+    const fn total_for(&self, address: IpAddr) -> usize {
+        if address.is_loopback() { self.total } else { self.total - self.for_loopback }
+    }
 }
 
 /// Handshakes that one address may fail before it has to wait, and how soon it may fail another
@@ -151,7 +161,7 @@ impl Places {
         let address = self.caps.counted(address.to_canonical());
         let mut counts = self.lock();
         let of_address = counts.by_address.get(&address).copied().unwrap_or_default();
-        if self.caps.total <= counts.established && !counts.can_yield(self.caps, now) {
+        if self.caps.total_for(address) <= counts.established && !counts.can_yield(self.caps, now) {
             return None;
         }
         if !address.is_loopback()
@@ -219,7 +229,7 @@ impl Place {
         if caps.per_address <= own.established && !self.address.is_loopback() {
             return false;
         }
-        if caps.total <= counts.established && !counts.make_room(caps, now) {
+        if caps.total_for(self.address) <= counts.established && !counts.make_room(caps, now) {
             return false;
         }
         self.shakes_hands = false;
@@ -372,6 +382,7 @@ mod tests {
     use super::*;
 
     const CAPS: Caps = Caps {
+        for_loopback: 0,
         total: 5,
         per_address: 3,
         handshakes: 4,
@@ -528,5 +539,17 @@ mod tests {
         }
         assert_eq!(places.open(), 0);
         assert!(places.lock().by_address.is_empty());
+    }
+
+    #[test]
+    fn callers_from_the_network_leave_places_for_loopback() {
+        let (places, now) = (Places::new(Caps::OBSERVERS), Instant::now());
+        let connect = |address: [u8; 4]| {
+            let mut place = places.enter(address.into(), now)?;
+            place.established(now).then_some(place)
+        };
+        let held: Vec<Place> = (0..=255).filter_map(|host| connect([10, 0, 0, host])).collect();
+        assert_eq!(held.len(), 64);
+        assert!(connect([127, 0, 0, 1]).is_some());
     }
 }

@@ -15,6 +15,7 @@ use k3s_server_base::metrics::{Metrics, Versions};
 use k3s_server_base::types::{ClusterId, NodeId};
 
 const CAPS: Caps = Caps {
+    for_loopback: 0,
     total: 100,
     per_address: 100,
     handshakes: 100,

@@ -18,6 +18,7 @@ use super::issue::{self, Serial, Signer};
 use super::tls::{LiveCertificate, Port, Tls};
 use super::validity::{self, CertificateClock, CertificateFacts, Due};
 use super::{Identity, Names, Owner, PkiError, Role, WrongIdentity, files};
+use k3s_server_base::duty;
 
 /// A certificate that was issued, for the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,7 +168,7 @@ impl Pki {
                 Ok(issued) => issued.into_iter().for_each(|one| report(Ok(one))),
                 Err(error) => report(Err(error)),
             }
-            let hour = self.0.dir.env.clock.sleep(validity::CHECK_INTERVAL);
+            let hour = duty::rest(&*self.0.dir.env.clock, validity::CHECK_INTERVAL);
             if names_may_change {
                 tokio::select! {
                     changed = names.changed() => names_may_change = changed.is_ok(),

@@ -15,6 +15,7 @@
 //!   behind.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
 use thiserror::Error;
@@ -24,7 +25,7 @@ use super::types::{self, Contact, Membership, Payload};
 use super::{Leaving, Member};
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, Reset, Retire};
-use k3s_server_base::types::{LogId, NodeId, Term, Vote};
+use k3s_server_base::types::{LogId, NodeId, Term, Vote, unix_millis};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::{Failed, Record, Refused, Urgency, Wal};
@@ -63,6 +64,7 @@ pub async fn only_member(
     wal: &Wal,
     store: &Store,
     member: &Member,
+    now: SystemTime,
 ) -> Result<Vec<Member>, ResetError> {
     let view = store.read()?;
     let tail = stored::tail(&view, wal).map_err(ResetError::Unreadable)?;
@@ -79,7 +81,7 @@ pub async fn only_member(
     }
     let left: Vec<Member> = members.into_iter().filter(|one| one.id != member.id).collect();
     let left = with_those_not_back(left, tail.resets.last(), member);
-    let records = records(wal, view.applied(), member, &left)?;
+    let records = records(wal, view.applied(), member, &left, now)?;
     wal.append(records, Urgency::Urgent, |_| {})?;
     let _durable = wal.flush().await?;
     Ok(left)
@@ -106,6 +108,7 @@ fn records(
     applied: Option<LogId>,
     member: &Member,
     left: &[Member],
+    now: SystemTime,
 ) -> Result<Vec<Record>, ResetError> {
     let state = wal.hard_state();
     let mut records = Vec::new();
@@ -131,7 +134,9 @@ fn records(
     let alone = Membership::new(vec![[id].into()], BTreeMap::from([(id, Contact::of(member))]))
         .map_err(|error| ResetError::Unreadable(error.to_string()))?;
     records.push(entry(&Payload::Membership(alone)));
-    let reset = on(member, left, Reset { id: number(member.id, term, last), ..Reset::default() });
+    let (id, last) = (number(member.id, term, last), Some(types::wire_log_id(last)));
+    let reset =
+        on(member, left, Reset { id, last, at_millis: unix_millis(now), ..Reset::default() });
     for one in left {
         records.push(entry(&Payload::Normal(retire(one.id, reason(&reset)).encode())));
     }
@@ -139,7 +144,8 @@ fn records(
     Ok(records)
 }
 
-/// Ends the reason of a retirement by a restore that the retired node is to follow.
+/// Ends the reason of a retirement by a restore with `followed`. The releases that it is for read
+/// it.
 const FOLLOWED: &str = ", by a restore for all servers";
 
 /// The record of a reset on `server`. `reset` has its number and its kind.
@@ -157,11 +163,6 @@ pub fn words(reset: &Reset) -> String {
 /// The reason with which it retires the other nodes.
 pub fn reason(reset: &Reset) -> String {
     format!("{}{}", words(reset), if reset.followed { FOLLOWED } else { "" })
-}
-
-/// Whether a node that is retired for this reason is to join again by itself.
-pub fn is_followed(reason: &str) -> bool {
-    reason.ends_with(FOLLOWED)
 }
 
 /// Leaves a node behind.
@@ -248,7 +249,7 @@ mod tests {
         follower(&wal, &[1, 2, 3]);
         for _ in 0..2 {
             // A second time, as after a crash before the flag was written: the same in the end.
-            only_member(&wal, &store, &member(1)).await.unwrap();
+            only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await.unwrap();
         }
         wal.close().await.unwrap();
         store.close().await.unwrap();
@@ -279,10 +280,10 @@ mod tests {
     async fn learner_and_empty_directory_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (wal, store) = open_as(dir.path(), NodeId::new(1)).await;
-        let refused = only_member(&wal, &store, &member(1)).await;
+        let refused = only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await;
         assert!(matches!(refused, Err(ResetError::Empty)), "{refused:?}");
         follower(&wal, &[2, 3]);
-        let refused = only_member(&wal, &store, &member(1)).await;
+        let refused = only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await;
         assert!(matches!(refused, Err(ResetError::NotAVoter { .. })), "{refused:?}");
         assert_eq!(wal.hard_state().vote.unwrap().term, Term::new(4), "something was written");
     }

@@ -36,12 +36,14 @@ pub const REQUEST: &str = "leaving";
 
 /// The small files of a cluster: see `layout`. Everything else stays where it is, such as backups,
 /// data that was set aside before, and what the owner has put there.
-const FILES: [&str; 11] = [
+const FILES: [&str; 13] = [
     identity::FILE,
     TOKEN,
     FORMER_TOKENS,
     reset_flag::FILE,
     known_resets::FILE,
+    known_resets::YIELDED,
+    "served",
     "contacts",
     "joining",
     "scrubbed",

@@ -17,18 +17,35 @@ use prost::Message;
 /// Name of the file in the data directory.
 pub const FILE: &str = "resets";
 
+/// Has another number each time that this server yields to another side: for K3s that is a restore.
+pub const YIELDED: &str = "yielded";
+
 const VERSION: u8 = 1;
 
 /// Writes the file, unless it says this already. Data without a reset has none.
 pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
-    let short = |one: &Reset| Reset { left: Vec::new(), token: Default::default(), ..one.clone() };
-    let all: Vec<Reset> = resets.iter().map(short).collect();
-    if all.is_empty() || all == load(env, dir) {
+    let mut all = resets.to_vec();
+    for (age, one) in all.iter_mut().rev().enumerate() {
+        one.token.clear();
+        // The newest names every server that is still missed.
+        if 0 < age {
+            one.left.clear();
+        }
+    }
+    if all == load(env, dir) {
         return Ok(());
+    } else if all.is_empty() {
+        return small_file::remove(&*env.disk, &dir.join(FILE));
     }
     let message = Resets { all }.encode_to_vec();
     let bytes = [&[VERSION][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat();
     small_file::replace(env, &dir.join(FILE), &bytes).await
+}
+
+/// Notes that this server yields.
+pub async fn note_yield(env: &Env, dir: &Path) -> io::Result<()> {
+    let number = format!("{:016x}\n", env.entropy.next_u64());
+    small_file::replace(env, &dir.join(YIELDED), number.as_bytes()).await
 }
 
 /// What the file says; nothing, if it cannot be read.

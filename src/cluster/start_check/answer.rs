@@ -21,13 +21,13 @@ use crate::raft::storage::stored;
 use crate::raft::transport::{Method, Refused, Transport};
 use crate::raft::{self, Member};
 use k3s_server_base::announce;
-use k3s_server_base::env::{BoxFuture, Clock};
+use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{
     self, FollowingRequest, HelloReply, HelloRequest, Reset, Resets, StoredMembership,
 };
-use k3s_server_base::types::{ClusterId, NodeId, Vote};
+use k3s_server_base::types::{ClusterId, NodeId, Vote, unix_millis};
 use k3s_server_base::versions;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
@@ -53,7 +53,7 @@ pub struct Answerer {
     resets: Vec<Reset>,
     book: Arc<HelloBook>,
     transport: Arc<dyn Transport>,
-    clock: Arc<dyn Clock>,
+    env: Env,
     leader_silent_max: Duration,
 }
 
@@ -75,8 +75,8 @@ pub struct Parts {
     pub book: Arc<HelloBook>,
     /// How others are reached.
     pub transport: Arc<dyn Transport>,
-    /// Time.
-    pub clock: Arc<dyn Clock>,
+    /// Time, and the card.
+    pub env: Env,
     /// After so long without a word from its leader this node would stand for election.
     pub leader_silent_max: Duration,
 }
@@ -88,7 +88,7 @@ impl Answerer {
         let stored::Tail { epochs, committed: membership, resets, .. } =
             stored::tail(&view, &parts.wal)?;
         let Parts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
-        let Parts { book, transport, clock, leader_silent_max, .. } = parts;
+        let Parts { book, transport, env, leader_silent_max, .. } = parts;
         Ok(Self {
             cluster,
             node,
@@ -101,7 +101,7 @@ impl Answerer {
             resets,
             book,
             transport,
-            clock,
+            env,
             leader_silent_max,
         })
     }
@@ -111,7 +111,7 @@ impl Answerer {
     pub fn hears(&self, from: NodeId, method: Method, request: &Bytes) -> Result<(), Refused> {
         self.has_met(from)?;
         if matches!(method, Method::Append | Method::Following) {
-            self.book.note_led_by(from, self.clock.now());
+            self.book.note_led_by(from, self.env.clock.now());
         }
         if method == Method::Following
             && let Ok(FollowingRequest { leader: Some(leader), .. }) =
@@ -162,8 +162,18 @@ impl Answerer {
         let known = self.book.known(from);
         // A probe is not answered by a probe: two nodes would ask each other for ever.
         let duplicate = if request.probe { None } else { self.duplicate(request, &known).await };
+        let (splits, now) = (&self.book.splits, self.env.clock.now());
+        if request.yield_to != 0 {
+            splits.yield_to(request.yield_to, now);
+            splits.all(now).iter().for_each(|split| self.book.note_caller(split.place.id));
+        }
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
-        let reply = reply.map_err(Refused::NotReady)?;
+        let reply = HelloReply {
+            expects_restore: splits.expect_restore(&request.restores, now),
+            other_sides: splits.sides(now),
+            yields: splits.yields_to(now).is_some(),
+            ..reply.map_err(Refused::NotReady)?
+        };
         say_if_older(&caller, request, &reply);
         if request.ask_back {
             self.book.note_place(wire::member(&caller, false));
@@ -189,7 +199,7 @@ impl Answerer {
         let runs = self.transport.runs(&old.member, old.number);
         let is_alive = tokio::select! {
             runs = runs => runs,
-            () = self.clock.sleep(PROBE_TIMEOUT) => false,
+            () = self.env.clock.sleep(PROBE_TIMEOUT) => false,
         };
         is_alive.then(|| {
             let Member { name, peer_urls, .. } = &old.member;
@@ -242,6 +252,11 @@ impl Answerer {
             resets: Some(Resets { all }),
             serves: self.book.serves(),
             revision: view.revision().get(),
+            self_: Some(self.book.own().map(raft::wire_member).unwrap_or_default()),
+            wall_millis: unix_millis(self.env.clock.wall()),
+            free_bytes: self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX),
+            state_bytes: self.store.size().map_or(0, |size| size.total),
+            ..HelloReply::default()
         })
     }
 
@@ -259,7 +274,7 @@ impl Answerer {
     fn leader(&self, vote: Vote) -> Option<NodeId> {
         let follows = vote.committed && vote.node != self.node;
         let heard = self.book.led_by(vote.node).filter(|_| follows)?;
-        let silence = self.clock.now().saturating_duration_since(heard);
+        let silence = self.env.clock.now().saturating_duration_since(heard);
         (silence <= self.leader_silent_max).then_some(vote.node)
     }
 

@@ -11,18 +11,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
-use super::book::{HelloBook, Incarnation};
+use super::book::{HelloBook, Incarnation, LackOfRoom};
 use super::find::Finder;
-use super::sides::{Past, Side};
+use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
+use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
-use super::verdict::{Forgotten, Own, Said, Verdict, decide};
+use super::verdict::{Forgotten, Own, Restored, Said, Verdict, decide};
 use super::wire;
 use crate::identity::Identity;
 use crate::raft::storage::stored;
@@ -49,6 +50,8 @@ const PAUSE_LAST: Duration = Duration::from_secs(2);
 const MENTION_EVERY: u32 = 8;
 /// Calls that a successor has to miss to count as gone: a busy board misses the first.
 const SUCCESSOR_CALLS: u32 = 3;
+/// Room that a joiner needs beside the cluster's state, for what is written meanwhile.
+const ROOM_SPARE: u64 = 4 << 20;
 
 /// Compares recorded flags with this node's: how they differ, or `None`.
 pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
@@ -69,6 +72,11 @@ pub struct Hello {
     finder: Finder,
     /// The member that has this node's place, as each of the others says.
     successors: BTreeMap<NodeId, Successor>,
+    /// The restore that has called this node in this round.
+    called: Option<Restored>,
+    /// For how much more of the cluster's data its card needs room, if it joins.
+    lacking_bytes: u64,
+    store: Store,
 }
 
 /// Everything a [`Hello`] works with.
@@ -91,8 +99,26 @@ pub struct Asked<'a> {
     pub wal: &'a Wal,
     /// The members as they were told to a node that has no state yet: `join::contacts`.
     pub contacts: Option<StoredMembership>,
+    /// When this node last had a quorum.
+    pub served: Option<SystemTime>,
     /// Compares critical flags.
     pub compare: CompareFlags,
+}
+
+fn request(identity: Identity, incarnation: u64, member: &Member, own: &Own) -> HelloRequest {
+    HelloRequest {
+        cluster: identity.cluster.get(),
+        epoch: identity.epoch,
+        incarnation,
+        wire_version_min: *versions::own().wire.start(),
+        wire_version_max: *versions::own().wire.end(),
+        release: versions::own().name.to_owned(),
+        self_: Some(raft::wire_member(member)),
+        vote: own.vote.map(wire::wire_vote),
+        last: own.last.map(wire::wire_log_id),
+        format: versions::own().format,
+        ..HelloRequest::default()
+    }
 }
 
 impl Hello {
@@ -123,24 +149,12 @@ impl Hello {
             voters: wire::voters(&membership),
             known,
             past,
+            served: asked.served,
             joining: identity.phase.joins(),
             wire_versions: versions::own().wire.clone(),
             format: versions::own().format,
         };
-        let request = HelloRequest {
-            cluster: identity.cluster.get(),
-            epoch: identity.epoch,
-            incarnation,
-            wire_version_min: *versions::own().wire.start(),
-            wire_version_max: *versions::own().wire.end(),
-            release: versions::own().name.to_owned(),
-            self_: Some(raft::wire_member(member)),
-            vote: own.vote.map(wire::wire_vote),
-            last: own.last.map(wire::wire_log_id),
-            probe: false,
-            ask_back: false,
-            format: versions::own().format,
-        };
+        let request = request(identity, incarnation, member, &own);
         if !own.joining {
             let known = own.known.keys().filter(|node| !own.past.left_behind.contains(node));
             book.meet(own.voters.members.iter().chain(known).copied());
@@ -165,6 +179,9 @@ impl Hello {
             said,
             finder,
             successors,
+            called: None,
+            lacking_bytes: 0,
+            store: store.clone(),
         })
     }
 
@@ -177,8 +194,13 @@ impl Hello {
     pub async fn run(mut self) -> Verdict {
         let mut pause = PAUSE_FIRST;
         let (mut rounds, mut welcome, mut told) = (0u32, None, None);
+        let patient_until = self.env.clock.now() + QUORUM_PATIENCE;
         loop {
             let verdict = self.round().await;
+            if verdict == Verdict::Welcome && self.lacks_room() {
+                self.env.clock.sleep(PAUSE_LAST).await;
+                continue;
+            }
             if verdict == Verdict::Welcome && self.is_anybody_silent() {
                 // After a power cut all start at once, and the node that remembers more may be the
                 // last to open its port.
@@ -191,6 +213,9 @@ impl Hello {
             let Verdict::Wait { missing } = &verdict else {
                 return self.check_successor(verdict).await;
             };
+            if let Some(called) = self.called.take_if(|_| patient_until <= self.env.clock.now()) {
+                return Verdict::Restored(called);
+            }
             if rounds.is_multiple_of(MENTION_EVERY) {
                 self.mention(missing);
                 // In the first round others may still be starting.
@@ -204,6 +229,15 @@ impl Hello {
             self.env.clock.sleep(pause).await;
             pause = (pause * 2).min(PAUSE_LAST);
         }
+    }
+
+    /// A joiner without room would write until its card is full, be given up, and begin again.
+    fn lacks_room(&self) -> bool {
+        let needed = self.lacking_bytes + ROOM_SPARE;
+        let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
+        let lacks = self.own.joining && 0 < self.lacking_bytes && free < needed;
+        self.book.note_lack(lacks.then_some(LackOfRoom { needed, free }));
+        lacks
     }
 
     /// Whether a node that may remember this node has not answered.
@@ -270,6 +304,7 @@ impl Hello {
         for said in self.said.values_mut() {
             said.earlier = true;
         }
+        self.called = None;
         let mut calls: FuturesUnordered<_> = self
             .reachable()
             .into_iter()
@@ -350,14 +385,18 @@ impl Hello {
         };
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);
-        match wire::side(&self.own, self.own.joining, other.id, &reply) {
+        let (own, book, clock) = (&self.own, &*self.book, &*self.env.clock);
+        match (Standpoint { own, joining: own.joining, book, clock }).side(other, &reply) {
             Side::Same if is_known || has_called() => Some(self.take(other, &reply)),
-            Side::Restored(on) => {
-                let restored = Some(wire::restored(on, other.id, reply));
+            Side::Joined(cause) => {
+                let restored = Some(standpoint::restored(cause, other.id, reply));
                 Some(Said { restored, ..Said::default() })
             }
+            Side::Called { on, .. } => {
+                self.called = Some(standpoint::restored(Cause::Called(on), other.id, reply));
+                None
+            }
             Side::Ahead(words) => Some(out(words)),
-            Side::Apart(words) if is_known => Some(out(words)),
             Side::Same | Side::Apart(_) | Side::LeftBehind { .. } => None,
         }
     }
@@ -366,6 +405,8 @@ impl Hello {
         let incarnation = Incarnation { number: reply.incarnation, member: other.clone() };
         self.book.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);
+        let here = self.store.size().map_or(0, |size| size.total);
+        self.lacking_bytes = reply.state_bytes.saturating_sub(here);
         let successor = Successor::of(self.own.node, &self.member.name, reply);
         self.successors.extend(successor.map(|successor| (other.id, successor)));
         let last = reply.last.as_ref().map(wire::log_id);

@@ -11,9 +11,10 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
+use super::splits::Splits;
 use super::verdict::later;
 use super::wire;
-use crate::raft::{Member, reset};
+use crate::raft::Member;
 use crate::start_check::seeker::Former;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::types::{LogId, NodeId, Vote};
@@ -42,6 +43,15 @@ pub struct Known {
     pub place: Option<Member>,
 }
 
+/// The cluster's data does not fit on the card of a node that joins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LackOfRoom {
+    /// In bytes.
+    pub needed: u64,
+    /// In bytes.
+    pub free: u64,
+}
+
 /// What every other node has promised this one.
 #[derive(Debug, Default)]
 pub struct HelloBook {
@@ -56,8 +66,10 @@ pub struct HelloBook {
     met: RwLock<BTreeSet<NodeId>>,
     /// A member of another cluster that looks for this server.
     former: watch::Sender<Option<Former>>,
-    /// Nodes on the other side of a reset, and the words of it.
-    splits: watch::Sender<BTreeMap<NodeId, String>>,
+    /// Nodes on the other side of a reset.
+    pub splits: Splits,
+    /// What keeps this node from joining.
+    lack: Mutex<Option<LackOfRoom>>,
     /// The newest membership with this node in it that another one has told.
     told: Mutex<Option<StoredMembership>>,
     /// Nodes to ask what they know of this one: those that it has not met, that start, or that
@@ -161,15 +173,6 @@ impl HelloBook {
         self.former.subscribe()
     }
 
-    /// This node and that one belong to different sides of a reset, and both go on.
-    pub fn note_split(&self, node: NodeId, reason: String) {
-        if reset::is_followed(&reason) {
-            // One of the two is about to give way. If not, asking shows it.
-            return self.note_caller(node);
-        }
-        self.splits.send_if_modified(|splits| splits.insert(node, reason.clone()) != Some(reason));
-    }
-
     /// Where this node is in this run.
     pub(super) fn note_own(&self, member: &Member) {
         self.own.get_or_init(|| member.clone());
@@ -183,13 +186,18 @@ impl HelloBook {
         self.serves.store(serves, Ordering::Relaxed);
     }
 
-    pub(super) fn serves(&self) -> bool {
+    /// Whether this node is a voter and has a leader.
+    pub fn serves(&self) -> bool {
         self.serves.load(Ordering::Relaxed)
     }
 
-    /// The other sides.
-    pub fn splits(&self) -> watch::Receiver<BTreeMap<NodeId, String>> {
-        self.splits.subscribe()
+    pub(super) fn note_lack(&self, lack: Option<LackOfRoom>) {
+        *self.lack.lock().unwrap_or_else(PoisonError::into_inner) = lack;
+    }
+
+    /// What keeps this node from joining, if its card does.
+    pub fn lack(&self) -> Option<LackOfRoom> {
+        *self.lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Another node tells a membership with this one in it.

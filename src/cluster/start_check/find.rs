@@ -13,7 +13,7 @@ use prost::Message;
 use super::wire;
 use crate::raft::Member;
 use crate::raft::transport::{Method, Transport};
-use k3s_server_base::proto::node::HelloReply;
+use k3s_server_base::proto::node::{HelloReply, HelloRequest, OtherSide};
 use k3s_server_base::types::{ClusterId, NodeId};
 
 /// How long one other may take.
@@ -51,9 +51,27 @@ impl Finder {
         futures_util::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// Tells a server that a backup is about to be restored on the server `on`.
+    pub async fn announce_restore(&self, to: &Member, on: &str) -> Option<HelloReply> {
+        self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }).await
+    }
+
+    /// Tells a server to set its data aside and join that side.
+    pub async fn order_to_yield(&self, to: &Member, side: &OtherSide) -> Option<HelloReply> {
+        self.call(to, HelloRequest { yield_to: side.id, ..self.request() }).await
+    }
+
     async fn probe(&self, to: &Member) -> Option<HelloReply> {
-        let probe = wire::probe(self.cluster, self.node, self.incarnation);
-        let answer = self.transport.call(to, Method::Hello, probe, ANSWER_TIMEOUT).await;
+        self.call(to, self.request()).await
+    }
+
+    fn request(&self) -> HelloRequest {
+        wire::probe_request(self.cluster, self.node, self.incarnation)
+    }
+
+    async fn call(&self, to: &Member, request: HelloRequest) -> Option<HelloReply> {
+        let request = request.encode_to_vec().into();
+        let answer = self.transport.call(to, Method::Hello, request, ANSWER_TIMEOUT).await;
         HelloReply::decode(answer.ok()?).ok()
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! After a reset the two sides may not know each other's ids. So the leader calls the servers that
 //! were left behind until they have joined again, and every node asks a stranger that answers at a
-//! member's address.
+//! member's address. A node that serves on another side is asked again and again, until it stops.
 //!
 //! # Invariants
 //!
@@ -28,13 +28,15 @@ use prost::Message;
 
 use super::book::HelloBook;
 use super::history::{self, Shown};
-use super::sides::{Past, Side};
+use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
+use super::splits::Split;
+use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
 use super::verdict::{Forgotten, Own, Restored};
 use super::wire;
 use crate::raft::storage::stored;
 use crate::raft::transport::{Method, Transport};
-use crate::raft::{self, Leaving, Member, Node, Status};
+use crate::raft::{self, Member, Node, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
@@ -100,6 +102,8 @@ struct Across {
     strangers: BTreeMap<NodeId, Instant>,
     /// Nodes that were made to ask this one while it served.
     prompted: BTreeSet<NodeId>,
+    /// When this node last had a quorum, or began to look for one.
+    served: Instant,
 }
 
 impl Inquirer {
@@ -110,12 +114,16 @@ impl Inquirer {
         let (mut leader, mut unasked, began) = (None, BTreeSet::new(), clock.now());
         let (mut next, mut all_again) = (began, began);
         let (strangers, prompted) = Default::default();
-        let mut across = Across { began, next_call: began, strangers, prompted };
+        let mut across = Across { began, next_call: began, strangers, prompted, served: began };
         let timings = Timings::of_process();
         loop {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
             let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
+            // Also when it has served until a moment ago.
+            if self.book.serves() || votes && now.leader.is_some() {
+                (across.served, self.own.served) = (clock.now(), Some(clock.wall()));
+            }
             self.book.note_serves(votes && now.leader.is_some());
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
@@ -139,10 +147,10 @@ impl Inquirer {
             }
             // The status changes with every write, and a board that is off answers none of these.
             if !unasked.is_empty() && next <= clock.now() {
-                self.find_splits(&now.members, &mut unasked).await;
+                self.find_splits(node, &mut unasked).await;
                 next = clock.now() + timings.pause(ANSWERS_AGAIN);
             }
-            let calls_again = self.call_left_behind(&now, &mut across, &*clock).await;
+            let calls_again = self.call_left_behind(node, &now, &mut across).await;
             let idle = timings.pause(ANSWERS_AGAIN);
             clock.sleep(PAUSE).await;
             let is_open = tokio::select! {
@@ -157,7 +165,7 @@ impl Inquirer {
         }
     }
 
-    /// Nodes that answer in a member's place and were not asked lately.
+    /// Nodes that answer in a member's place or serve on another side, and were not asked lately.
     fn due_strangers(
         &self,
         status: &Status,
@@ -165,9 +173,16 @@ impl Inquirer {
         now: Instant,
     ) -> BTreeSet<NodeId> {
         across.strangers.retain(|_, again| now < *again);
-        let is_due =
-            |id: &NodeId| status.member(*id).is_none() && !across.strangers.contains_key(id);
-        let due: BTreeSet<NodeId> = self.transport.strangers().into_iter().filter(is_due).collect();
+        let mut due = BTreeSet::from_iter(self.transport.strangers());
+        due.retain(|id| status.member(*id).is_none());
+        for Split { place, .. } in self.book.splits.all(now) {
+            if status.members.iter().any(|member| member.replaces == Some(place.id)) {
+                self.book.splits.note(place.id, None);
+            } else {
+                due.insert(place.id);
+            }
+        }
+        due.retain(|id| !across.strangers.contains_key(id));
         let again = now + Timings::of_process().pause(ANSWERS_AGAIN);
         across.strangers.extend(due.iter().map(|id| (*id, again)));
         due
@@ -177,10 +192,11 @@ impl Inquirer {
     /// soon that is due again, if any of them is still missing.
     async fn call_left_behind(
         &self,
+        node: &Node,
         status: &Status,
         across: &mut Across,
-        clock: &dyn Clock,
     ) -> Option<Duration> {
+        let clock = &node.env().clock;
         let left = self.own.past.resets.last().filter(|_| status.leader == Some(status.node))?;
         let mut left: Vec<Member> = left.left.iter().cloned().map(raft::member_from_wire).collect();
         left.retain(|one| status.members.iter().all(|member| member.name != one.name));
@@ -188,9 +204,10 @@ impl Inquirer {
             return None;
         }
         if across.next_call <= clock.now() {
-            let answers = left.iter().map(|one| async { Some((one.id, self.prompt(one).await?)) });
-            for (who, reply) in join_all(answers).await.into_iter().flatten() {
-                self.note_left_behind(who, &reply);
+            let answers =
+                left.iter().map(|one| async move { Some((one, self.prompt(one).await?)) });
+            for (one, reply) in join_all(answers).await.into_iter().flatten() {
+                self.side(node, one, &reply);
             }
             let pause = clock.now().saturating_duration_since(across.began) / 10;
             across.next_call = clock.now() + pause.clamp(CALLS_AGAIN.0, CALLS_AGAIN.1);
@@ -198,26 +215,22 @@ impl Inquirer {
         Some(across.next_call.saturating_duration_since(clock.now()))
     }
 
-    fn note_left_behind(&self, who: NodeId, reply: &HelloReply) {
-        if let Side::LeftBehind { words, follows: false } | Side::Apart(words) =
-            wire::side(&self.own, false, who, reply)
-            && reply.serves
-        {
-            self.book.note_split(who, words);
-        }
+    fn side(&self, node: &Node, place: &Member, reply: &HelloReply) -> Side {
+        let joining = self.own.joining && node.status().member(self.own.node).is_none();
+        let (own, book, clock) = (&self.own, &*self.book, &*node.env().clock);
+        Standpoint { own, joining, book, clock }.side(place, reply)
     }
 
     /// Asks members whether they are on the other side of a reset. Those that answer are asked no
     /// more.
-    async fn find_splits(&self, members: &[Member], unasked: &mut BTreeSet<NodeId>) {
+    async fn find_splits(&self, node: &Node, unasked: &mut BTreeSet<NodeId>) {
+        let members = node.status().members;
         let asked = members.iter().filter(|member| unasked.contains(&member.id));
-        let answers = asked.map(|member| async { Some((member.id, self.hello(member).await?)) });
+        let answers = asked.map(|member| async move { Some((member, self.hello(member).await?)) });
         for (member, reply) in join_all(answers).await.into_iter().flatten() {
-            unasked.remove(&member);
-            if reply.retired && Leaving::was_reset(&reply.retired_reason) {
-                self.book.note_split(member, reply.retired_reason);
-            } else if wire::side(&self.own, self.own.joining, member, &reply) != Side::Same {
-                self.book.note_caller(member);
+            unasked.remove(&member.id);
+            if self.side(node, member, &reply) != Side::Same {
+                self.book.note_caller(member.id);
             }
         }
         unasked.retain(|id| members.iter().any(|member| member.id == *id));
@@ -245,12 +258,16 @@ impl Inquirer {
     ) -> Option<Finding> {
         let known = self.book.known(who);
         let place = known.place.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
+        let mut splits = self.book.splits.all(node.env().clock.now()).into_iter();
+        let place = place.or_else(|| Some(splits.find(|split| split.place.id == who)?.place));
         let place = place.unwrap_or_else(|| Member { id: who, ..Member::default() });
         let reply = self.hello(&place).await?;
         self.refresh(node);
         self.refresh_past(node);
-        let joining = self.own.joining && node.status().member(self.own.node).is_none();
-        match wire::side(&self.own, joining, who, &reply) {
+        let follow =
+            |cause, reply| Some(Finding::Restored(standpoint::restored(cause, who, reply)));
+        let is_stranded = across.served + QUORUM_PATIENCE <= node.env().clock.now();
+        match self.side(node, &place, &reply) {
             Side::Same if has_called => {
                 return self.compare(node, who, reply).await.map(Finding::Outdated);
             }
@@ -261,12 +278,16 @@ impl Inquirer {
                 }
                 return None;
             }
-            Side::Restored(on) => return Some(Finding::Restored(wire::restored(on, who, reply))),
-            Side::LeftBehind { .. } => self.note_left_behind(who, &reply),
-            Side::Ahead(words) | Side::Apart(words) if reply.serves => {
-                self.book.note_split(who, words);
+            Side::Joined(cause) => return follow(cause, reply),
+            Side::Called { on, .. } if is_stranded && node.status().leader.is_none() => {
+                return follow(Cause::Called(on), reply);
             }
-            Side::Ahead(_) | Side::Apart(_) => {}
+            // It may not know where this side is. It does not prompt back, because it does not
+            // serve.
+            Side::LeftBehind { .. } if self.book.serves() && !reply.serves => {
+                self.prompt(&place).await;
+            }
+            Side::Called { .. } | Side::LeftBehind { .. } | Side::Ahead(_) | Side::Apart(_) => {}
         }
         // Once, or the two would ask each other for ever.
         if self.book.serves() && reply.serves && across.prompted.insert(who) {
@@ -333,6 +354,7 @@ impl Inquirer {
             self.own.known.entry(member.id).or_default();
         }
         let Ok(view) = node.store().read() else { return };
+        self.own.last = stored::end(&view, node.wal());
         if let Ok(stored) = stored::membership(&view) {
             let voters = wire::voters(&stored);
             if self.own.voters.log_id < voters.log_id {

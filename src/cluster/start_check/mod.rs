@@ -7,6 +7,7 @@
 //! - [`ask`]: gathers answers until there is a verdict.
 //! - [`history`]: whose data is older, by which nodes each has heard of. Pure.
 //! - [`sides`]: on which side of a reset or restore another node is. Pure.
+//! - [`splits`]: the other sides that this node hears.
 //! - [`find`]: asks for members that have moved.
 //! - [`inquire`]: asks on behalf of a node that runs.
 //! - [`book`]: what this node remembers of the others. [`witness`] fills it from what they promise.
@@ -27,9 +28,11 @@ pub mod inquire;
 pub mod lost_quorum;
 pub mod seeker;
 pub mod sides;
+pub mod splits;
 pub mod verdict;
 pub mod witness;
 
+mod standpoint;
 mod successor;
 mod wire;
 
@@ -38,10 +41,10 @@ mod tests;
 
 pub use answer::Answerer;
 pub use ask::{Asked, Hello};
-pub use book::HelloBook;
+pub use book::{HelloBook, LackOfRoom};
 pub use find::Finder;
 pub use history::Voters;
 pub use inquire::{Finding, Inquirer, Outdated};
 pub use verdict::{Forgotten, Own, Restored, Verdict};
-pub use wire::{members, others};
+pub use wire::{log_id, members, others, wire_log_id};
 pub use witness::Witness;

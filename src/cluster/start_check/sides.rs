@@ -1,15 +1,26 @@
-//! Decides on which side of a reset another node is. A restore is a reset, too.
+//! Decides on which side of a reset another node is, and whether this one goes over. A restore is a
+//! reset, too.
 //!
 //! Every reset is on record in the data that goes on from it, under a number of its own, and a
 //! restore carries the records of the data that it replaces. So two nodes compare the resets that
-//! they know. Members, terms and clocks do not enter into it.
+//! they know.
 //!
-//! | the other node knows | it is | then |
-//! |---|---|---|
-//! | the same resets | on the same side | `history` and `verdict` decide |
-//! | only some of them | left behind | its word counts for nothing |
-//! | these and more | ahead | this node is left behind; it follows if `k3s-server restore` asked for that |
-//! | others, and not all of these | apart | neither side gives way |
+//! | the other node knows | it is |
+//! |---|---|
+//! | the same resets | on the same side: `history` and `verdict` decide |
+//! | only some of them | left behind: its word counts for nothing |
+//! | others, and not all of these | apart: neither side gives way |
+//! | these and more | ahead |
+//!
+//! A record that a board brings along is no order: it may be from a trial, months ago. A node
+//! follows a restore that is ahead of it only on evidence of its own:
+//!
+//! | this node | it follows |
+//! |---|---|
+//! | answered the command, within the last hour | at once |
+//! | has served nothing since the sides parted | if it finds no quorum |
+//! | has lost its quorum to servers that followed | if it finds none |
+//! | was told to yield by the owner | at once, also to a side that is apart or behind |
 //!
 //! A member that has not applied a reset yet is not left behind by it. A restore on a node that
 //! this side has removed is followed by no node of this side.
@@ -17,12 +28,22 @@
 //! Pure.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{NodeRecord, Reset};
-use k3s_server_base::types::NodeId;
+use k3s_server_base::types::{LogId, NodeId};
 
+use super::history::Voters;
 use crate::raft::{Leaving, reset};
+
+/// A restored server starts within minutes. What its cluster has written while it lay in a drawer,
+/// the owner has not agreed to lose.
+const AGREEMENT: Duration = Duration::from_hours(1);
+
+/// How long a node that is [`Side::Called`] looks for a quorum: boards that get their power at the
+/// same moment start within this of each other.
+pub(super) const QUORUM_PATIENCE: Duration = Duration::from_secs(15);
 
 /// What a node's data has on record of resets, and of the nodes that have left.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,11 +77,19 @@ pub struct Here<'a> {
     /// Its id.
     pub node: NodeId,
     /// Its members; for a node that joins, those that it was told of.
-    pub members: &'a BTreeSet<NodeId>,
+    pub voters: &'a Voters,
     /// Its records.
     pub past: &'a Past,
     /// It is still to be admitted, and has no records yet.
     pub joining: bool,
+    /// The end of its log.
+    pub last: Option<LogId>,
+    /// Its clock, since 1970.
+    pub wall_millis: u64,
+    /// When it last had a quorum, by that clock.
+    pub served_millis: Option<u64>,
+    /// The side that the owner wants it to join.
+    pub yields_to: Option<u64>,
 }
 
 /// The other node, by its answer.
@@ -70,10 +99,16 @@ pub struct There<'a> {
     pub node: NodeId,
     /// Its members.
     pub members: &'a BTreeSet<NodeId>,
+    /// The nodes whose places these have taken.
+    pub replaced: &'a BTreeSet<NodeId>,
     /// The resets that it knows; `None` if its release does not tell.
     pub resets: Option<&'a [Reset]>,
     /// Why it has this node on record as retired, if it has.
     pub retired: Option<&'a str>,
+    /// Its clock, since 1970.
+    pub wall_millis: u64,
+    /// It serves, and is not about to yield itself.
+    pub stays: bool,
 }
 
 /// Where the other node is. The texts are the words of the reset that separates the two.
@@ -86,15 +121,38 @@ pub enum Side {
     LeftBehind {
         /// The reset.
         words: String,
-        /// It will set its data aside and join this side.
+        /// It has agreed to set its data aside and join this side.
         follows: bool,
     },
-    /// Its data is from after a reset that this node does not know.
+    /// A reset has left this node behind, and it has served nothing since.
     Ahead(String),
-    /// The same, by a restore that this node is to follow, on the server of this name.
-    Restored(String),
-    /// Each knows a reset that the other does not.
+    /// This node joins that side now.
+    Joined(Cause),
+    /// This node joins that side unless it finds a quorum.
+    Called {
+        /// The reset.
+        words: String,
+        /// The server on which a backup was restored.
+        on: String,
+    },
+    /// Each side may have writes that the other lacks.
     Apart(String),
+}
+
+/// Why a node joins the other side.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// It has agreed to the restore on the server of this name.
+    Agreed(String),
+    /// It has no quorum, and is called by the restore on the server of this name.
+    Called(String),
+    /// The owner has told it to yield.
+    Yielded,
+}
+
+/// Tells the side with these resets from every other one. Never 0.
+pub fn id(resets: &[Reset]) -> u64 {
+    resets.iter().fold(0, |sum: u64, one| sum.wrapping_add(one.id)) | 1 << 63
 }
 
 /// Decides on which side of a reset the other node is.
@@ -103,11 +161,13 @@ pub fn read(here: &Here<'_>, there: &There<'_>) -> Side {
     let theirs = there.resets.unwrap_or_default();
     let only_here = missing(own, theirs);
     let only_there = missing(theirs, own);
-    match (only_here.is_empty(), only_there.last()) {
+    let side = match (only_here.is_empty(), only_there.last()) {
         (true, Some(newest)) => ahead(here, there, &only_there, newest),
         (false, Some(newest)) => Side::Apart(reset::words(newest)),
         (_, None) => left_behind(here, there, &only_here),
-    }
+    };
+    let yields = side != Side::Same && there.stays && here.yields_to == Some(id(theirs));
+    if yields { Side::Joined(Cause::Yielded) } else { side }
 }
 
 /// Those of `all` that `known` lacks.
@@ -116,35 +176,82 @@ fn missing<'a>(all: &'a [Reset], known: &[Reset]) -> Vec<&'a Reset> {
 }
 
 fn ahead(here: &Here<'_>, there: &There<'_>, news: &[&Reset], newest: &Reset) -> Side {
-    let is_joined = here.joining && here.members.contains(&there.node) && there.retired.is_none();
-    if is_joined || there.members.contains(&here.node) {
+    let knows_it = here.voters.members.contains(&there.node);
+    if here.joining && knows_it && there.retired.is_none() || there.members.contains(&here.node) {
         return Side::Same;
     }
-    let counts = |one: &Reset| !here.past.removed.contains(&NodeId::new(one.node));
-    if !news.iter().any(|one| counts(one)) {
-        return Side::Apart(reset::words(newest));
-    }
-    let followed = news.iter().rfind(|one| one.followed && counts(one));
-    match followed.filter(|_| !is_removal(there) && !is_planted(Mutant::RestoreNotFollowed)) {
-        Some(restore) => Side::Restored(restore.name.clone()),
-        None => Side::Ahead(reset::words(newest)),
+    let words = reset::words(newest);
+    let counts = |one: &&&Reset| !here.past.removed.contains(&NodeId::new(one.node));
+    let Some(parted) = news.first().filter(|_| news.iter().any(|one| counts(&one))) else {
+        return Side::Apart(words);
+    };
+    let calls: Vec<&Reset> = news.iter().filter(counts).filter(|one| one.calls).copied().collect();
+    let may_follow = !is_removal(there) && !is_planted(Mutant::RestoreNotFollowed);
+    let Some(call) = calls.last().filter(|_| may_follow) else {
+        // As before resets had a time. To stop loses nothing.
+        let is_undated = parted.at_millis == 0 && news.iter().all(|one| !one.followed);
+        let stops = is_undated || is_idle_since(here, parted);
+        return if stops { Side::Ahead(words) } else { Side::Apart(words) };
+    };
+    let on = call.name.clone();
+    let has_agreed = calls.iter().any(|one| has_agreed(one, here.node, here.wall_millis));
+    if has_agreed || is_planted(Mutant::RestoreAlwaysFollowed) {
+        Side::Joined(Cause::Agreed(on))
+    } else if is_idle_since(here, parted) || is_broken_up(here, there, &calls) {
+        Side::Called { words, on }
+    } else {
+        Side::Apart(words)
     }
 }
 
+/// `wall_millis` is of the clock of `node`.
+fn has_agreed(restore: &Reset, node: NodeId, wall_millis: u64) -> bool {
+    let age = |at_millis| Duration::from_millis(wall_millis.saturating_sub(at_millis));
+    restore.agreed.iter().any(|one| one.node == node.get() && age(one.at_millis) < AGREEMENT)
+}
+
+/// Whether this node has served nothing since that reset. Its log shows it, if the command knew how
+/// far that had come; else the clocks do, once this one's has passed the time of the reset.
+fn is_idle_since(here: &Here<'_>, reset: &Reset) -> bool {
+    let is_named = reset.left.iter().any(|one| one.id == here.node.get());
+    let own = here.last.map(|id| (id.term.get(), id.leader.get(), id.index.get()));
+    let by_log =
+        is_named && reset.last.is_some_and(|id| own <= Some((id.term, id.leader, id.index)));
+    let by_clock = |served| served < reset.at_millis && reset.at_millis <= here.wall_millis;
+    here.joining || by_log || here.served_millis.is_some_and(by_clock)
+}
+
+/// Whether so many of this node's voters have gone over that the rest is no quorum.
+fn is_broken_up(here: &Here<'_>, there: &There<'_>, calls: &[&Reset]) -> bool {
+    let mut rest = &here.voters.all() - there.replaced;
+    for call in calls {
+        // Without a follower that the command has reached, it may have run on a copy of the card.
+        if call.agreed.iter().any(|one| there.replaced.contains(&NodeId::new(one.node))) {
+            rest.remove(&NodeId::new(call.node));
+        }
+    }
+    !here.voters.have_majority(&rest)
+}
+
 fn left_behind(here: &Here<'_>, there: &There<'_>, only_here: &[&Reset]) -> Side {
-    if here.members.contains(&there.node) || is_planted(Mutant::LeftBehindHeard) {
+    // A reset by a release without records shows in its retirements only.
+    let retired = there.retired.filter(|words| only_here.is_empty() && Leaving::was_reset(words));
+    if let Some(words) = retired {
+        return Side::Ahead(words.to_owned());
+    }
+    if here.voters.members.contains(&there.node) || is_planted(Mutant::LeftBehindHeard) {
         return Side::Same;
     }
     let lacks = there.resets.is_some() && !only_here.is_empty();
-    // All there is to go by where one of the two runs, or was reset by, a release without records.
     let mut named = there.members.iter().chain([&there.node]);
     if !lacks && !named.any(|node| here.past.left_behind.contains(node)) {
         return Side::Same;
     }
     let newest = here.past.resets.last();
+    let is_agreed = |one: &&Reset| has_agreed(one, there.node, there.wall_millis);
     Side::LeftBehind {
         words: newest.map_or_else(|| "the cluster was reset".to_owned(), reset::words),
-        follows: lacks && only_here.iter().any(|one| one.followed) && !is_removal(there),
+        follows: lacks && only_here.iter().any(is_agreed) && !is_removal(there),
     }
 }
 
@@ -154,86 +261,5 @@ fn is_removal(there: &There<'_>) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Resets on node 1; those from 10 on are restores that the others follow.
-    fn resets(ids: &[u64]) -> Vec<Reset> {
-        let one = |id: &u64| Reset { id: *id, node: 1, followed: 10 <= *id, ..Reset::default() };
-        ids.iter().map(one).collect()
-    }
-
-    fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
-        ids.iter().copied().map(NodeId::new).collect()
-    }
-
-    /// A node, its members, and its resets.
-    type Node<'a> = (u64, &'a [u64], &'a [u64]);
-
-    fn side(here: Node<'_>, past: Past, there: Node<'_>, retired: Option<&str>) -> &'static str {
-        let past = Past { resets: resets(here.2), ..past };
-        let (members, shown, theirs) = (ids(here.1), ids(there.1), resets(there.2));
-        let joining = !here.1.contains(&here.0);
-        let here = Here { node: NodeId::new(here.0), members: &members, past: &past, joining };
-        let node = NodeId::new(there.0);
-        match read(&here, &There { node, members: &shown, resets: Some(&theirs), retired }) {
-            Side::Same => "same",
-            Side::LeftBehind { follows: false, .. } => "left behind",
-            Side::LeftBehind { follows: true, .. } => "follows",
-            Side::Ahead(_) => "ahead",
-            Side::Restored(_) => "restored",
-            Side::Apart(_) => "apart",
-        }
-    }
-
-    #[test]
-    fn resets_on_record_decide_whatever_the_members_are() {
-        let old: &[u64] = &[1, 2, 3];
-        let rows: [(&str, Node<'_>, Node<'_>, &str); 13] = [
-            ("no reset", (1, old, &[]), (2, old, &[]), "same"),
-            ("after two restores", (1, &[1], &[4, 5]), (2, old, &[]), "left behind"),
-            ("it joined after the backup", (1, &[1], &[4]), (7, &[1, 7, 8], &[]), "left behind"),
-            ("it missed only the second", (1, &[1], &[10, 4]), (7, &[1, 7], &[10]), "left behind"),
-            ("it missed both", (1, &[1], &[10, 4]), (2, old, &[]), "follows"),
-            ("a reset elsewhere", (2, old, &[]), (1, &[1], &[4]), "ahead"),
-            ("a restore for all", (2, old, &[4]), (1, &[1], &[4, 10]), "restored"),
-            ("the same, told by a third", (2, old, &[]), (8, &[8, 9], &[10]), "restored"),
-            ("each side has its own", (2, &[2], &[11]), (1, &[1], &[10]), "apart"),
-            ("a member that lags", (1, &[1, 7], &[10]), (7, &[], &[]), "same"),
-            ("this node lags", (7, &[1, 7], &[]), (1, &[1, 7], &[10]), "same"),
-            ("it joins the restored side", (7, &[1], &[]), (1, &[1], &[10]), "same"),
-            ("it was joining the old side", (7, old, &[]), (9, &[9], &[10]), "restored"),
-        ];
-        for (what, here, there, expected) in rows {
-            assert_eq!(side(here, Past::default(), there, None), expected, "{what}");
-        }
-    }
-
-    #[test]
-    fn removal_on_either_side_keeps_a_node_from_following() {
-        let (old, restored): (Node<'_>, Node<'_>) = ((2, &[2, 3], &[]), (1, &[1], &[10]));
-        let removed = Some(Leaving::Removed.words());
-        assert_eq!(side(old, Past::default(), restored, removed), "ahead");
-        assert_eq!(side(restored, Past::default(), old, removed), "left behind");
-        let past = Past { removed: ids(&[1]), ..Past::default() };
-        assert_eq!(side(old, past, restored, None), "apart");
-        let set_aside = Some(Leaving::SetAside.words());
-        assert_eq!(side(old, Past::default(), restored, set_aside), "restored");
-    }
-
-    #[test]
-    fn retirements_decide_where_a_release_keeps_no_record_of_resets() {
-        let past = Past { left_behind: ids(&[2]), ..Past::default() };
-        assert_eq!(side((1, &[1], &[]), past, (7, &[1, 2, 7], &[]), None), "left behind");
-
-        let past = Past { resets: resets(&[10]), left_behind: ids(&[2]), ..Past::default() };
-        let (node, members) = (NodeId::new(1), ids(&[1, 5, 6]));
-        let here = Here { node, members: &members, past: &past, joining: false };
-        let silent = |shown: &[u64]| {
-            let node = NodeId::new(7);
-            read(&here, &There { node, members: &ids(shown), resets: None, retired: None })
-        };
-        assert_eq!(silent(&[1, 5, 7]), Side::Same, "it joined while this node was off");
-        assert!(matches!(silent(&[1, 2, 7]), Side::LeftBehind { follows: false, .. }));
-    }
-}
+#[path = "sides_tests.rs"]
+mod tests;

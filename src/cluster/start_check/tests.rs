@@ -179,7 +179,7 @@ impl Card {
             wal: self.wal.clone(),
             book: Arc::clone(&book),
             transport: self.transport(wires),
-            clock: Arc::clone(&self.env.clock),
+            env: self.env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
                 limits::ELECTION_MIN,
             )),
@@ -217,6 +217,7 @@ impl Card {
             store: &self.store,
             wal: &self.wal,
             contacts,
+            served: None,
             compare: Arc::new(|flags| {
                 (flags != b"ours").then(|| "service-cidr differs".to_owned())
             }),

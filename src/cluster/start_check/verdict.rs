@@ -30,9 +30,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::time::SystemTime;
 
 use super::history::{self, Shown, Voters};
-use super::sides::Past;
+use super::sides::{Cause, Past};
 use crate::raft::Leaving;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
@@ -57,6 +58,8 @@ pub struct Own {
     pub known: BTreeMap<NodeId, u64>,
     /// Its resets, and the nodes that have left.
     pub past: Past,
+    /// When it last had a quorum, if that is known.
+    pub served: Option<SystemTime>,
     /// Whether it is still to be admitted: then no member remembers it, and one answer is enough.
     pub joining: bool,
     /// Versions of the messages it reads.
@@ -103,14 +106,14 @@ pub struct Said {
     pub restored: Option<Restored>,
 }
 
-/// A restore on another server, which this node is to follow.
+/// The other side of a restore or a reset, which this node is to join.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Restored {
-    /// The name of that server.
-    pub on: String,
+    /// Why.
+    pub cause: Cause,
     /// The node that shows it.
     pub who: NodeId,
-    /// The members that have the restored data.
+    /// The members of that side.
     pub membership: StoredMembership,
     /// The resets that they have on record.
     pub resets: Vec<Reset>,

@@ -30,6 +30,7 @@ fn own() -> Own {
         voters: voters(1, &[ME, B, C]),
         known: BTreeMap::from([(ME, 4), (B, 7), (C, 7)]),
         past: Past::default(),
+        served: None,
         joining: false,
         wire_versions: 1..=1,
         format: 1,

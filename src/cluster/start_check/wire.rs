@@ -6,8 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::history::Voters;
-use super::sides::{self, Here, Side, There};
-use super::verdict::{Own, Restored, Said};
+use super::verdict::Said;
 use crate::raft::{self, Member};
 use k3s_server_base::proto::node::{self as wire, HelloReply, HelloRequest};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
@@ -22,12 +21,14 @@ pub(super) fn wire_vote(vote: Vote) -> wire::Vote {
     wire::Vote { term: vote.term.get(), node: vote.node.get(), committed: vote.committed }
 }
 
-pub(super) fn log_id(id: &wire::LogId) -> LogId {
+/// An entry's id as it is kept and sent.
+pub fn log_id(id: &wire::LogId) -> LogId {
     let (term, leader) = (Term::new(id.term), NodeId::new(id.leader));
     LogId { term, leader, index: LogIndex::new(id.index) }
 }
 
-pub(super) fn wire_log_id(id: LogId) -> wire::LogId {
+/// The other way round.
+pub fn wire_log_id(id: LogId) -> wire::LogId {
     wire::LogId { term: id.term.get(), leader: id.leader.get(), index: id.index.get() }
 }
 
@@ -70,8 +71,7 @@ pub(super) fn member(one: &wire::Member, learner: bool) -> Member {
 
 /// A hello that only wants to hear what the other knows.
 pub(super) fn probe(cluster: ClusterId, node: NodeId, incarnation: u64) -> Bytes {
-    let member = Member { id: node, ..Member::default() };
-    probe_of(cluster, &member, incarnation).encode_to_vec().into()
+    probe_request(cluster, node, incarnation).encode_to_vec().into()
 }
 
 /// The same, and the other is to ask back.
@@ -92,19 +92,9 @@ fn probe_of(cluster: ClusterId, member: &Member, incarnation: u64) -> HelloReque
     }
 }
 
-/// On which side of a reset the node is that has answered. `joining`: this one is no member yet.
-pub(super) fn side(own: &Own, joining: bool, who: NodeId, reply: &HelloReply) -> Side {
-    let shown = reply.membership.as_ref().map(voters).unwrap_or_default().members;
-    let here = Here { node: own.node, members: &own.voters.members, past: &own.past, joining };
-    let resets = reply.resets.as_ref().map(|resets| &resets.all[..]);
-    let retired = reply.retired.then_some(&*reply.retired_reason);
-    sides::read(&here, &There { node: who, members: &shown, resets, retired })
-}
-
-/// What it takes to follow a restore on the server `on`.
-pub(super) fn restored(on: String, who: NodeId, reply: HelloReply) -> Restored {
-    let (membership, resets) = (reply.membership, reply.resets.unwrap_or_default().all);
-    Restored { on, who, membership: membership.unwrap_or_default(), resets }
+/// A hello that only wants to hear what the other knows, for the caller to add to.
+pub(super) fn probe_request(cluster: ClusterId, node: NodeId, incarnation: u64) -> HelloRequest {
+    probe_of(cluster, &Member { id: node, ..Member::default() }, incarnation)
 }
 
 /// What a reply says. `flags_differ` tells how its flags differ from this server's, if they do.

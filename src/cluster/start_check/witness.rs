@@ -83,11 +83,11 @@ const fn tells_of_us(method: Method) -> bool {
     }
 }
 
-/// Another node says that this one is out. A reset over there is none of this side's: it is told to
-/// the operator, and not obeyed.
+/// Another node says that this one is out. A reset over there is not obeyed: asking shows what
+/// follows from it.
 fn note_out(book: &HelloBook, node: NodeId, reason: &str, tells_of_us: bool) {
     if Leaving::was_reset(reason) {
-        book.note_split(node, reason.to_owned());
+        book.note_caller(node);
     } else if tells_of_us {
         book.note_removed(reason.to_owned());
     }

@@ -22,6 +22,7 @@ use super::{AuthorityHash, ObtainError, Password, Token};
 use crate::pki::Pki;
 use crate::raft::Node;
 use crate::raft::storage::stored::{self, Content};
+use k3s_server_base::duty;
 use k3s_server_base::env::{Entropy, Env};
 use k3s_server_base::layout::FORMER_TOKENS;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -187,7 +188,7 @@ impl Follower {
         let (mut status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
         // The last checkpoint may have the token before the one in the log.
         let end = status.borrow().last_index;
-        drop(status.wait_for(|now| end.min(now.last_index) <= now.applied).await);
+        drop(duty::idle(status.wait_for(|now| end.min(now.last_index) <= now.applied)).await);
         let (mut looked_at, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
             let applied = status.borrow().applied;
@@ -198,10 +199,13 @@ impl Follower {
                         seen = found;
                     }
                     Ok(_) => {}
-                    Err(error) => tracing::debug!(%error, "the cluster's token cannot be read"),
+                    Err(error) => {
+                        duty::failed(format_args!("the cluster's token cannot be read: {error}"));
+                        looked_at = None;
+                    }
                 }
             }
-            clock.sleep(Timings::of_process().pause(LOOK_INTERVAL)).await;
+            duty::rest(&*clock, Timings::of_process().pause(LOOK_INTERVAL)).await;
         }
     }
 

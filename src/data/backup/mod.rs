@@ -41,3 +41,6 @@ pub use directory::directory;
 pub use schedule::run;
 pub use service::BackupService;
 pub use upload::{fetch, run as run_upload};
+
+/// A large backup on a slow card, or through a slow line, takes less.
+const ROUND_MAX: std::time::Duration = std::time::Duration::from_hours(2);

@@ -22,6 +22,7 @@ use k3s_server_settings::config::Schedule;
 use super::copies::{self, Inventory};
 use super::service::{BackupService, Job, Named, Step};
 use super::{peers, retention};
+use k3s_server_base::duty;
 
 /// Between two looks at the clock, which may be set meanwhile.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(20);
@@ -45,7 +46,7 @@ pub(super) fn compare_every(service: &BackupService) -> Duration {
 /// Looks for as long as it is polled.
 pub async fn run(service: BackupService) {
     let Some(schedule) = service.options().schedule.clone() else {
-        return std::future::pending().await;
+        return duty::idle(std::future::pending()).await;
     };
     let clock = Arc::clone(&service.node().env().clock);
     let settle = Timings::of_process().backup_settle;
@@ -63,10 +64,11 @@ pub async fn run(service: BackupService) {
     };
     // What there is can be told at once. What is missing cannot: others may still be starting.
     scheduler.learn().await;
-    clock.sleep(settle).await;
+    duty::rest(&*clock, settle).await;
     loop {
+        duty::allow(super::ROUND_MAX);
         scheduler.look().await;
-        clock.sleep(LOOK_EVERY.min(settle)).await;
+        duty::rest(&*clock, LOOK_EVERY.min(settle)).await;
     }
 }
 

@@ -147,6 +147,18 @@ impl Moment {
     }
 }
 
+/// Writes a state that no node runs on as etcd's file, without a checksum.
+pub(crate) fn write_stopped(
+    view: ReadTxn,
+    members: Vec<Member>,
+    origin: &Origin,
+    out: &mut dyn io::Write,
+) -> Result<(), WriteError> {
+    let (applied, stopping) = (view.applied().unwrap_or_default(), watch::channel(false).1);
+    let moment = Moment { view, applied, members: members.into(), origin: origin.rows(), stopping };
+    moment.with_file(|file| file.write(&file.plan()?, out).map(drop))
+}
+
 impl Inner {
     /// The CA, sealed with this password.
     fn authority(&self, cluster: ClusterId, password: Password) -> Option<Vec<u8>> {

@@ -19,6 +19,7 @@ mod inspect;
 mod open;
 mod repair;
 pub mod scrub;
+pub mod served;
 pub(crate) mod stamp;
 mod start_over;
 mod tuning;

@@ -34,6 +34,7 @@ use tokio::sync::watch;
 
 use super::stamp;
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
@@ -195,7 +196,7 @@ pub async fn run(scrubber: Scrubber) {
     while !scrubber.store.is_closed() {
         let wait = schedule.wait(clock.now(), clock.wall());
         if !wait.is_zero() {
-            clock.sleep(wait.min(LOOK_EVERY)).await;
+            duty::rest(&*clock, wait.min(LOOK_EVERY)).await;
             continue;
         }
         let result = scrubber.scrub().await;
@@ -281,7 +282,7 @@ impl Scrubber {
     async fn pace(&self, bytes: u64) {
         self.progress.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         let millis = bytes * 1_000 / limits::SCRUB_BYTES_PER_SECOND;
-        self.env.clock.sleep(Duration::from_millis(millis)).await;
+        duty::rest(&*self.env.clock, Duration::from_millis(millis)).await;
     }
 
     /// Tells and remembers that everything was read.

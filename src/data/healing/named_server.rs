@@ -81,7 +81,7 @@ impl Placed {
         let question = Question::of(config, Owner { cluster, node }).filter(|_| !phase.joins())?;
         // The named server follows a restore on this one, also if it is off now.
         let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
-        let alone = alone && resets.last().is_none_or(|last| !last.followed);
+        let alone = alone && resets.last().is_none_or(|last| !last.calls && !last.followed);
         let (env, path, has_token) = (env.clone(), dir.path.clone(), config.token.is_some());
         Some(Self { env, path, question, alone, has_token })
     }

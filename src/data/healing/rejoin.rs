@@ -45,8 +45,17 @@ impl Rejoin {
     /// As [`Rejoin::begin`], for a node whose own membership is of the past: the others are found
     /// by theirs.
     pub async fn begin_among(&self, others: StoredMembership) -> Result<Next, HealError> {
-        let write = quarantine::begin(&self.env, &self.path, self.identity, &others);
-        self.written.get_or_try_init(|| async move { write.await.map(drop) }).await?;
+        let Self { env, path, identity, .. } = self;
+        // A joiner that has got nothing yet leaves no quarantine.
+        let is_empty = self.store.read().is_ok_and(|view| stored::end(&view, &self.wal).is_none());
+        let write = async {
+            if is_empty {
+                quarantine::begin_given_up(env, path, *identity, &others).await.map(drop)
+            } else {
+                quarantine::begin(env, path, *identity, &others).await.map(drop)
+            }
+        };
+        self.written.get_or_try_init(|| write).await?;
         Ok(Next::BeginAnew)
     }
 

@@ -19,19 +19,32 @@ use k3s_server_store::mvcc::Store;
 
 use super::ending::{HealError, Next};
 use super::rejoin::Rejoin;
+use k3s_server_cluster::start_check::sides::Cause;
 use k3s_server_platform::requests::Request;
 
-/// Gives this node a new id, under which it joins the restored server.
+/// Gives this node a new id, under which it joins the other side.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {
-    let Restored { on, who, membership, resets } = restored;
+    let Restored { cause, who, membership, resets } = restored;
+    let why = match &cause {
+        Cause::Agreed(on) => format!("a backup was restored on {on}, with this server's agreement"),
+        Cause::Called(on) => {
+            format!("a backup was restored on {on}, and this server has no quorum")
+        }
+        Cause::Yielded => "the owner has told this side of a split to yield".to_owned(),
+    };
     announce!(
         EventId::RestoreFollowed,
         { fields::PEER } = %who,
-        "a backup was restored on {on}, as node {who} shows. This server sets its data aside and is resynchronised"
+        "{why}. This server sets its data aside and is resynchronised by the side of node {who}"
     );
+    let (env, dir) = (&rejoin.env, &rejoin.path);
+    if cause == Cause::Yielded {
+        let noted = known_resets::note_yield(env, dir).await;
+        noted.map_err(|error| HealError::Failed(format!("{}: {error}", dir.display())))?;
+    }
     let next = rejoin.begin_among(membership).await?;
     // Now, so that K3s has stopped before this server answers with other data.
-    tell_k3s(&rejoin.env, &rejoin.path, &resets).await;
+    tell_k3s(env, dir, &resets).await;
     Ok(next)
 }
 
@@ -44,7 +57,8 @@ pub async fn note(env: &Env, dir: &Path, store: &Store) {
 
 async fn tell_k3s(env: &Env, dir: &Path, resets: &[Reset]) {
     let mut told = known_resets::keep(env, dir, resets).await;
-    if resets.iter().any(|one| one.restored) {
+    let has_yielded = env.disk.exists(&dir.join(known_resets::YIELDED)).unwrap_or(false);
+    if has_yielded || resets.iter().any(|one| one.restored) {
         told = told.and_then(|()| Request::Handover.make());
     }
     if let Err(error) = told {

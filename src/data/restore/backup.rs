@@ -2,6 +2,8 @@
 //! that the caller removes.
 
 use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -28,6 +30,8 @@ pub struct Request {
     named: PathBuf,
     /// `None`: it may be in S3.
     file: Option<(PathBuf, Arc<dyn DiskFile>)>,
+    /// Data that was set aside, in the place of a file.
+    aside: Option<PathBuf>,
     /// The token of the configuration or the command line.
     pub(super) given: Option<Password>,
     /// The password that K3s on this board has.
@@ -35,17 +39,21 @@ pub struct Request {
 }
 
 impl Request {
-    /// `named` is a file, or the name of a backup on this server or in S3.
+    /// `named` is a file, or the name of a backup on this server or in S3, or data that was set
+    /// aside.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
-        let places = [named.to_owned(), backup::directory(config).join(named)];
+        let places =
+            [named.to_owned(), backup::directory(config).join(named), config.db_dir.join(named)];
         let found = places.iter().find(|path| env.disk.exists(path).unwrap_or(false));
         // A file that may not be looked at is told as that, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(places.first().filter(is_hidden));
-        let file = match found {
+        let aside = found.filter(|path| path.is_dir() && crate::aside::is_named_so(path));
+        let file = match found.filter(|_| aside.is_none()) {
             Some(path) => Some((path.clone(), open(env, path)?)),
             None => None,
         };
+        let aside = aside.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let has_own = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
         let given = match &config.token {
             // Not waited for: a server with a token of its own needs no file.
@@ -54,7 +62,7 @@ impl Request {
             None => None,
         };
         let of_k3s = rotate::token_of_k3s(&config.data_dir);
-        Ok(Self { named: named.to_owned(), file, given, of_k3s })
+        Ok(Self { named: named.to_owned(), file, aside, given, of_k3s })
     }
 
     async fn file(
@@ -65,6 +73,11 @@ impl Request {
     ) -> Result<(PathBuf, Arc<dyn DiskFile>), RestoreError> {
         if let Some(found) = self.file.clone() {
             return Ok(found);
+        }
+        if let Some(path) = &self.aside {
+            let made = super::from_aside::export(env, path, scratch).await;
+            let made = made.map_err(|why| RestoreError::Aside { path: path.clone(), why })?;
+            return Ok((path.clone(), open(env, &made)?));
         }
         let name = self.named.to_str().filter(|name| !name.contains('/'));
         if let Some(name) = name.filter(|_| config.backups.s3.is_on())
@@ -240,23 +253,24 @@ fn secrets(
     Secrets::OfK3s(opens.cloned())
 }
 
-/// Reads a backup without a place in the data directory, which a running server may hold.
-pub(super) async fn read_apart(
-    config: &Config,
+/// Works in a directory outside of the data directory, which a running server may hold.
+pub(super) async fn apart<T>(
     env: &Env,
-    request: &Request,
-) -> Result<Backup, RestoreError> {
+    work: impl AsyncFnOnce(&Path) -> Result<T, RestoreError>,
+) -> Result<T, RestoreError> {
     let name = format!("k3s-server-verify-{:016x}", env.entropy.next_u64());
     let scratch = std::env::temp_dir().join(name);
-    env.disk.create_dir_all(&scratch).map_err(RestoreError::io(&scratch))?;
-    let read = Backup::read(config, env, request, &scratch).await;
-    // It is empty, unless the backup was packed or came from S3.
+    // It may get the cluster's keys.
+    DirBuilder::new().mode(0o700).create(&scratch).map_err(RestoreError::io(&scratch))?;
+    let done = work(&scratch).await;
     drop(std::fs::remove_dir_all(&scratch));
-    read
+    done
 }
 
 /// Reads all of a backup, and says whether it can be restored here.
 pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
-    let backup = read_apart(config, env, &Request::open(config, env, named).await?).await?;
+    let request = Request::open(config, env, named).await?;
+    let backup =
+        apart(env, async |scratch| Backup::read(config, env, &request, scratch).await).await?;
     Ok(format!("{} can be restored: {}", named.display(), backup.in_words()))
 }

@@ -35,6 +35,20 @@ pub enum RestoreError {
     /// The critical flags are not those of the backup's cluster.
     #[error("{0}\nHere \"the cluster\" is that of the backup")]
     Flags(FlagsError),
+    /// Two at once would make two clusters.
+    #[error("a restore was begun on {0} within the last minute; nothing was changed here")]
+    Another(String),
+    /// A trial would disturb a cluster.
+    #[error("a trial needs a board of its own, and {0}; nothing was changed")]
+    NoSpare(String),
+    /// Data that was set aside cannot be read.
+    #[error("{}: {why}", path.display())]
+    Aside {
+        /// Its directory.
+        path: PathBuf,
+        /// What is wrong.
+        why: String,
+    },
     /// The configured token cannot be read.
     #[error(transparent)]
     Token(#[from] ObtainError),
@@ -90,7 +104,13 @@ impl RestoreError {
             Self::Token(error) => return Some(error.remedy()),
             Self::DataDir(error) => return Some(error.remedy()),
             Self::Refused(refused) => refused.remedy()?,
-            Self::S3(_) => return None,
+            Self::Another(_) => {
+                "let that restore finish; if it was given up, run this one again in a minute"
+            }
+            Self::NoSpare(_) => {
+                "run it on a spare board whose file has the token, and neither `server` nor `cluster-address`"
+            }
+            Self::S3(_) | Self::Aside { .. } => return None,
         };
         Some(remedy.to_owned())
     }
@@ -98,7 +118,7 @@ impl RestoreError {
     /// Whether trying again changes nothing before the operator has changed something.
     pub fn is_configuration(&self) -> bool {
         match self {
-            Self::NoBackup(..) | Self::TokenOfK3s(_) | Self::Flags(_) => true,
+            Self::NoBackup(..) | Self::TokenOfK3s(_) | Self::Flags(_) | Self::NoSpare(_) => true,
             Self::Import(error) => !error.may_pass(),
             Self::Token(error) => matches!(error, ObtainError::Token { .. }),
             Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
@@ -106,7 +126,7 @@ impl RestoreError {
             }
             Self::DataDir(error) => error.is_newer(),
             Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
-            Self::S3(_) => false,
+            Self::S3(_) | Self::Another(_) | Self::Aside { .. } => false,
         }
     }
 }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use k3s_server_base::mutants::{Mutant, is_planted};
-use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
-use k3s_server_base::types::{NodeId, Revision, Term};
+use k3s_server_base::proto::node::{Agreement, HelloReply, NodeRecord, Reset};
+use k3s_server_base::types::{LogId, NodeId, Revision, Term};
 use k3s_server_cluster::raft::storage::stored;
 use k3s_server_cluster::raft::{self, Leaving, Member, reset};
 use k3s_server_cluster::start_check;
@@ -29,6 +29,14 @@ pub struct Former {
     members: Vec<Member>,
     term: Term,
     revision: Revision,
+    /// The resets that this server's own data has gone through.
+    own_resets: BTreeSet<u64>,
+    /// The servers that have answered, and are on this server's side of every reset.
+    agreed: Vec<Agreement>,
+    /// One of them is of a release that knows no agreements.
+    has_older: bool,
+    /// The end of the log that this server has shared with others.
+    last: Option<LogId>,
 }
 
 impl Former {
@@ -45,20 +53,26 @@ impl Former {
             (node, NodeRecord { retired: true, retired_reason, ..NodeRecord::default() })
         }));
         if is_planted(Mutant::RestoreForgetsPast) {
-            former.add(&members, Vec::new(), Vec::new());
+            former.add_own(&members, Vec::new(), Vec::new());
         } else {
-            former.add(&members, tail.resets, nodes);
+            former.add_own(&members, tail.resets, nodes);
         }
+        former.last = stored::end(view, wal).filter(|_| 1 < members.len());
         Ok((former, members))
     }
 
-    /// Takes up what one more source knows.
-    pub fn add(
+    /// Takes up what this server's own files know.
+    pub fn add_own(
         &mut self,
         members: &[Member],
         resets: Vec<Reset>,
         nodes: Vec<(NodeId, NodeRecord)>,
     ) {
+        self.own_resets.extend(resets.iter().map(|one| one.id));
+        self.add(members, resets, nodes);
+    }
+
+    fn add(&mut self, members: &[Member], resets: Vec<Reset>, nodes: Vec<(NodeId, NodeRecord)>) {
         for (node, record) in nodes {
             let retired = self.nodes.entry(node).or_default();
             // A removal outlasts the reset that another source has for the same node.
@@ -90,12 +104,23 @@ impl Former {
         Ok(())
     }
 
-    /// Takes up the answer of another server to the node `own`.
-    pub fn add_answer(&mut self, own: NodeId, reply: &HelloReply) {
-        let members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
+    /// Takes up the answer of the server `who` to the node `own`.
+    pub fn add_answer(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
+        let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
+        let resets = reply.resets.clone().unwrap_or_default().all;
+        // A reset that it lacks has parted the two: this may be a copy for trials, and it the
+        // original.
+        let knows = |id: &u64| resets.iter().any(|one| one.id == *id);
+        if reply.last.is_none() || self.own_resets.iter().all(knows) {
+            self.agreed.push(Agreement { node: who.get(), at_millis: reply.wall_millis });
+            self.has_older |= reply.self_.is_none();
+            let last = reply.last.as_ref().map(start_check::log_id);
+            self.last = self.last.max(last.filter(|_| 1 < members.len()));
+        }
+        // One that waits to be admitted is in no membership.
+        members.extend(reply.self_.clone().filter(|one| one.id != 0).map(raft::member_from_wire));
         let (retired, retired_reason) = (reply.retired, reply.retired_reason.clone());
         let of_own = (own, NodeRecord { retired, retired_reason, ..NodeRecord::default() });
-        let resets = reply.resets.clone().unwrap_or_default().all;
         self.add(&members, resets, Vec::from_iter(retired.then_some(of_own)));
         self.term = self.term.max(Term::new(reply.vote.as_ref().map_or(0, |vote| vote.term)));
         self.revision = self.revision.max(Revision::new(reply.revision));
@@ -105,6 +130,11 @@ impl Former {
     #[must_use]
     pub fn revision_only(&self) -> Self {
         Self { revision: self.revision, ..Self::default() }
+    }
+
+    /// Whether this server has answered, and will follow.
+    pub fn has_agreed(&self, node: NodeId) -> bool {
+        self.agreed.iter().any(|one| one.node == node.get())
     }
 
     /// Whether the id of this node may not be used again.
@@ -121,13 +151,19 @@ impl Former {
     /// The other servers that a restore on `server` leaves behind, each board once.
     pub fn left(&self, server: &Member) -> Vec<Member> {
         let mut names = BTreeSet::from([&server.name]);
-        let others = self.members().filter(|member| member.id != server.id);
-        others.filter(|member| names.insert(&member.name)).cloned().collect()
+        let mut others: Vec<_> = self.members().filter(|member| member.id != server.id).collect();
+        others.sort_by_key(|member| !self.has_agreed(member.id));
+        others.into_iter().filter(|member| names.insert(&member.name)).cloned().collect()
     }
 
     /// What follows the backup's keys when `restore` puts them on `server`.
     pub fn succession(&self, server: &Member, restore: Reset) -> Succession {
-        let restore = reset::on(server, &self.left(server), restore);
+        let restore = Reset {
+            agreed: if restore.calls { self.agreed.clone() } else { Vec::new() },
+            followed: restore.calls && self.has_older,
+            last: self.last.map(start_check::wire_log_id),
+            ..reset::on(server, &self.left(server), restore)
+        };
         let others = self.nodes.iter().filter(|(node, _)| **node != server.id);
         let retired = others.map(|(node, reason)| {
             let removal = reason.clone().filter(|reason| !Leaving::was_reset(reason));

@@ -36,7 +36,7 @@ impl Here {
         let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
         let (members, mut former) = (start_check::members(&contacts), Former::default());
-        former.add(&members, known_resets::load(env, dir), Vec::new());
+        former.add_own(&members, known_resets::load(env, dir), Vec::new());
         let authority = take::take(dir).ok().map(|taken| Credentials {
             cluster: identity.cluster.get(),
             authority_pem: taken.authority.into(),

@@ -6,7 +6,8 @@
 //! `others` asks the servers that answer. [`former`] gathers from all three what the restored data
 //! must remember, `cluster` decides whose authority goes on, and `run` puts these steps in order;
 //! `import::restore` replaces the files. [`unit`] stops and starts the service for
-//! `k3s-server restore`.
+//! `k3s-server restore`. `from_aside` makes a backup of data that was set aside, and [`yielding`]
+//! ends a split.
 //!
 //! # Invariants
 //!
@@ -21,14 +22,16 @@ mod backup;
 mod cluster;
 mod error;
 pub mod former;
+mod from_aside;
 mod here;
 mod others;
 mod run;
 pub mod unit;
+pub mod yielding;
 
 #[cfg(test)]
 mod tests;
 
 pub use backup::{Request, verify};
 pub use error::RestoreError;
-pub use run::{as_reset, for_all, preview};
+pub use run::{Reach, as_reset, preview, replace};

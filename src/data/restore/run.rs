@@ -1,12 +1,14 @@
 //! The steps of a restore in their order, and what is said of it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{LOCK, TLS};
+use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
 use k3s_server_base::proto::node::{Credentials, Reset};
-use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_base::types::{ClusterId, NodeId, unix_millis};
 use k3s_server_cluster::identity::{self, Identity, Phase};
 use k3s_server_cluster::pki::{Names, Owner, Pki};
 use k3s_server_cluster::raft::Member;
@@ -14,14 +16,15 @@ use k3s_server_cluster::recovery::depart::{self, Successor};
 use k3s_server_cluster::recovery::reset_flag;
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
 use k3s_server_cluster::{join, start_check};
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, Start};
+use k3s_server_store::command::Command;
 
 use super::backup::{self, Backup, Request, Secrets};
 use super::cluster::{self, Cluster};
 use super::error::RestoreError;
 use super::former::Former;
 use super::here::Here;
-use super::others::{self, Answers};
+use super::others::{Answers, Others};
 use crate::data_dir::Locked;
 use crate::import::convert::{Heir, Summary};
 use crate::import::source::Source;
@@ -36,54 +39,90 @@ pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String
     let dir = &config.db_dir;
     reset_flag::check(env, dir)?;
     let request = Request::open(config, env, named).await?;
-    let restore = Restore { config, env, request: &request, followed: false };
+    let restore = Restore { config, env, request: &request, reach: Reach::Alone };
     let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
     reset_flag::done(env, dir).await?;
     Ok(format!("{}. {}", done.in_words(), reset_flag::guidance(&done.left, dir)))
 }
 
-/// `k3s-server restore`: the other servers follow by themselves. Returns what to tell the operator.
-pub async fn for_all(
-    config: &Config,
-    env: &Env,
-    request: &Request,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<String, RestoreError> {
-    let done = Restore { config, env, request, followed: true }.run(progress).await?;
-    let mut text = done.in_words();
-    let is_older =
-        |one: &&Member| done.answers.get(&one.id).is_some_and(|answer| answer.resets.is_none());
-    let (older, follow): (Vec<_>, Vec<_>) = done.left.iter().partition(is_older);
-    if !follow.is_empty() {
-        text.push_str(&format!("\nto follow as soon as they reach this server: {}", names(follow)));
-    }
-    if !older.is_empty() {
-        text.push_str(&format!("\nto follow only once they are upgraded: {}", names(older)));
-    }
-    Ok(text)
+/// Whom a restore is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// K3s' flags: this server, and the operator sees to the others.
+    Alone,
+    /// `k3s-server restore`: the servers that it reaches follow.
+    All,
+    /// A new cluster, which no server of the backup's takes for its own.
+    Trial,
 }
 
-/// What [`for_all`] would do, or why it would not. May be asked while the server runs.
+/// `k3s-server restore`. Returns what to tell the operator.
+pub async fn replace(
+    config: &Config,
+    env: &Env,
+    (request, reach): (&Request, Reach),
+    progress: &mut dyn FnMut(Progress),
+) -> Result<String, RestoreError> {
+    let done = Restore { config, env, request, reach }.run(progress).await?;
+    Ok(format!("{}{}", done.in_words(), done.others))
+}
+
+/// What [`replace`] would do, or why it would not. May be asked while the server runs.
 pub async fn preview(
     config: &Config,
     env: &Env,
-    request: &Request,
+    (request, reach): (&Request, Reach),
 ) -> Result<String, RestoreError> {
-    let backup = backup::read_apart(config, env, request).await?;
-    backup.check(config, true)?;
-    check_room(env, &config.db_dir, &backup)?;
-    let here = Here::glance(env, &config.db_dir)?;
-    let node = here.identity.map(|identity| identity.node).unwrap_or_default();
-    let server = server(config, node);
-    let (_, former) = succeed(&here, &backup, &server, true)?;
-    let others = former.left(&server);
-    let others = if others.is_empty() { String::new() } else { format!(", {}", names(&others)) };
-    Ok(format!(
-        "{}: {}\nIt takes the place of the data on {}{others}. Every write since the backup is taken back, and K3s restarts.",
-        backup.path.display(),
-        backup.in_words(),
-        server.name
-    ))
+    backup::apart(env, async |scratch| {
+        let backup = Backup::read(config, env, request, scratch).await?;
+        backup.check(config, true)?;
+        check_room(env, &config.db_dir, &backup)?;
+        let here = Here::glance(env, &config.db_dir)?;
+        let server = server(config, here.identity.map(|one| one.node).unwrap_or_default());
+        let (authority, mut former) = succeed(config, &here, &backup, &server, reach)?;
+        let mut answers = Answers::new();
+        if let Some(authority) = &authority {
+            // Not as this server, which is asked too.
+            let others = Others::new(env, scratch, identity::random_node(env), authority).await?;
+            answers = others.ask(&mut former).await;
+            others.announce(&server.name, &former, &answers).await?;
+        }
+        let (name, left) = (&server.name, former.left(&server));
+        let effect = if reach == Reach::Trial {
+            format!("It becomes a cluster of its own on {name}, with a new id and CA. Its K3s runs the backup's pods and jobs.")
+        } else {
+            let others = if left.is_empty() { String::new() } else { format!(", {}", names(&left)) };
+            format!("It takes the place of the data on {name}{others}. Every write since the backup is taken back, and K3s restarts.")
+        };
+        let others = about_others(&left, &former, &answers, &backup);
+        Ok(format!("{}: {}\n{effect}{others}", backup.path.display(), backup.in_words()))
+    })
+    .await
+}
+
+/// A line for each thing that becomes of other servers.
+fn about_others(left: &[Member], former: &Former, answers: &Answers, backup: &Backup) -> String {
+    let needed = backup.bytes + ROOM_BESIDE;
+    let fate = |one: &Member| match answers.get(&one.id) {
+        None => {
+            "not reached; each follows when it is back, unless it has a quorum without this server"
+                .to_owned()
+        }
+        Some(_) if !former.has_agreed(one.id) => {
+            "on another side of a reset, and go on with their data".to_owned()
+        }
+        Some(answer) if answer.resets.is_none() => {
+            "to follow only once they are upgraded".to_owned()
+        }
+        Some(answer) if answer.self_.is_some() && answer.free_bytes < needed => format!(
+            "to follow only with room for {} MiB beside their old data, which `k3s-server aside delete` there removes",
+            needed >> 20
+        ),
+        Some(_) => "to follow as soon as they reach this server".to_owned(),
+    };
+    let mut fates = BTreeMap::<String, Vec<&Member>>::new();
+    left.iter().for_each(|one| fates.entry(fate(one)).or_default().push(one));
+    fates.into_iter().map(|(fate, all)| ["\n", &fate, ": ", &names(all)].concat()).collect()
 }
 
 fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
@@ -107,11 +146,15 @@ fn check_room(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError
 
 /// The authority that goes on, unless a new one is needed, and what is known of its cluster here.
 fn succeed(
+    config: &Config,
     here: &Here,
     backup: &Backup,
     server: &Member,
-    followed: bool,
+    reach: Reach,
 ) -> Result<(Option<Credentials>, Former), RestoreError> {
+    if reach == Reach::Trial {
+        return check_spare(config, here, server).map(|()| (None, here.former.revision_only()));
+    }
     let origin = backup.database.origin();
     let of_backup = match &backup.secrets {
         Secrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
@@ -121,7 +164,7 @@ fn succeed(
     // A damaged card may have lost the authority that the backup brings back.
     let own = here.identity.map(|identity| identity.cluster);
     let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
-    let has_followers = followed && !here.former.left(server).is_empty();
+    let has_followers = reach == Reach::All && !here.former.left(server).is_empty();
     let (authority, mut former) = match cluster::choose(own, id(&of_backup), has_followers) {
         Cluster::Both => (of_backup, here.former.clone()),
         Cluster::Own => (here.authority.clone(), here.former.clone()),
@@ -134,13 +177,33 @@ fn succeed(
     Ok((authority, former))
 }
 
+fn check_spare(config: &Config, here: &Here, server: &Member) -> Result<(), RestoreError> {
+    let peers = here.members.iter().filter(|one| one.id != server.id);
+    let found = match (names(peers), &config.start) {
+        (peers, _) if !peers.is_empty() => format!("this one is in a cluster with {peers}"),
+        (_, Start::Join(_)) => "the file of this one has `server`".to_owned(),
+        _ if config.cluster_address.is_some() => {
+            "the file of this one has `cluster-address`".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(RestoreError::NoSpare(found))
+}
+
+/// Deletes what the servers of the backup's cluster had agreed on, such as their address.
+fn without_records() -> Command {
+    let (key, range_end) = ("/k3s-server/".into(), "/k3s-server0".into());
+    Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
 /// What came of a backup.
 struct Done {
     path: PathBuf,
     summary: Summary,
     aside: Option<PathBuf>,
     left: Vec<Member>,
-    answers: Answers,
+    /// What becomes of them.
+    others: String,
     /// What the operator must know about the token.
     token: &'static str,
 }
@@ -159,8 +222,7 @@ struct Restore<'a> {
     config: &'a Config,
     env: &'a Env,
     request: &'a Request,
-    /// Whether the other servers are to follow by themselves.
-    followed: bool,
+    reach: Reach,
 }
 
 impl Restore<'_> {
@@ -197,21 +259,28 @@ impl Restore<'_> {
         here: &Here,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Done, RestoreError> {
-        let Self { config, env, request, followed } = *self;
+        let Self { config, env, request, reach } = *self;
         let scratch = restore::scratch(env, &config.db_dir)?;
         let mut backup = Backup::read(config, env, request, &scratch).await?;
-        backup.check(config, followed || here.identity.is_none() && request.given.is_some())?;
+        let is_new = here.identity.is_none() && request.given.is_some();
+        backup.check(config, reach != Reach::Alone || is_new)?;
         check_room(env, &config.db_dir, &backup)?;
         let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
-        let (authority, mut former) = succeed(here, &backup, &server(config, node), followed)?;
+        let (authority, mut former) = succeed(config, here, &backup, &server(config, node), reach)?;
         let authority = match authority {
             Some(authority) => authority,
             None => new_authority(env, &scratch).await?,
         };
-        let answers = others::ask(env, &scratch, (node, &authority), &mut former).await?;
-        if !followed {
-            self.refuse_beside_quorum(here, &scratch, (node, &authority), &answers).await?;
+        let others = Others::new(env, &scratch, node, &authority).await?;
+        let answers = others.ask(&mut former).await;
+        match reach {
+            Reach::Alone => {
+                self.refuse_beside_quorum(here, &scratch, (node, &authority), &answers).await?
+            }
+            Reach::All => others.announce(&config.node_name, &former, &answers).await?,
+            Reach::Trial => {}
         }
+        drop(others);
         let identity = next_identity(env, here, ClusterId::new(authority.cluster), &former);
         let server = server(config, identity.node);
         let password = backup.password().or(here.password.as_ref()).or(request.given.as_ref());
@@ -219,15 +288,18 @@ impl Restore<'_> {
         let hash = AuthorityHash::of(&authority.authority_pem);
         let token = rotation::seal(&*env.entropy, &authority.authority_key_pem, hash, &password);
         let (id, token) = (env.entropy.next_u64(), token.into());
-        let record = Reset { id, restored: true, followed, token, ..Reset::default() };
-        let succession = former.succession(&server, record);
+        let (calls, at_millis) = (reach == Reach::All, unix_millis(env.clock.wall()));
+        let record = Reset { id, restored: true, calls, at_millis, token, ..Reset::default() };
+        let mut succession = former.succession(&server, record);
+        succession.left.extend((reach == Reach::Trial).then(without_records));
         let heir = Heir { identity, name: &server.name, succession: Some(&succession) };
         let heir = (&heir, stage::Credentials::new(&authority, &password));
         let source = (&*backup.path, &mut backup.database as &mut dyn Source);
         let summary = restore::prepare(env, &config.db_dir, source, heir, progress).await?;
         let token = about_token(here, &backup, &password);
         let left = former.left(&server);
-        Ok(Done { path: backup.path, summary, aside: None, left, answers, token })
+        let others = about_others(&left, &former, &answers, &backup);
+        Ok(Done { path: backup.path, summary, aside: None, left, others, token })
     }
 
     /// Servers that do not follow would go on as a second cluster.
@@ -251,7 +323,7 @@ impl Restore<'_> {
         // The cluster that this server leaves for the backup's.
         if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
             let mut former = here.former.clone();
-            let answers = others::ask(self.env, scratch, (node, own), &mut former).await?;
+            let answers = Others::new(self.env, scratch, node, own).await?.ask(&mut former).await;
             check(&here.members, &answers)?;
         }
         Ok(())

@@ -13,7 +13,7 @@ use k3s_server_settings::config::{self, Config, Host, Paths, Problems, Source};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{DrainOn, Options, Store};
 
-use super::{Request, for_all};
+use super::{Reach, Request, replace};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::restore;
 use crate::import::tests::{database, ending_after};
@@ -33,7 +33,7 @@ fn config(place: &Path) -> Config {
 /// Whether it came to its end.
 async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
     let request = Request::open(config, &host::env(), backup).await.unwrap();
-    for_all(config, env, &request, &mut |_| {}).await.is_ok()
+    replace(config, env, (&request, Reach::All), &mut |_| {}).await.is_ok()
 }
 
 /// What the next start finds: how many restores its data has gone through.

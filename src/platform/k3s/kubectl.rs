@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use super::program;
 use super::{Places, server_file};
@@ -73,12 +72,9 @@ impl Kubectl {
         said.is_ok_and(|said| said.trim() == "True")
     }
 
-    /// Cordons a node and evicts its pods. Fails when some are left at the limit, as a disruption
-    /// budget may have it.
-    pub fn drain(&self, node: &str, limit: Duration) -> io::Result<()> {
-        let limit = format!("--timeout={}s", limit.as_secs());
-        let all = ["--ignore-daemonsets", "--delete-emptydir-data", "--force"];
-        self.run(&[&["drain", &limit][..], &all, &["--", node]].concat()).map(drop)
+    /// Keeps new pods away.
+    pub fn cordon(&self, node: &str) -> io::Result<()> {
+        self.run(&["cordon", "--", node]).map(drop)
     }
 
     /// Lets pods come back.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::requests::Request;
+use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
@@ -31,7 +32,8 @@ const INTERVAL: Duration = Duration::from_secs(3);
 
 type Addresses = BTreeSet<IpAddr>;
 
-fn addresses() -> Option<Addresses> {
+/// Those of all interfaces, if they can be found out.
+pub fn addresses() -> Option<BTreeSet<IpAddr>> {
     let ip = |one: InterfaceAddress| {
         let address = one.address?;
         let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
@@ -84,7 +86,7 @@ pub async fn follow(clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
     loop {
-        clock.sleep(INTERVAL).await;
+        duty::rest(clock, INTERVAL).await;
         if let Some(noted) = noted(&handover)
             && let Some(now) = addresses()
             && watch.see(noted, now)

@@ -14,6 +14,14 @@ const STARTING: &str = "k3s.starting";
 /// systemd's count of restarts, as of the last start.
 const RESTARTS: &str = "k3s.restarts";
 
+/// There once the board shuts down.
+const FAREWELL: &str = "farewell";
+
+/// Whether the board shuts down.
+pub fn goes_down(directory: &Path) -> bool {
+    directory.join(FAREWELL).exists()
+}
+
 /// Names the K3s that runs; empty if none does. When it changes, the one before has ended.
 pub fn current(directory: &Path) -> io::Result<String> {
     match fs::read_link(directory.join(RUN)) {
@@ -39,7 +47,7 @@ mod tests {
     #[test]
     fn unit_of_k3s_keeps_these_links() {
         let dropin = include_str!("../../../systemd/k3s.dropin");
-        for name in [RUN, STARTING, RESTARTS] {
+        for name in [RUN, STARTING, RESTARTS, FAREWELL] {
             assert!(dropin.contains(&format!("{}/{name}", k3s_server_base::run_dir::HANDOVER)));
         }
     }

@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
+use super::drain::Drain;
+use super::drain::DrainError;
 use super::members::LABEL;
 use crate::k3s::kubectl::Kubectl;
+use k3s_server_base::env::host;
 use k3s_server_base::types::NodeId;
 
 /// How long pods may take to leave. The rest ends with the board's containers.
@@ -50,8 +53,16 @@ impl Departure {
     }
 
     /// Moves its pods to the other nodes.
-    pub fn drain(&self) -> io::Result<()> {
-        self.kubectl.drain(&self.node, DRAIN_LIMIT)
+    pub fn drain(
+        &self,
+        ignores_budgets: bool,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<(), DrainError> {
+        let Self { kubectl, node, .. } = self;
+        kubectl.cordon(node)?;
+        let drain =
+            Drain { kubectl, node, ignores_budgets, limit: DRAIN_LIMIT, is_wanted: &|| true };
+        drain.run(&*host::env().clock, progress)
     }
 
     /// For a member that stays after all.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::k3s::kubectl::Kubectl;
 use crate::k3s::token::store::StoreError;
 use crate::requests::Request;
+use k3s_server_base::duty;
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -67,7 +68,7 @@ pub async fn follow(node: Node) {
                 tracing::debug!(%error, "the Nodes follow the members at the next start of K3s");
             }
         }
-        node.env().clock.sleep(INTERVAL).await;
+        duty::rest(&*node.env().clock, INTERVAL).await;
     }
 }
 

@@ -5,8 +5,9 @@
 //! Before K3s starts on a server, the handover takes from the datastore what the board no longer
 //! has: its former address ([`address`]) and the password of its former card ([`password`]). Once
 //! K3s runs, each server labels its Node with its member id, and deletes the Nodes of removed
-//! members ([`members`]). [`departure`] is the part of `member remove`. [`volumes`] lists the data
-//! that is lost with a board, and [`new_board`] writes the configuration of a new one.
+//! members ([`members`]). [`drain`] moves a Node's pods, and [`departure`] is the part of `member
+//! remove`. [`volumes`] lists the data that is lost with a board, and [`new_board`] writes the
+//! configuration of a new one.
 //!
 //! # Invariants
 //!
@@ -15,10 +16,8 @@
 
 pub mod address;
 pub mod departure;
+pub mod drain;
 pub mod members;
 pub mod new_board;
 pub mod password;
 pub mod volumes;
-
-/// Where the Nodes are in the datastore.
-const NODES: &str = "/registry/minions/";

@@ -9,8 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use super::NODES;
-use crate::k3s::objects::{METADATA, Message};
+use crate::k3s::objects::{Object as _, schema};
 use crate::k3s::token::store::StoreError;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
@@ -25,9 +24,6 @@ pub const DIRECTORY: &str = "/etc/rancher/node";
 const DUE: &str = "new-card";
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Number of `ObjectMeta.labels`.
-const LABELS: u32 = 11;
 
 /// The key of a node's Secret.
 fn key(node: &str) -> String {
@@ -68,17 +64,12 @@ pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), Propose
 
 async fn delete(connection: &Connection, node: &str) -> Result<bool, StoreError> {
     let mut client = KvClient::new(connection.open().await?);
-    let range = RangeRequest { key: format!("{NODES}{node}").into(), ..Default::default() };
+    let range = RangeRequest { key: schema::Node::key(node), ..Default::default() };
     let found = client.range(range).await?.into_inner().kvs.pop();
     // A worker of the same name may be alive.
-    if found.is_some_and(|node| !is_server(&node.value)) {
+    if found.is_some_and(|node| !schema::Node::read(&node.value).is_some_and(|it| it.is_server())) {
         return Ok(false);
     }
     let request = DeleteRangeRequest { key: key(node).into(), ..Default::default() };
     Ok(0 < client.delete_range(request).await?.into_inner().deleted)
-}
-
-fn is_server(value: &[u8]) -> bool {
-    let metadata = Message::object(value).and_then(|node| node.inner(METADATA));
-    metadata.is_some_and(|it| it.entry(LABELS, "node-role.kubernetes.io/control-plane").is_some())
 }

@@ -35,6 +35,7 @@ use k3s_server_appliance::cluster_address;
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::timings::Timings;
 use k3s_server_data::healing::ending::{Next, stopped};
 use k3s_server_settings::config::global_addresses;
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
@@ -44,6 +45,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// An address must be there for so long.
 const SETTLE: Duration = Duration::from_secs(5);
+
+/// So long a boot waits for an address. The watchdog allows twice as much.
+const DHCP: Duration = Duration::from_secs(30);
 
 /// What the host has.
 #[derive(Clone, Debug, Default)]
@@ -141,6 +145,21 @@ pub(crate) fn find(config: &Config) -> Option<IpAddr> {
     match config.text("flannel-iface") {
         "" => of_default_route(),
         name => address_of_interface(&of_interfaces(), name),
+    }
+}
+
+/// The same at a boot, where it may take a moment to come. A start without it would be followed by
+/// another one.
+pub(crate) async fn await_dhcp(config: &Config, clock: &dyn Clock) -> Option<IpAddr> {
+    let began = clock.now();
+    loop {
+        let found = find(config);
+        // A network with IPv6 alone has sent its advertisement, and nothing follows.
+        let patience = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
+        if found.is_some_and(|found| found.is_ipv4()) || began + patience <= clock.now() {
+            return found;
+        }
+        clock.sleep(LOOK_EVERY / 8).await;
     }
 }
 

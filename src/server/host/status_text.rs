@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
@@ -72,7 +73,7 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = silence.changed() => if changed.is_err() { return },
-            () = node.env().clock.sleep(RENEW) => {}
+            () = duty::rest(&*node.env().clock, RENEW) => {}
         }
     }
 }
@@ -129,7 +130,7 @@ pub(crate) async fn report_alarms(node: Node) {
             announce_alarms(&node.status(), &known, &now);
             known = now;
         }
-        node.env().clock.sleep(RENEW).await;
+        duty::rest(&*node.env().clock, RENEW).await;
     }
 }
 
@@ -161,7 +162,7 @@ fn announce_alarms(
 /// Says how often lines were left out, and keeps the day's count of bytes.
 pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
     loop {
-        env.clock.sleep(RENEW).await;
+        duty::rest(&*env.clock, RENEW).await;
         repeats.tell(false);
         let _so_far = written_today(env.clock.wall());
     }

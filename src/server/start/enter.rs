@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
@@ -65,7 +66,7 @@ use k3s_server_cluster::start_check::{
 use k3s_server_cluster::token::EstablishError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
-use k3s_server_data::data_dir::{DataDir, Locked, Tuning, medium_of, tuning};
+use k3s_server_data::data_dir::{DataDir, Locked, Tuning, medium_of, served, tuning};
 use k3s_server_data::healing::damaged;
 use k3s_server_data::healing::ending::{Next, stopped};
 use k3s_server_data::healing::named_server::{self, Placed};
@@ -165,6 +166,7 @@ pub(crate) async fn enter(
     };
     let path = locked.path.clone();
     let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
+    let served = served::until(env, &path).await;
     let dir = match locked.open(env, identity, &tuning).await {
         Ok(dir) => dir,
         Err(error) => {
@@ -175,7 +177,7 @@ pub(crate) async fn enter(
     let hardware_id = HardwareId::of(Path::new("/"), &path);
     hardware_id.tell(env, &path);
     let store = dir.store.clone();
-    match meet(config, context, follower, ports, dir, flags, tuning).await {
+    match meet(config, context, follower, ports, (dir, served), flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
             hardware_id.keep(env, &path).await;
             Ok(ControlFlow::Continue(entered))
@@ -194,7 +196,7 @@ async fn meet(
     context: &ProcessContext,
     follower: &Follower,
     ports: Ports,
-    dir: DataDir,
+    (dir, served): (DataDir, Option<SystemTime>),
     flags: Arc<CriticalFlags>,
     tuning: Tuning,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
@@ -223,7 +225,7 @@ async fn meet(
     context.metrics_server.meets(&ties.peers);
     let doing = "asking the other servers whether this one has forgotten anything";
     context.phases.set(Phase::Meeting, doing);
-    let greeted = ties.greet(context, follower, &dir, &member, contacts.clone()).await?;
+    let greeted = ties.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
     let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
@@ -502,7 +504,7 @@ impl Ties {
             wal: dir.wal.clone(),
             book: Arc::clone(&book),
             transport: Arc::clone(&transport),
-            clock: Arc::clone(&env.clock),
+            env: env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
                 config.etcd.election_timeout,
             )),
@@ -591,9 +593,10 @@ impl Ties {
         dir: &DataDir,
         member: &Member,
         contacts: Option<StoredMembership>,
+        served: Option<SystemTime>,
     ) -> Result<ControlFlow<Next, Own>, RunError> {
         let env = &context.env;
-        let missed = Missed::of(dir, &self.peers);
+        let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
         let asked = Asked {
             env,
             transport: Arc::clone(&self.transport),
@@ -604,6 +607,7 @@ impl Ties {
             store: &dir.store,
             wal: &dir.wal,
             contacts,
+            served,
             // What they have may be from before a change that others know of. Compared once a
             // quorum has spoken: see `settle`.
             compare: Arc::new(|_record| None),
@@ -622,7 +626,12 @@ impl Ties {
         };
         verdict.announce();
         match verdict {
-            Verdict::Welcome | Verdict::Wait { .. } => Ok(ControlFlow::Continue(own)),
+            Verdict::Welcome | Verdict::Wait { .. } => {
+                let noted = served::again(env, &dir.path);
+                noted
+                    .map_err(|error| RunError::Hello(format!("{}: {error}", dir.path.display())))?;
+                Ok(ControlFlow::Continue(own))
+            }
             Verdict::Amnesia { .. } => {
                 let rejoin = Rejoin::of(env, dir);
                 let next = match self.book.told() {
@@ -646,7 +655,8 @@ impl Ties {
 
 /// `cluster-reset`. The process ends either way, as in K3s.
 async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunError> {
-    let left = reset::only_member(&dir.wal, &dir.store, member).await.map_err(RunError::Reset)?;
+    let left = reset::only_member(&dir.wal, &dir.store, member, env.clock.wall());
+    let left = left.await.map_err(RunError::Reset)?;
     k3s_server_cluster::recovery::reset_flag::done(env, &dir.path).await?;
     Ok(Next::Done(k3s_server_cluster::recovery::reset_flag::guidance(&left, &dir.path)))
 }

@@ -5,18 +5,22 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::server::context::ProcessContext;
+use k3s_server_appliance::conditions::Wait;
 use k3s_server_appliance::notify::View;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
+use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::systemd::Phase;
 use k3s_server_base::types::NodeId;
+use k3s_server_cluster::identity;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::raft::storage::stored;
-use k3s_server_cluster::start_check;
+use k3s_server_cluster::start_check::{self, HelloBook, LackOfRoom};
 use k3s_server_cluster::status::Outage;
 use k3s_server_data::data_dir::DataDir;
 
@@ -28,20 +32,41 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Those with a vote, and the way to them.
 pub(crate) struct Missed {
-    voters: Vec<Member>,
+    /// With this server, unless there are none.
+    members: Vec<Member>,
     own: NodeId,
     peers: Peers,
+    book: Arc<HelloBook>,
 }
 
 impl Missed {
-    /// By what this server knows of its cluster. One that joins waits for one other server, not for
-    /// a quorum: no member is missed.
-    pub(crate) fn of(dir: &DataDir, peers: &Peers) -> Self {
+    /// By what this server knows of its cluster. A new one that joins misses no member. One that
+    /// has set its data aside misses those that it was told of.
+    pub(crate) fn of(
+        dir: &DataDir,
+        own: &Member,
+        contacts: Option<&StoredMembership>,
+        peers: &Peers,
+        book: &Arc<HelloBook>,
+    ) -> Self {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();
-        let mut voters = start_check::members(&tail.membership);
-        voters.retain(|member| !member.learner && !dir.identity.phase.joins());
-        Self { voters, own: dir.identity.node, peers: peers.clone() }
+        let mut members = match dir.identity.phase {
+            identity::Phase::Joining { replaces: Some(former) } => {
+                contacts.map(|told| start_check::others(told, former)).unwrap_or_default()
+            }
+            identity::Phase::Founding | identity::Phase::Member => {
+                start_check::members(&tail.membership)
+            }
+            identity::Phase::Joining { .. }
+            | identity::Phase::SettingAside { .. }
+            | identity::Phase::GivenUp { .. } => Vec::new(),
+        };
+        members.retain(|member| !member.learner);
+        if !members.is_empty() && members.iter().all(|member| member.id != own.id) {
+            members.push(Member { learner: true, ..own.clone() });
+        }
+        Self { members, own: own.id, peers: peers.clone(), book: Arc::clone(book) }
     }
 
     /// Tells the journal, systemd's status line, `status`, the health port and the owner, for as
@@ -53,16 +78,40 @@ impl Missed {
         let shown = context.outlook.show(View::Unknown);
         loop {
             clock.sleep(LOOK).await;
-            if clock.now().saturating_duration_since(since) < PATIENCE || self.voters.is_empty() {
+            let (Self { members, own, .. }, lack) = (self, self.book.lack());
+            if let Some(LackOfRoom { needed, free }) = lack {
+                let (needed, free) = (needed >> 20, free >> 20);
+                let sentence = format!(
+                    "waiting for room: the cluster's data needs {needed} MiB, and {free} MiB are free; `k3s-server aside list` shows old data"
+                );
+                if said.is_empty() {
+                    tracing::warn!("{sentence}");
+                }
+                context.notifier.status(&sentence);
+                context.phases.set(Phase::Meeting, sentence.clone());
+                said = sentence;
+            }
+            if clock.now().saturating_duration_since(since) < PATIENCE || members.is_empty() {
                 continue;
             }
-            let others = self.voters.iter().filter(|one| one.id != self.own);
+            let others = members.iter().filter(|one| one.id != self.own);
             let silent = others.filter(|one| !self.peers.is_connected(one.id)).map(|one| one.id);
             let silent: BTreeSet<NodeId> = silent.collect();
-            let outage = Outage::among(&self.voters, since, &silent);
-            context.monitor.waits(&self.voters, self.own, &outage);
+            let outage = Outage::among(members, since, &silent);
+            let mut splits = self.book.splits.all(clock.now());
+            splits.retain(|split| !split.is_call);
+            context.monitor.waits(&Wait {
+                members,
+                own: *own,
+                outage: &outage,
+                lack,
+                splits: &splits,
+            });
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
             shown.set(View::waiting(&context.monitor));
+            if lack.is_some() {
+                continue;
+            }
             if said != sentence {
                 context.notifier.status(&sentence);
                 context.phases.set(Phase::Meeting, format!("{sentence}; {remedy}"));

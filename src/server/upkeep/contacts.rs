@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k3s_server_base::duty;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::join;
 use k3s_server_cluster::raft::storage::stored;
@@ -36,7 +37,7 @@ pub(crate) async fn keep(node: Node, book: Arc<HelloBook>, dir: PathBuf) {
         }
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
-            () = node.env().clock.sleep(LOOK) => {}
+            () = duty::rest(&*node.env().clock, LOOK) => {}
         }
     }
 }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use k3s_server_base::announce;
+use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::systemd::{Shutdown, StopReason};
@@ -48,7 +49,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                 shutdown.begin(StopReason::Failed(reason));
                 return;
             }
-            () = node.env().clock.sleep(TICK) => {
+            () = duty::rest(&*node.env().clock, TICK) => {
                 let stalled = node.wal().stats().stalled_for.unwrap_or_default();
                 if limits::CARD_HUNG_EXIT <= stalled {
                     let seconds = stalled.as_secs();

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use k3s_server_base::duty;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::Network;
@@ -47,7 +48,8 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
     let dial: Arc<dyn Dial> = Arc::new(Network);
     for round in 0_usize.. {
-        node.env().clock.sleep(Timings::of_process().pause(former_cluster::CALL_EVERY)).await;
+        duty::rest(&*node.env().clock, Timings::of_process().pause(former_cluster::CALL_EVERY))
+            .await;
         let status = node.status();
         let (own, others): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.id == status.node);
@@ -65,7 +67,7 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
 /// Asks others where members are that this node cannot find.
 pub(crate) async fn find_lost(node: Node, peers: Peers, finder: Finder) {
     loop {
-        node.env().clock.sleep(Timings::of_process().pause(FIND_INTERVAL)).await;
+        duty::rest(&*node.env().clock, Timings::of_process().pause(FIND_INTERVAL)).await;
         let status = node.status();
         let others = status.members.iter().filter(|member| member.id != status.node);
         let (lost, there): (Vec<_>, Vec<_>) = others.partition(|member| peers.is_lost(member.id));

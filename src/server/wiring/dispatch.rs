@@ -150,7 +150,7 @@ impl Standings for Doorman {
         if let Refused::Removed(reason) = why
             && Leaving::was_reset(reason)
         {
-            self.book.note_split(visitor.node, reason.clone());
+            self.book.note_caller(visitor.node);
         }
     }
 }

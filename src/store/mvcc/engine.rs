@@ -5,7 +5,7 @@
 //! - Whatever makes the file useless, be it met by a reader, the writer or the drain, is told once
 //!   to the [`Reports`] the engine was opened with.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ use super::backend::{self, Backend, Drain, Epoch, Reports};
 use super::format::{self, FORMAT_KEY, Head};
 use super::tables::{self, META};
 use super::{StoreError, WriteTxn};
+use k3s_server_base::panics;
 
 /// Most writes that share a commit, and what they may add. More only makes redb hold more in
 /// memory.
@@ -148,7 +149,7 @@ impl Engine {
             move || Builder::new().set_cache_size(options.cache_bytes).create_with_backend(file);
         // redb asserts some of what it reads while it opens. Every block has its checksum, so only
         // a bug gets there; it must not become a loop of restarts.
-        let database = catch_unwind(AssertUnwindSafe(open))
+        let database = panics::catch(AssertUnwindSafe(open))
             .map_err(|_| StoreError::damaged("file", "the B-tree cannot be opened"))??;
         Ok(Self { database: BlockingDrop::new(database), backend })
     }

@@ -12,14 +12,14 @@ use crate::support::k3s_port::K3sPort;
 use crate::support::machine::{Machine, until};
 
 /// The condition as `status` lists it. The machine that runs the test may have others: a full disk.
-fn listed(machine: &Machine, id: &str, board: Option<&str>) -> Option<Value> {
+pub(super) fn listed(machine: &Machine, id: &str, board: Option<&str>) -> Option<Value> {
     let status = machine.cli(&["status", "-o", "json"]).json();
     let all = status["cluster"]["conditions"].as_array()?;
     all.iter().find(|one| one["id"] == id && one["board"].as_str() == board).cloned()
 }
 
 /// Waits for the condition, and returns it.
-fn comes(machine: &Machine, id: &str, board: Option<&str>) -> Value {
+pub(super) fn comes(machine: &Machine, id: &str, board: Option<&str>) -> Value {
     let mut found = None;
     until(&format!("{} lists {id}", machine.name), || {
         found = listed(machine, id, board);
@@ -56,6 +56,7 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     // One board knows it, and all say it.
     drop(k3s);
     third.kill();
+    assert!(listed(first, "server-away", Some("pi-3")).is_some(), "as soon as the table says so");
     comes(first, "k3s-not-ready", Some("pi-2"));
     let away = comes(second, "server-away", Some("pi-3"));
     assert_eq!(away["severity"], "warning");
@@ -137,4 +138,19 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
     server.run(&["etcd-snapshot", "save"]);
     shows(&server, "/", &["Over: The last backup on pi-1 failed", "<dd>on-demand-pi-1-"]);
     assert_eq!(listed(&server, "backup-failed", Some("pi-1")), None);
+}
+
+#[test]
+fn setting_that_cannot_be_read_is_a_condition_until_it_is_corrected() {
+    let mut server = Machine::configured("pi-1", "auto-upgrade: Sonntag\n").started();
+    let wrong = comes(&server, "configuration-wrong", Some("pi-1"));
+    assert!(wrong["remedy"].as_str().unwrap().starts_with("correct what `k3s-server check` names"));
+    assert!(server.command(&["check"]).1.contains("auto-upgrade"));
+
+    server.unset("auto-upgrade");
+    server.stop();
+    server.up();
+
+    until("it has judged itself", || listed(&server, "unknown", Some("pi-1")).is_none());
+    assert_eq!(listed(&server, "configuration-wrong", Some("pi-1")), None);
 }

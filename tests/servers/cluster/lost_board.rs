@@ -7,12 +7,18 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message;
+
 use k3s_server::k3s::handover::lease_policy::{self, Owners};
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
+use k3s_server::k3s::objects::schema::{Lease, LeaseSpec, Node, Pod, ReplicaSet};
+use k3s_server::k3s::objects::{Object, stored};
 
 const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
@@ -22,21 +28,39 @@ const STORE_AWAY: Duration = Duration::from_secs(10);
 /// How long a fence lasts by itself.
 const FENCE: Duration = Duration::from_secs(75);
 
-fn field(number: u8, content: &[u8]) -> Vec<u8> {
-    [&[number << 3 | 2, content.len().try_into().unwrap()], content].concat()
+fn encoded(object: &impl Message) -> Vec<u8> {
+    let mut value = b"k8s\0".to_vec();
+    prost::encoding::bytes::encode(2, &object.encode_to_vec(), &mut value);
+    value
 }
 
-fn object(spec: &[u8], status: &[u8]) -> Vec<u8> {
-    [&b"k8s\0"[..], &field(2, &[field(2, spec), field(3, status)].concat())].concat()
-}
-
-fn ready(conditions: u8) -> Vec<u8> {
-    field(conditions, &[field(1, b"Ready"), field(2, b"True")].concat())
-}
-
-/// Of 45 s.
 fn lease(holder: &str) -> Vec<u8> {
-    object(&[field(1, holder.as_bytes()), vec![2 << 3, 45]].concat(), b"")
+    encoded(&Lease { spec: LeaseSpec { holder: holder.to_owned(), seconds: 45 } })
+}
+
+/// What K3s has stored of a Deployment's pod on `pi-2`, and the like of it for the others.
+fn store_apps(machine: &Machine) {
+    let (mut node, mut pod) = (Node::read(stored::NODE).unwrap(), Pod::read(stored::POD).unwrap());
+    let set = pod.path_of(&pod.controller().unwrap().name);
+    store(machine, &format!("{}{set}", ReplicaSet::PREFIX), stored::REPLICA_SET);
+    store(machine, "/registry/minions/pi-2", stored::NODE);
+    store(machine, "/registry/pods/default/on-pi-2", stored::POD);
+    for name in ["pi-1", "pi-3"] {
+        (node.metadata.name, pod.spec.node_name) = (name.to_owned(), name.to_owned());
+        store(machine, &format!("/registry/minions/{name}"), &encoded(&node));
+        store(machine, &format!("/registry/pods/default/on-{name}"), &encoded(&pod));
+    }
+}
+
+fn read<T: Object>(machine: &Machine, path: &str) -> T {
+    let mut found = None;
+    until(path, || {
+        let (_, said) = machine.etcdctl(&["get", &format!("{}{path}", T::PREFIX), "-w", "json"]);
+        let said: serde_json::Value = serde_json::from_str(&said).unwrap_or_default();
+        found = said["kvs"][0]["value"].as_str().and_then(|it| T::read(&STANDARD.decode(it).ok()?));
+        found.is_some()
+    });
+    found.unwrap()
 }
 
 /// `etcdctl` with this input. Says whether it has succeeded.
@@ -110,26 +134,25 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
     let first = &cluster.machines[0];
     store(first, LEASE, &lease("pi-2_a"));
     store(first, "/registry/leases/kube-node-lease/pi-2", &lease("pi-2"));
-    store(first, "/registry/minions/pi-2", &object(b"", &ready(4)));
-    for node in ["pi-2", "pi-3"] {
-        let pod = object(&field(10, node.as_bytes()), &ready(2));
-        store(first, &format!("/registry/pods/default/on-{node}"), &pod);
-    }
+    store_apps(first);
+    let pod = |machine: &Machine, node| read::<Pod>(machine, &format!("default/on-{node}"));
+    let is_marked = |machine: &Machine| !read::<Node>(machine, "pi-2").spec.taints.is_empty();
+    let is_mended = |pod: Pod| pod.spec.tolerations.iter().all(|it| it.seconds == Some(300));
+    until("Kubernetes' tolerations are back", || is_mended(pod(first, "pi-2")));
 
     cluster.machines[1].kill();
     std::thread::sleep(STORE_AWAY);
     cluster.machines[1].up();
     let [first, lost, _] = &cluster.machines[..] else { unreachable!() };
     assert!(has(first, LEASE, "pi-2_a"), "only its datastore was away");
-    assert!(has(first, "/registry/minions/pi-2", "True"));
+    assert!(!is_marked(first) && pod(first, "pi-2").is_ready());
     until("a write of its K3s", || creates(lost, "before"));
 
     let cut = Instant::now();
     lan.isolate(1);
     until("the lease is released", || !has(first, LEASE, "pi-2_a"));
-    until("the Node is marked", || has(first, "/registry/minions/pi-2", "Unknown"));
-    until("its pod is marked", || has(first, "/registry/pods/default/on-pi-2", "False"));
-    assert!(has(first, "/registry/pods/default/on-pi-3", "True"));
+    until("its pod is deleted", || pod(first, "pi-2").metadata.deletion_timestamp.is_some());
+    assert!(is_marked(first) && !pod(first, "pi-2").is_ready() && pod(first, "pi-3").is_ready());
 
     lan.heal();
     store(lost, "of-its-datastore", b"1");
@@ -150,6 +173,9 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
         until("it went with its K3s", is_lifted);
     }
     until("a write of its next K3s", || creates(lost, "after"));
+
+    store(lost, "/registry/leases/kube-node-lease/pi-2", &lease("pi-2"));
+    until("the mark ends with the kubelet's report", || !is_marked(first));
 
     store(lost, LEASE, &lease("pi-2_b"));
     until("a K3s that has ended loses its lease", || {

@@ -17,6 +17,7 @@ mod backups;
 mod broken_links;
 mod conditions;
 mod failures;
+mod faults;
 mod flags;
 mod full_cards;
 mod healing;

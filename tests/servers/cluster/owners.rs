@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use super::conditions::{comes, listed};
 use crate::cluster::ledger::{Ledger, Load};
 use crate::support::cluster::{Cluster, members};
 use crate::support::machine::{CONFIGURATION, Machine, until};
@@ -178,20 +179,28 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     cluster.machines[others[0]].put("side", "two");
     for machine in &mut cluster.machines {
         machine.says("two clusters go on where there was one");
-        machine.says("decide whose data counts; then, on each server of the other side, write");
+        machine.says("decide whose data counts, and run `k3s-server yield`");
     }
     assert_eq!(cluster.machines[at].value("side"), "one");
     assert_eq!(cluster.machines[others[1]].value("side"), "two");
 
-    // The remedy, as it is printed.
-    let lines = cluster.machines[at].joining(&cluster.machines[others[0]]);
-    cluster.machines[at].configure(&lines);
-    let (status, said) = cluster.machines[at].command(&["join", "--yes"]);
-    assert_eq!(status, 0, "{said}");
-    cluster.machines[at].stop();
-    cluster.machines[at].up();
+    for machine in &cluster.machines {
+        assert_eq!(comes(machine, "split-cluster", None)["severity"], "critical");
+    }
+
+    // The remedy, as it is printed. The larger side yields, by a command on one of its servers.
+    let (status, said) = cluster.machines[others[0]].command(&["yield"]);
+    assert!(status == 1 && said.contains("not confirmed"), "{said}");
+    cluster.machines[others[0]].run(&["yield", "--yes"]);
+    for machine in &cluster.machines {
+        until("it has the other side's data", || {
+            machine.etcdctl(&["get", "side"]).1.contains("one")
+        });
+        until("the split is over", || listed(machine, "split-cluster", None).is_none());
+    }
     cluster.settled(3);
-    cluster.all_have("side", "two");
+    let (status, said) = cluster.machines[at].command(&["yield", "--yes"]);
+    assert!(status == 1 && said.contains("hears no other"), "{said}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! its time, and what becomes of the others.
 
 mod is_final;
+mod owners_word;
 
 use std::fs;
 

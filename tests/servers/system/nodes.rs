@@ -164,7 +164,7 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
     // On the very board that leaves, whose K3s cannot delete the Node any more.
     third.run(&["k3s-server", "member", "remove", "pi-3", "--yes"]);
     until("its Node is deleted", || nodes(first) == "pi-1 pi-2");
-    assert_eq!(done(first), ["drain pi-3"]);
+    assert_eq!(done(first), ["cordon pi-3"]);
     until("its containers end", || !has_pod(third));
     third.shell("test -e /run/ended-in-order");
     assert_ne!(property(third, K3S, "ActiveState"), "active");

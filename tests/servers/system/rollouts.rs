@@ -29,7 +29,8 @@ case "$1 $4 $5" in
 "kubectl get nodes") printf 'node/a\nnode/b\n' && exit ;;
 "kubectl get node") node=$(ctl get --print-value-only "/node/$6") || exit; echo "${node:-"{}"}"; exit ;;
 "kubectl patch node") ctl put "/node/$6" "${8#--patch=}"; exit ;;
-"kubectl drain "*) for node; do :; done; ctl put "/drained/$node" yes; exit ;;
+"kubectl get pods") ctl put "/drained/${6##*=}" yes >/dev/null; echo '{}'; exit ;;
+"kubectl get poddisruptionbudgets") echo '{}'; exit ;;
 server* | agent*)
     [ ! -e /never-ready ] || exec sleep infinity
     [ ! -e /node-fails ] || echo False >/var/lib/rancher/k3s/agent/kubelet.kubeconfig

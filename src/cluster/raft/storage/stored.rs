@@ -135,6 +135,14 @@ pub fn tail(view: &ReadTxn, wal: &Wal) -> Result<Tail, String> {
     Ok(tail)
 }
 
+/// The command in an entry of the log, if it has one.
+pub fn command(payload: &bytes::Bytes) -> Result<Option<Command>, String> {
+    match types::decode_payload(payload)? {
+        Payload::Blank | Payload::Membership(_) => Ok(None),
+        Payload::Normal(command) => command.decode().map(Some).map_err(|error| error.to_string()),
+    }
+}
+
 impl Tail {
     /// A command that cannot be read is reported when it is applied.
     fn note(&mut self, command: &Encoded) {

@@ -264,10 +264,14 @@ impl Handover<'_> {
         !has(written) && !has(&certificate) && (self.runs)()
     }
 
-    /// The line for the newest restore that the store's data has gone through.
+    /// The line for the newest restore that the store's data has gone through, and the last yield.
     fn last_restore(&self) -> Option<String> {
-        let bytes = take::read_below(&self.config.db_dir, &[known_resets::FILE]).ok()?;
-        Some(format!("{RESTORE}{:016x}", known_resets::last_restore(&bytes)?))
+        let read = |name| take::read_below(&self.config.db_dir, &[name]).ok();
+        let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
+        let yielded = read(known_resets::YIELDED)
+            .and_then(|bytes| u64::from_str_radix(str::from_utf8(&bytes).ok()?.trim(), 16).ok());
+        let number = restore.into_iter().chain(yielded).reduce(u64::wrapping_add)?;
+        Some(format!("{RESTORE}{number:016x}"))
     }
 
     /// The token is the last thing that K3s waits for.

@@ -2,7 +2,7 @@
 //! do about them.
 //!
 //! K3s gets times that outlast a pause of the cards. The datastore, which knows who is gone and who
-//! only waits, then shortens them case by case: see `failover`. The hand-over leaves it
+//! only waits, then shortens them case by case: see `node_lifecycle`. The hand-over leaves it
 //! the [`LeasePolicy`] for that in its runtime directory, because only root can read what K3s is
 //! told.
 //!
@@ -32,13 +32,6 @@ pub(super) const RENEW_DEADLINE: &str = "35s";
 /// of a kubelet, a pause of 25 s, and the 7 s between its tries. The default was 40s until 1.31.
 const GRACE: &str = "50s";
 
-/// How often the controller manager looks at the nodes' conditions. Kubernetes' default is 5s.
-const MONITOR_PERIOD: &str = "2s";
-
-/// How many seconds a pod stays bound to a lost node: the time in which a kubelet that is there
-/// corrects its Node, and the controller manager sees that. Kubernetes' default is 300.
-const TOLERATION: &str = "12";
-
 const API_SERVER: &str = "kube-apiserver-arg";
 const CONTROLLER_MANAGER: &str = "kube-controller-manager-arg";
 
@@ -65,8 +58,11 @@ pub struct LeasePolicy {
     pub node: String,
     /// The leases that may be released for it.
     pub leases: BTreeSet<String>,
-    /// Whether nodes may be marked as lost.
-    pub marks_nodes: bool,
+    /// Whether a board that is off may be marked. Release 0.2.0 has another name for it, and so
+    /// marks none once any server is upgraded: it would mark one that answers.
+    pub marks_boards: bool,
+    /// The owner has chosen the tolerations that its API server gives pods.
+    pub sets_tolerations: bool,
 }
 
 /// The names of the arguments that the owner gives to components, each with its key.
@@ -109,15 +105,8 @@ impl Owners {
     /// The arguments that are added to the owner's, each with its key.
     pub(crate) fn added(&self) -> Vec<(&'static str, String)> {
         let mut added = Vec::new();
-        for taint in ["not-ready", "unreachable"] {
-            let name = format!("default-{taint}-toleration-seconds");
-            if !self.gives(API_SERVER, &name) {
-                added.push((API_SERVER, format!("{name}={TOLERATION}")));
-            }
-        }
         if !self.times_nodes() {
             added.push((CONTROLLER_MANAGER, format!("node-monitor-grace-period={GRACE}")));
-            added.push((CONTROLLER_MANAGER, format!("node-monitor-period={MONITOR_PERIOD}")));
         }
         for (key, _) in ELECTED.into_iter().filter(|(key, _)| !self.times_lease(key)) {
             added.push((key, format!("leader-elect-lease-duration={LEASE_SECONDS}s")));
@@ -133,7 +122,10 @@ impl Owners {
             host: host.to_owned(),
             node: node.to_owned(),
             leases: ours.map(|(_, lease)| (*lease).to_owned()).collect(),
-            marks_nodes: !self.times_nodes(),
+            marks_boards: !self.times_nodes(),
+            sets_tolerations: ["default-not-ready-", "default-unreachable-"]
+                .iter()
+                .any(|name| self.gives(API_SERVER, name)),
         }
     }
 }
@@ -163,25 +155,26 @@ mod tests {
     #[test]
     fn one_time_of_the_owner_takes_away_all_that_depend_on_it_and_no_other() {
         let (all, scheduler) = (Owners::default().added(), ELECTED[1].0);
-        for (key, argument, left_out, leases, marks_nodes) in [
+        for (key, argument, left_out, leases, marks_boards) in [
             (CONTROLLER_MANAGER, "v=2", 0, 3, true),
             (CONTROLLER_MANAGER, "--leader-elect-lease-duration=20s", 2, 2, true),
             (CONTROLLER_MANAGER, "leader_elect=false", 2, 2, true),
-            (CONTROLLER_MANAGER, "node-monitor-grace-period=5m", 2, 3, false),
+            (CONTROLLER_MANAGER, "node-monitor-grace-period=5m", 1, 3, false),
             (CONTROLLER_MANAGER, "configure-cloud-routes=false", 0, 3, true),
             (scheduler, "config=/etc/scheduler.yaml", 2, 2, true),
             (scheduler, "kubeconfig=/etc/other.yaml", 0, 2, true),
-            (API_SERVER, "default-unreachable-toleration-seconds=300", 1, 3, true),
+            (API_SERVER, "default-unreachable-toleration-seconds=300", 0, 3, true),
             (API_SERVER, "etcd-servers=https://pi-2:2379", 0, 0, true),
         ] {
             let owners = owners(key, argument);
             let (added, terms) = (owners.added(), owners.terms("pi-1", "pi-1"));
             let missing: Vec<_> = all.iter().filter(|one| !added.contains(one)).collect();
             assert_eq!(missing.len(), left_out, "{argument}: {missing:?}");
+            assert_eq!(terms.sets_tolerations, argument.contains("toleration"));
             assert!(missing.iter().all(|one| one.0 == key), "{argument}: {missing:?}");
             assert_eq!(
-                (terms.leases.len(), terms.marks_nodes),
-                (leases, marks_nodes),
+                (terms.leases.len(), terms.marks_boards),
+                (leases, marks_boards),
                 "{argument}"
             );
         }

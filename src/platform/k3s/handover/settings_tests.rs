@@ -56,18 +56,13 @@ fn check(found: &str, expected: &Expect) {
 #[test]
 fn lists_in_k3s_own_files_are_not_lost() {
     let datastore = Datastore { endpoint: "", tls: None, token_file: Path::new("t") };
-    let theirs = [
-        ("tls-san", "k3s.home"),
-        ("kube-apiserver-arg", "default-not-ready-toleration-seconds=300"),
-        ("kubelet-arg", "v=2"),
-    ];
+    let theirs = [("tls-san", "k3s.home"), ("kube-scheduler-arg", "v=1"), ("kubelet-arg", "v=2")];
     let theirs = theirs.map(|(key, value)| (key.to_owned(), vec![value.to_owned()])).into();
 
     let written = file(&[], &server(&config("", &[]), None, &datastore, &theirs));
 
     assert!(written.contains("tls-san: [\"k3s.home\", \"pi-1.local\"]\n"), "{written}");
-    let arguments = "kube-apiserver-arg: [\"default-not-ready-toleration-seconds=300\", \
-                     \"default-unreachable-toleration-seconds=12\"]\n";
+    let arguments = "kube-scheduler-arg: [\"v=1\", \"leader-elect-lease-duration=45s\", ";
     assert!(written.contains(arguments), "{written}");
     assert!(!written.contains("kubelet-arg"), "nothing is added to it: {written}");
 }
@@ -80,8 +75,7 @@ fn two_lines_of_the_owner_make_a_server_on_this_datastore() {
         &expect![[r#"
             cluster-cidr: ["10.42.0.0/16"]
             service-cidr: ["10.43.0.0/16"]
-            kube-apiserver-arg: ["default-not-ready-toleration-seconds=12", "default-unreachable-toleration-seconds=12"]
-            kube-controller-manager-arg: ["node-monitor-grace-period=50s", "node-monitor-period=2s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
+            kube-controller-manager-arg: ["node-monitor-grace-period=50s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             kube-scheduler-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             kube-cloud-controller-manager-arg: ["leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
             tls-san: ["pi-1.local"]
@@ -155,7 +149,7 @@ fn pods_move_soon_unless_the_owner_says_otherwise() {
     check(
         &beyond_the_least(text, "", &[]),
         &expect![[r#"
-            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1", "default-not-ready-toleration-seconds=12"]
+            kube-apiserver-arg: ["default-unreachable-toleration-seconds=300", "audit-log-maxage=1"]
             kube-controller-manager-arg: ["--node-monitor-grace-period=50s", "leader-elect-lease-duration=45s", "leader-elect-renew-deadline=35s"]
         "#]],
     );

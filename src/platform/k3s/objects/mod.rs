@@ -1,9 +1,31 @@
 //! Reads and changes Kubernetes' objects in the datastore, for which no K3s has to run.
-#![allow(missing_docs, reason = "x")]
+//!
+//! # Shape
+//!
+//! Kubernetes stores an object as protobuf, whose field numbers never change: four bytes, an
+//! envelope, and the object. [`schema`] has the fields that are read. [`node`], [`pod`], [`lease`]
+//! and [`secret`] say what they mean, and make changes with `wire`. This file finds objects, in the
+//! own store or through a connection.
+//!
+//! # Invariants
+//!
+//! - A change leaves every other field as it is, also one that this release does not know.
+//! - An object is written only if it has not changed since it was read.
+//! - What cannot be read, such as an encrypted object, is left alone.
 
+pub mod finalizer;
+pub mod lease;
+pub mod node;
+pub mod pod;
+pub mod schema;
 pub mod secret;
+#[cfg(any(test, feature = "testkit"))]
+pub mod stored;
+mod wire;
 
-use prost::encoding::{self, DecodeContext, WireType};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
 
 use super::token::store::StoreError;
 use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -14,20 +36,57 @@ use k3s_server_base::proto::etcdserverpb::{
 };
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::Connection;
-
-/// What Kubernetes' protobuf begins with.
-pub const MAGIC: &[u8] = b"k8s\0";
-
-/// Numbers of fields: `Unknown.raw`, and an object's `metadata`.
-pub const RAW: u32 = 2;
-pub const METADATA: u32 = 1;
+use k3s_server_store::mvcc::{self, KeyRange, ReadTxn, View as _};
 
 /// Objects that are read at once, and room for so many of the largest.
 const PAGE: i64 = 64;
 const PAGE_BYTES_MAX: usize = 128 << 20;
 
-/// Shows `see` every object below a prefix that ends in a slash. With `local` as the server behind
-/// the connection has them, which needs no quorum.
+/// A kind of object.
+pub trait Object: prost::Message + Default {
+    /// Its keys are this, then its namespace and a slash if it has one, then its name.
+    const PREFIX: &'static str;
+
+    /// The key of `NAME` or `NAMESPACE/NAME`.
+    fn key(path: &str) -> Bytes {
+        format!("{}{path}", Self::PREFIX).into()
+    }
+
+    /// From a stored value.
+    fn read(value: &[u8]) -> Option<Self> {
+        Self::decode(wire::object(value)?).ok()
+    }
+
+    /// As the own store has it.
+    fn get(view: &ReadTxn, path: &str) -> Result<Option<Self>, mvcc::StoreError> {
+        Ok(view.get(&Self::key(path), None)?.and_then(|found| Self::read(&found.value)))
+    }
+}
+
+/// The first key after all that begin with a prefix that ends in a slash.
+fn end_of(prefix: &str) -> Bytes {
+    format!("{}0", prefix.trim_end_matches('/')).into()
+}
+
+/// Shows `see` every object of the own store below a prefix that has changed since a revision. One
+/// at a time, so that the others take no memory.
+pub fn each_stored(
+    view: &ReadTxn,
+    prefix: &str,
+    since: i64,
+    see: &mut dyn FnMut(KeyValue),
+) -> Result<(), mvcc::StoreError> {
+    let range = KeyRange::Span(prefix.to_owned().into(), end_of(prefix));
+    view.visit(&range, view.revision(), &mut |key, entry| {
+        if since < entry.at.main {
+            see(view.load(key, entry)?);
+        }
+        Ok(ControlFlow::Continue(()))
+    })
+}
+
+/// Shows `see` every object below a prefix. With `local` as the server behind the connection has
+/// them, which needs no quorum.
 pub async fn each(
     connection: &Connection,
     prefix: &str,
@@ -36,9 +95,7 @@ pub async fn each(
 ) -> Result<(), StoreError> {
     let mut client =
         KvClient::new(connection.open().await?).max_decoding_message_size(PAGE_BYTES_MAX);
-    // '0' is the character after '/'.
-    let range_end = format!("{}0", prefix.trim_end_matches('/')).into();
-    let key = prefix.to_owned().into();
+    let (key, range_end) = (prefix.to_owned().into(), end_of(prefix));
     let mut range =
         RangeRequest { key, range_end, limit: PAGE, serializable: local, ..Default::default() };
     loop {
@@ -51,99 +108,60 @@ pub async fn each(
     }
 }
 
-/// Writes an object, or deletes it, if it has not changed since it was read.
-pub fn unless_changed(object: &KeyValue, value: Option<Vec<u8>>) -> TxnRequest {
-    let key = object.key.clone();
-    let unchanged = Compare {
-        key: key.clone(),
+/// What becomes of an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It gets this value.
+    Write(Vec<u8>),
+    /// It goes.
+    Delete,
+}
+
+/// Changes one object as `decide` says of its value, and returns what `decide` has added to that.
+/// `None`: there is no such object, or nothing was to be done.
+pub async fn change<T>(
+    connection: &Connection,
+    key: Bytes,
+    decide: impl Fn(&[u8]) -> Option<(Change, T)>,
+) -> Result<Option<T>, StoreError> {
+    let mut client = KvClient::new(connection.open().await?);
+    loop {
+        let range = RangeRequest { key: key.clone(), ..Default::default() };
+        let Some(object) = client.range(range).await?.into_inner().kvs.pop() else {
+            return Ok(None);
+        };
+        let Some((change, said)) = decide(&object.value) else { return Ok(None) };
+        if client.txn(unless_changed(&object, change)).await?.into_inner().succeeded {
+            return Ok(Some(said));
+        }
+    }
+}
+
+/// That a key still has this revision; with 0, that it is not there.
+pub fn unchanged(key: Bytes, revision: i64) -> Compare {
+    Compare {
+        key,
         target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(object.mod_revision)),
+        target_union: Some(TargetUnion::ModRevision(revision)),
         ..Compare::default()
-    };
-    let request = match value {
-        Some(value) => {
-            let (value, lease) = (value.into(), object.lease);
+    }
+}
+
+/// Makes a change, if the key is as it was read.
+pub fn unless_changed(stored: &KeyValue, change: Change) -> TxnRequest {
+    let key = stored.key.clone();
+    let compare = vec![unchanged(key.clone(), stored.mod_revision)];
+    let request = match change {
+        Change::Write(value) => {
+            let (value, lease) = (value.into(), stored.lease);
             Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
         }
-        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
-    };
-    let success = vec![RequestOp { request: Some(request) }];
-    TxnRequest { compare: vec![unchanged], success, failure: Vec::new() }
-}
-
-/// A protobuf message field by field: a derived one would drop the fields that it does not know.
-pub struct Message<'a>(pub Vec<Field<'a>>);
-
-pub struct Field<'a> {
-    pub number: u32,
-    /// As it is stored.
-    pub whole: &'a [u8],
-    /// Without number and length.
-    pub content: &'a [u8],
-}
-
-impl<'a> Message<'a> {
-    /// The object in a stored value. `None`: it is JSON, or encrypted.
-    pub fn object(value: &'a [u8]) -> Option<Self> {
-        Self::split(value.strip_prefix(MAGIC)?)?.inner(RAW)
-    }
-
-    pub fn split(mut rest: &'a [u8]) -> Option<Self> {
-        let mut fields = Vec::new();
-        while !rest.is_empty() {
-            let start = rest;
-            let (number, kind) = encoding::decode_key(&mut rest).ok()?;
-            let mut content = rest;
-            encoding::skip_field(kind, number, &mut rest, DecodeContext::default()).ok()?;
-            if kind == WireType::LengthDelimited {
-                encoding::decode_varint(&mut content).ok()?;
-            }
-            let before_rest = |bytes: &'a [u8]| &bytes[..bytes.len() - rest.len()];
-            fields.push(Field { number, whole: before_rest(start), content: before_rest(content) });
+        Change::Delete => {
+            Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
         }
-        Some(Self(fields))
-    }
-
-    pub fn content(&self, number: u32) -> Option<&'a [u8]> {
-        self.0.iter().find(|field| field.number == number).map(|field| field.content)
-    }
-
-    pub fn text(&self, number: u32) -> Option<&'a str> {
-        str::from_utf8(self.content(number)?).ok()
-    }
-
-    pub fn inner(&self, number: u32) -> Option<Self> {
-        Self::split(self.content(number)?)
-    }
-
-    /// The messages of a repeated field.
-    pub fn all(&self, number: u32) -> Vec<Self> {
-        let fields = self.0.iter().filter(|field| field.number == number);
-        fields.filter_map(|field| Self::split(field.content)).collect()
-    }
-
-    /// The first message of a repeated field that begins with this text, as a map's entry does.
-    pub fn entry(&self, number: u32, key: &str) -> Option<Self> {
-        self.all(number).into_iter().find(|entry| entry.text(1) == Some(key))
-    }
-
-    /// Its bytes, with another content in one field.
-    pub fn with(&self, number: u32, content: &[u8]) -> Vec<u8> {
-        let one = |found: &Field<'_>| {
-            if found.number == number { field(number, content) } else { found.whole.to_vec() }
-        };
-        self.0.iter().flat_map(one).collect()
-    }
-
-    /// Its bytes, without some fields.
-    pub fn without(&self, goes: impl Fn(&Field<'a>) -> bool) -> Vec<u8> {
-        self.0.iter().filter(|field| !goes(field)).flat_map(|field| field.whole).copied().collect()
-    }
+    };
+    TxnRequest { compare, success: vec![RequestOp { request: Some(request) }], failure: Vec::new() }
 }
 
-/// A field as it is stored.
-pub fn field(number: u32, content: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encoding::bytes::encode(number, &content.to_vec(), &mut bytes);
-    bytes
-}
+#[cfg(test)]
+mod tests;

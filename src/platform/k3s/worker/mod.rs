@@ -45,8 +45,13 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     })
 }
 
-/// Waits until it is told to stop, and runs `duties` meanwhile.
-pub fn run(loaded: &Loaded, clock: &dyn Clock, duties: impl Future<Output = ()>) -> io::Result<()> {
+/// Waits until it is told to stop, and runs `duties` meanwhile and `farewell` then.
+pub fn run(
+    loaded: &Loaded,
+    clock: &dyn Clock,
+    duties: impl Future<Output = ()>,
+    farewell: impl Future<Output = ()>,
+) -> io::Result<()> {
     let config = &loaded.config;
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     let text = format!("worker of {}, no datastore here", config.text("server"));
@@ -72,6 +77,7 @@ pub fn run(loaded: &Loaded, clock: &dyn Clock, duties: impl Future<Output = ()>)
             _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), supply::count(clock), duties) => {}
         }
         notifier.stopping();
+        farewell.await;
         phases.set(Phase::Stopping, "stopped");
         signals.abort();
         Ok(())

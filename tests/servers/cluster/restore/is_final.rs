@@ -9,7 +9,7 @@ use crate::support::machine::{CONFIGURATION, Machine, until};
 const FIRST: &str = "cluster-init: true\ntoken: the-token-of-then\n";
 
 /// Makes a backup, and returns the path of a copy that outlives the card.
-fn save(cluster: &Cluster, name: &str) -> String {
+pub(super) fn save(cluster: &Cluster, name: &str) -> String {
     let machine = &cluster.machines[0];
     machine.run(&["etcd-snapshot", "save", "--name", name]);
     let made = fs::read_dir(machine.db_dir().join("backups")).unwrap().map(Result::unwrap);
@@ -25,7 +25,7 @@ fn reset_to(machine: &mut Machine, backup: &str) -> (i32, String) {
     machine.ended()
 }
 
-fn restored(machine: &mut Machine, backup: &str) -> String {
+pub(super) fn restored(machine: &mut Machine, backup: &str) -> String {
     let (status, said) = reset_to(machine, backup);
     assert_eq!(status, 0, "{said}");
     machine.up();
@@ -41,7 +41,7 @@ fn new_card(machine: &mut Machine, lines: &str) {
 }
 
 /// Three servers, and a backup in which `kept` is `then`. It has another value since.
-fn three() -> (Cluster, String) {
+pub(super) fn three() -> (Cluster, String) {
     let cluster = Cluster::of(3, "");
     cluster.machines[0].put("kept", "then");
     let backup = save(&cluster, "older");
@@ -49,12 +49,12 @@ fn three() -> (Cluster, String) {
     (cluster, backup)
 }
 
-fn with_its_token(cluster: &Cluster) -> String {
+pub(super) fn with_its_token(cluster: &Cluster) -> String {
     format!("cluster-init: true\ntoken: {}\n", cluster.machines[0].token())
 }
 
 /// Waits until the server answers with this value; it may be starting anew meanwhile.
-fn comes_to_have(machine: &Machine, key: &str, value: &str) {
+pub(super) fn comes_to_have(machine: &Machine, key: &str, value: &str) {
     until(&format!("{key} is {value} on {}", machine.name), || {
         let (status, said) = machine.etcdctl(&["get", "--print-value-only", key]);
         status == 0 && said.trim() == value

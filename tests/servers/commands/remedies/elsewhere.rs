@@ -81,7 +81,7 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "new_token_that_is_too_short_is_refused_with_what_to_do",
     ),
     (
-        "decide whose data counts; then, on each server of the other side, write",
+        "decide whose data counts, and run `k3s-server yield`",
         "tests/servers/cluster/owners.rs",
         "reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other",
     ),

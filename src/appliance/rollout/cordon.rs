@@ -1,11 +1,10 @@
-//! Drains a node before its reboot, and uncordons it afterwards. For root on a server.
+//! Cordons a node before its drain, and uncordons it afterwards. For root on a server.
 //!
 //! # Invariants
 //!
 //! - A node that its owner has cordoned stays cordoned: only a cordon with our mark is taken back.
 
 use std::io;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -14,9 +13,6 @@ use k3s_server_platform::k3s::kubectl::Kubectl;
 
 /// An annotation that is set and removed in one write with the cordon.
 const MARK: &str = "k3s-server.io/cordoned";
-
-/// A disruption budget may hold a pod for ever.
-const DRAIN_LIMIT: Duration = Duration::from_secs(5 * 60);
 
 const TIMEOUT: &str = "--request-timeout=30s";
 
@@ -36,23 +32,19 @@ fn set_cordon(kubectl: &Kubectl, node: &NodeName, is_set: bool) -> io::Result<()
     kubectl.run(&["patch", "node", node.as_str(), "--type=merge", &patch, TIMEOUT]).map(drop)
 }
 
-/// Cordons a node and moves its pods. Pods that do not move in time are no error.
-pub(super) fn drain(kubectl: &Kubectl, node: &NodeName) -> io::Result<()> {
-    let Some(found) = look(kubectl, node)? else { return Ok(()) };
+/// Cordons a node. Returns whether its pods have another place to go.
+pub(super) fn cordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<bool> {
+    let Some(found) = look(kubectl, node)? else { return Ok(false) };
     if kubectl.run(&["get", "nodes", "-o=name", TIMEOUT])?.lines().count() == 1 {
-        // Its pods have no other place.
-        return Ok(());
+        return Ok(false);
     }
     if found["spec"]["unschedulable"] != true {
         set_cordon(kubectl, node, true)?;
     }
-    if let Err(error) = kubectl.drain(node.as_str(), DRAIN_LIMIT) {
-        tracing::warn!("some pods stay on {node}: {error}");
-    }
-    Ok(())
+    Ok(true)
 }
 
-/// Takes the cordon of [`drain`] back.
+/// Takes the cordon of [`cordon`] back.
 pub(super) fn uncordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<()> {
     match look(kubectl, node)? {
         Some(found) if found["metadata"]["annotations"][MARK].is_string() => {

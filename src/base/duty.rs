@@ -1,0 +1,203 @@
+//! Knows whether each task that works in rounds still does, so that none fails or hangs in silence.
+//!
+//! A *duty* is such a task. It waits for its next round in [`rest`] or [`idle`], and all other time
+//! is work, which has a limit. It calls [`failed`] in a round that has not done its job. Outside of
+//! a duty these only wait, or do nothing.
+
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use crate::env::Clock;
+use crate::timings::Timings;
+
+tokio::task_local! {
+    static OWN: Arc<Pulse>;
+}
+
+/// A duty that does not do its job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ailment {
+    /// What it is for, in a few words.
+    pub duty: String,
+    /// Why its last round has failed. `None`: a round does not end.
+    pub why: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// By when this round has to end; `None` between two.
+    due: Option<Instant>,
+    /// Since when every round has failed, and why the last one has.
+    failing: Option<(Instant, String)>,
+    has_failed: bool,
+}
+
+struct Pulse {
+    name: &'static str,
+    clock: Arc<dyn Clock>,
+    patience: Duration,
+    state: Mutex<State>,
+}
+
+impl Pulse {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn ailment(&self) -> Option<Ailment> {
+        let (state, now) = (self.state(), self.clock.now());
+        let failing = state.failing.as_ref().filter(|(since, _)| *since + self.patience <= now);
+        let why = failing.map(|(_, why)| why.clone());
+        let hangs = state.due.is_some_and(|due| due <= now);
+        (hangs || why.is_some()).then(|| Ailment { duty: self.name.to_owned(), why })
+    }
+}
+
+/// The wait between two rounds. However it ends, work begins.
+struct Rest(Arc<Pulse>);
+
+impl Rest {
+    fn begin(pulse: &Arc<Pulse>) -> Self {
+        let mut state = pulse.state();
+        state.due = None;
+        if !std::mem::take(&mut state.has_failed) {
+            state.failing = None;
+        }
+        Self(Arc::clone(pulse))
+    }
+}
+
+impl Drop for Rest {
+    fn drop(&mut self) {
+        self.0.state().due = Some(self.0.clock.now() + self.0.patience);
+    }
+}
+
+/// The duties of a process. Clones share everything.
+#[derive(Clone, Default)]
+pub struct Duties(Arc<Mutex<Vec<Weak<Pulse>>>>);
+
+impl Duties {
+    /// Makes a duty of this work, for as long as it lasts.
+    pub fn watch<F: Future>(
+        &self,
+        name: &'static str,
+        clock: &Arc<dyn Clock>,
+        work: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let (clock, patience) = (Arc::clone(clock), Timings::of_process().duty_patience);
+        let pulse = Arc::new(Pulse { name, clock, patience, state: Mutex::default() });
+        drop(Rest::begin(&pulse));
+        self.all().push(Arc::downgrade(&pulse));
+        OWN.scope(pulse, work)
+    }
+
+    /// Those that hang, or have been failing for a while.
+    pub fn ailing(&self) -> Vec<Ailment> {
+        let mut all = self.all();
+        all.retain(|pulse| 0 < pulse.strong_count());
+        all.iter().filter_map(|pulse| pulse.upgrade()?.ailment()).collect()
+    }
+
+    fn all(&self) -> MutexGuard<'_, Vec<Weak<Pulse>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Ends a round, and waits for what begins the next, however long that takes. The round ends with
+/// the call, so that it counts as an arm of a `select!` that is never polled.
+pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
+    let rest = OWN.try_with(Rest::begin).ok();
+    async move {
+        let _rest = rest;
+        event.await
+    }
+}
+
+/// Ends a round, and waits so long.
+pub fn rest(clock: &dyn Clock, pause: Duration) -> impl Future<Output = ()> {
+    idle(clock.sleep(pause))
+}
+
+/// That of the duty which calls this.
+pub fn name() -> Option<&'static str> {
+    OWN.try_with(|pulse| pulse.name).ok()
+}
+
+/// This round has not done its job. The text is shown to the owner, so it holds no secret.
+pub fn failed(why: impl Display) {
+    tracing::debug!("a round has failed: {why}");
+    OWN.try_with(|pulse| {
+        let mut state = pulse.state();
+        let since = state.failing.as_ref().map_or_else(|| pulse.clock.now(), |(since, _)| *since);
+        (state.failing, state.has_failed) = (Some((since, why.to_string())), true);
+    })
+    .unwrap_or_default();
+}
+
+/// This round may take so long from now on, as one that reads a whole card does.
+pub fn allow(time: Duration) {
+    OWN.try_with(|pulse| pulse.state().due = Some(pulse.clock.now() + time)).unwrap_or_default();
+}
+
+/// Faults that a test plants in a running server.
+#[cfg(feature = "testkit")]
+pub mod planted {
+    use std::time::Duration;
+
+    /// Names a file. Once that holds `hang NAME` or `panic NAME`, that task does.
+    pub const VARIABLE: &str = "K3S_SERVER_TEST_FAULT";
+
+    /// The work, until a fault is planted in it. One that hangs has ended its wait, and never comes
+    /// to the next.
+    pub async fn in_task(name: &str, work: impl Future<Output = ()>) {
+        let Some(file) = std::env::var_os(VARIABLE) else { return work.await };
+        let mut work = std::pin::pin!(work);
+        loop {
+            tokio::select! {
+                () = &mut work => return,
+                () = tokio::time::sleep(Duration::from_millis(500)) => {}
+            }
+            let planted = std::fs::read_to_string(&file).unwrap_or_default();
+            assert_ne!(planted, format!("panic {name}"), "a planted fault");
+            if planted == format!("hang {name}") {
+                super::idle(async {}).await;
+                return std::future::pending().await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::host;
+
+    #[tokio::test(start_paused = true)]
+    async fn duty_ails_while_a_round_does_not_end_or_all_fail_and_never_while_it_waits() {
+        let (duties, clock) = (Duties::default(), host::env().clock);
+        let (long, hour) = (Timings::usual().duty_patience, Duration::from_hours(1));
+        let whys = || duties.ailing().into_iter().map(|one| one.why).collect::<Vec<_>>();
+        let rounds = async {
+            rest(&*clock, hour).await;
+            allow(hour);
+            clock.sleep(long).await;
+            assert_eq!(whys(), []);
+            clock.sleep(hour).await;
+            assert_eq!(whys(), [None]);
+            for expected in [vec![], vec![Some("no room".to_owned())]] {
+                failed("no room");
+                rest(&*clock, long * 2 / 3).await;
+                assert_eq!(whys(), expected);
+            }
+            rest(&*clock, long).await;
+            assert_eq!(whys(), []);
+        };
+        duties.watch("a test", &clock, rounds).await;
+        clock.sleep(hour).await;
+        assert_eq!(whys(), [], "it has ended");
+    }
+}

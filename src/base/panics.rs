@@ -1,0 +1,21 @@
+//! Tells a panic that is a library's way to report damaged input from one that is a bug.
+
+use std::cell::Cell;
+use std::panic::UnwindSafe;
+
+thread_local! {
+    static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// As [`std::panic::catch_unwind`], and such a panic does not stop the server.
+pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T> {
+    let before = IS_CAUGHT.replace(true);
+    let done = std::panic::catch_unwind(work);
+    IS_CAUGHT.set(before);
+    done
+}
+
+/// Whether a panic of this thread would end in [`catch`].
+pub fn is_caught() -> bool {
+    IS_CAUGHT.get()
+}

@@ -1,0 +1,39 @@
+//! Removes a finalizer from an object of any kind, as the API server would.
+
+use prost::Message as _;
+use serde_json::Value as Json;
+
+use super::Change;
+use super::schema::Any;
+use super::wire::{self, METADATA};
+
+const FINALIZERS: u32 = 14;
+
+/// The object goes if its deletion has waited for that finalizer alone. `None`: it does not have
+/// the finalizer, or is encrypted.
+pub fn removed(value: &[u8], finalizer: &str) -> Option<Change> {
+    if wire::object(value).is_none() {
+        return removed_from_json(value, finalizer);
+    }
+    let freed = wire::edited(value, |object| {
+        object.each(METADATA, |it| it.remove(FINALIZERS, |name| name == finalizer.as_bytes()));
+    })?;
+    let left = Any::decode(wire::object(&freed)?).ok()?.metadata;
+    let goes = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
+    Some(if goes { Change::Delete } else { Change::Write(freed) })
+}
+
+/// Custom resources are stored as JSON.
+fn removed_from_json(value: &[u8], finalizer: &str) -> Option<Change> {
+    let mut object: Json = serde_json::from_slice(value).ok()?;
+    let metadata = object.get_mut("metadata")?.as_object_mut()?;
+    let finalizers = metadata.get_mut("finalizers")?.as_array_mut()?;
+    finalizers.remove(finalizers.iter().position(|name| name == finalizer)?);
+    if finalizers.is_empty() {
+        metadata.remove("finalizers");
+        if metadata.get("deletionTimestamp").is_some_and(Json::is_string) {
+            return Some(Change::Delete);
+        }
+    }
+    serde_json::to_vec(&object).ok().map(Change::Write)
+}

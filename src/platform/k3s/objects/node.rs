@@ -1,0 +1,91 @@
+//! What a Node says of itself, which pods it takes, and its changes.
+
+use std::net::IpAddr;
+
+use prost::Message as _;
+
+use super::schema::{Condition, Node, NodeSelector, Pair, PodSpec, Requirement, Taint};
+use super::wire::{self, METADATA, SPEC, STATUS};
+
+const LABELS: u32 = 11;
+const ANNOTATIONS: u32 = 12;
+const TAINTS: u32 = 5;
+const ADDRESSES: u32 = 5;
+
+/// What K3s and the kubelet tell the cloud controller of the address.
+const HINTS: [&str; 2] = ["k3s.io/internal-ip", "alpha.kubernetes.io/provided-node-ip"];
+
+pub(super) fn is_ready(conditions: &[Condition]) -> bool {
+    conditions.iter().any(|one| one.kind == "Ready" && one.status == "True")
+}
+
+impl Node {
+    /// As its kubelet has said last, unless the controller manager has missed that.
+    pub fn is_ready(&self) -> bool {
+        is_ready(&self.status.conditions)
+    }
+
+    /// Whether a K3s server has registered it.
+    pub fn is_server(&self) -> bool {
+        self.metadata.labels.contains_key("node-role.kubernetes.io/control-plane")
+    }
+
+    /// The first internal one, which K3s' network policy controller looks for.
+    pub fn address(&self) -> Option<IpAddr> {
+        self.status.addresses.iter().find(|one| one.key == "InternalIP")?.value.parse().ok()
+    }
+
+    /// Whether the scheduler would consider it for such a pod, by its taints and labels.
+    pub fn takes(&self, pod: &PodSpec) -> bool {
+        let is_tolerated = |taint: &Taint| {
+            taint.effect == "PreferNoSchedule"
+                || pod.tolerations.iter().any(|it| it.tolerates(taint))
+        };
+        let has = |(key, value)| self.metadata.labels.get(key) == Some(value);
+        self.is_ready()
+            && !self.spec.unschedulable
+            && self.spec.taints.iter().all(is_tolerated)
+            && pod.node_selector.iter().all(has)
+            && pod.affinity.node.required.as_ref().is_none_or(|wanted| self.matches(wanted))
+    }
+
+    fn matches(&self, selector: &NodeSelector) -> bool {
+        let holds = |rule: &Requirement, value: Option<&String>| {
+            let is_listed = value.is_some_and(|value| rule.values.contains(value));
+            match rule.operator.as_str() {
+                "In" => is_listed,
+                "NotIn" => !is_listed,
+                "Exists" => value.is_some(),
+                "DoesNotExist" => value.is_none(),
+                _ => false,
+            }
+        };
+        selector.terms.iter().any(|term| {
+            term.labels.iter().all(|rule| holds(rule, self.metadata.labels.get(&rule.key)))
+                && term.fields.iter().all(|rule| holds(rule, Some(&self.metadata.name)))
+        })
+    }
+}
+
+/// A Node with this taint, or none, in place of those whose keys have the prefix.
+pub fn tainted(node: &[u8], prefix: &str, taint: Option<&Taint>) -> Option<Vec<u8>> {
+    wire::edited(node, |node| {
+        node.each(SPEC, |spec| {
+            spec.remove(TAINTS, |it| Taint::decode(it).is_ok_and(|it| it.key.starts_with(prefix)));
+            taint.iter().for_each(|taint| spec.add(TAINTS, taint.encode_to_vec()));
+        });
+    })
+}
+
+/// A Node as at its registration: without addresses, and without the hints from which the cloud
+/// controller would write them again.
+pub fn without_addresses(node: &[u8]) -> Option<Vec<u8>> {
+    let is_hint = |entry: &[u8]| Pair::decode(entry).is_ok_and(|it| HINTS.contains(&&*it.key));
+    wire::edited(node, |node| {
+        node.each(STATUS, |status| status.remove(ADDRESSES, |_| true));
+        node.each(METADATA, |metadata| {
+            metadata.remove(LABELS, is_hint);
+            metadata.remove(ANNOTATIONS, is_hint);
+        });
+    })
+}

@@ -1,0 +1,427 @@
+//! The fields of Kubernetes' objects that are read, with the numbers of its `generated.proto`.
+#![allow(missing_docs, reason = "they are Kubernetes' own, under its names")]
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use super::Object;
+
+/// `ObjectMeta`
+#[derive(Clone, PartialEq, Message)]
+pub struct Meta {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub namespace: String,
+    #[prost(string, tag = "5")]
+    pub uid: String,
+    #[prost(int64, tag = "7")]
+    pub generation: i64,
+    #[prost(message, optional, tag = "9")]
+    pub deletion_timestamp: Option<Time>,
+    #[prost(btree_map = "string, string", tag = "11")]
+    pub labels: BTreeMap<String, String>,
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub annotations: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "13")]
+    pub owners: Vec<Owner>,
+    #[prost(string, repeated, tag = "14")]
+    pub finalizers: Vec<String>,
+    #[prost(message, repeated, tag = "17")]
+    pub managed_fields: Vec<ManagedFields>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Time {
+    #[prost(int64, tag = "1")]
+    pub seconds: i64,
+    #[prost(int32, optional, tag = "2")]
+    pub nanos: Option<i32>,
+}
+
+/// `OwnerReference`
+#[derive(Clone, PartialEq, Message)]
+pub struct Owner {
+    #[prost(string, tag = "1")]
+    pub kind: String,
+    #[prost(string, tag = "3")]
+    pub name: String,
+    #[prost(string, tag = "4")]
+    pub uid: String,
+    #[prost(bool, tag = "6")]
+    pub is_controller: bool,
+}
+
+/// `ManagedFieldsEntry`
+#[derive(Clone, PartialEq, Message)]
+pub struct ManagedFields {
+    #[prost(message, required, tag = "7")]
+    pub fields: Json,
+}
+
+/// `FieldsV1`
+#[derive(Clone, PartialEq, Message)]
+pub struct Json {
+    #[prost(string, tag = "1")]
+    pub raw: String,
+}
+
+/// Of a Node or a Pod.
+#[derive(Clone, PartialEq, Message)]
+pub struct Condition {
+    #[prost(string, tag = "1")]
+    pub kind: String,
+    #[prost(string, tag = "2")]
+    pub status: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Node {
+    #[prost(message, required, tag = "1")]
+    pub metadata: Meta,
+    #[prost(message, required, tag = "2")]
+    pub spec: NodeSpec,
+    #[prost(message, required, tag = "3")]
+    pub status: NodeStatus,
+}
+
+impl Object for Node {
+    const PREFIX: &'static str = "/registry/minions/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeSpec {
+    #[prost(bool, tag = "4")]
+    pub unschedulable: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub taints: Vec<Taint>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Taint {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(string, tag = "2")]
+    pub value: String,
+    #[prost(string, tag = "3")]
+    pub effect: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeStatus {
+    #[prost(message, repeated, tag = "4")]
+    pub conditions: Vec<Condition>,
+    #[prost(message, repeated, tag = "5")]
+    pub addresses: Vec<Pair>,
+}
+
+/// An entry of a map, or an address with its type.
+#[derive(Clone, PartialEq, Message)]
+pub struct Pair {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(string, tag = "2")]
+    pub value: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Lease {
+    #[prost(message, required, tag = "2")]
+    pub spec: LeaseSpec,
+}
+
+impl Object for Lease {
+    const PREFIX: &'static str = "/registry/leases/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct LeaseSpec {
+    #[prost(string, tag = "1")]
+    pub holder: String,
+    #[prost(uint64, tag = "2")]
+    pub seconds: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Pod {
+    #[prost(message, required, tag = "1")]
+    pub metadata: Meta,
+    #[prost(message, required, tag = "2")]
+    pub spec: PodSpec,
+    #[prost(message, required, tag = "3")]
+    pub status: PodStatus,
+}
+
+impl Object for Pod {
+    const PREFIX: &'static str = "/registry/pods/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct PodSpec {
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: Vec<PodVolume>,
+    #[prost(int64, tag = "4")]
+    pub grace_seconds: i64,
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub node_selector: BTreeMap<String, String>,
+    #[prost(string, tag = "10")]
+    pub node_name: String,
+    #[prost(message, required, tag = "18")]
+    pub affinity: Affinity,
+    #[prost(message, repeated, tag = "22")]
+    pub tolerations: Vec<Toleration>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct PodStatus {
+    #[prost(string, tag = "1")]
+    pub phase: String,
+    #[prost(message, repeated, tag = "2")]
+    pub conditions: Vec<Condition>,
+}
+
+/// `Volume`
+#[derive(Clone, PartialEq, Message)]
+pub struct PodVolume {
+    #[prost(message, required, tag = "2")]
+    pub source: PodVolumeSource,
+}
+
+/// `VolumeSource`, with the kinds that every node can give a pod.
+#[derive(Clone, PartialEq, Message)]
+pub struct PodVolumeSource {
+    #[prost(message, optional, tag = "2")]
+    pub empty_dir: Option<Present>,
+    #[prost(message, optional, tag = "6")]
+    pub secret: Option<Present>,
+    #[prost(message, optional, tag = "7")]
+    pub nfs: Option<Present>,
+    #[prost(message, optional, tag = "10")]
+    pub claim: Option<Named>,
+    #[prost(message, optional, tag = "16")]
+    pub downward_api: Option<Present>,
+    #[prost(message, optional, tag = "19")]
+    pub config_map: Option<Present>,
+    #[prost(message, optional, tag = "26")]
+    pub projected: Option<Present>,
+    #[prost(message, optional, tag = "30")]
+    pub image: Option<Present>,
+}
+
+/// A message of which nothing is read.
+#[derive(Clone, PartialEq, Message)]
+pub struct Present {}
+
+/// A message that begins with a name or a path.
+#[derive(Clone, PartialEq, Message)]
+pub struct Named {
+    #[prost(string, tag = "1")]
+    pub name: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Toleration {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(string, tag = "2")]
+    pub operator: String,
+    #[prost(string, tag = "3")]
+    pub value: String,
+    #[prost(string, tag = "4")]
+    pub effect: String,
+    #[prost(int64, optional, tag = "5")]
+    pub seconds: Option<i64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Affinity {
+    #[prost(message, required, tag = "1")]
+    pub node: NodeAffinity,
+    #[prost(message, required, tag = "2")]
+    pub pod: PodAffinity,
+    #[prost(message, required, tag = "3")]
+    pub pod_anti: PodAffinity,
+}
+
+/// Of a Pod or a volume.
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeAffinity {
+    #[prost(message, optional, tag = "1")]
+    pub required: Option<NodeSelector>,
+}
+
+/// `PodAffinity` and `PodAntiAffinity`
+#[derive(Clone, PartialEq, Message)]
+pub struct PodAffinity {
+    #[prost(message, repeated, tag = "1")]
+    pub required: Vec<Present>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeSelector {
+    #[prost(message, repeated, tag = "1")]
+    pub terms: Vec<NodeSelectorTerm>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeSelectorTerm {
+    #[prost(message, repeated, tag = "1")]
+    pub labels: Vec<Requirement>,
+    #[prost(message, repeated, tag = "2")]
+    pub fields: Vec<Requirement>,
+}
+
+/// `NodeSelectorRequirement`
+#[derive(Clone, PartialEq, Message)]
+pub struct Requirement {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(string, tag = "2")]
+    pub operator: String,
+    #[prost(string, repeated, tag = "3")]
+    pub values: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ReplicaSet {
+    #[prost(message, required, tag = "1")]
+    pub metadata: Meta,
+    #[prost(message, required, tag = "2")]
+    pub spec: SetSpec,
+}
+
+impl Object for ReplicaSet {
+    const PREFIX: &'static str = "/registry/replicasets/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct StatefulSet {
+    #[prost(message, required, tag = "2")]
+    pub spec: SetSpec,
+}
+
+impl Object for StatefulSet {
+    const PREFIX: &'static str = "/registry/statefulsets/";
+}
+
+/// Of a ReplicaSet or a StatefulSet.
+#[derive(Clone, PartialEq, Message)]
+pub struct SetSpec {
+    #[prost(message, required, tag = "3")]
+    pub template: Template,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Job {
+    #[prost(message, required, tag = "2")]
+    pub spec: JobSpec,
+}
+
+impl Object for Job {
+    const PREFIX: &'static str = "/registry/jobs/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct JobSpec {
+    #[prost(message, required, tag = "6")]
+    pub template: Template,
+}
+
+/// `PodTemplateSpec`
+#[derive(Clone, PartialEq, Message)]
+pub struct Template {
+    #[prost(message, required, tag = "2")]
+    pub spec: PodSpec,
+}
+
+/// `PersistentVolumeClaim`
+#[derive(Clone, PartialEq, Message)]
+pub struct Claim {
+    #[prost(message, required, tag = "2")]
+    pub spec: ClaimSpec,
+}
+
+impl Object for Claim {
+    const PREFIX: &'static str = "/registry/persistentvolumeclaims/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ClaimSpec {
+    #[prost(string, tag = "3")]
+    pub volume_name: String,
+}
+
+/// `PersistentVolume`
+#[derive(Clone, PartialEq, Message)]
+pub struct Volume {
+    #[prost(message, required, tag = "1")]
+    pub metadata: Meta,
+    #[prost(message, required, tag = "2")]
+    pub spec: VolumeSpec,
+}
+
+impl Object for Volume {
+    const PREFIX: &'static str = "/registry/persistentvolumes/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct VolumeSpec {
+    #[prost(btree_map = "string, message", tag = "1")]
+    pub capacity: BTreeMap<String, Named>,
+    #[prost(message, required, tag = "2")]
+    pub source: VolumeSource,
+    #[prost(string, repeated, tag = "3")]
+    pub access_modes: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    pub claim: Option<Reference>,
+    #[prost(message, required, tag = "9")]
+    pub affinity: NodeAffinity,
+}
+
+/// `PersistentVolumeSource`
+#[derive(Clone, PartialEq, Message)]
+pub struct VolumeSource {
+    #[prost(message, optional, tag = "3")]
+    pub host_path: Option<Named>,
+    #[prost(message, optional, tag = "20")]
+    pub local: Option<Named>,
+}
+
+/// `ObjectReference`
+#[derive(Clone, PartialEq, Message)]
+pub struct Reference {
+    #[prost(string, tag = "2")]
+    pub namespace: String,
+    #[prost(string, tag = "3")]
+    pub name: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Secret {
+    #[prost(btree_map = "string, bytes", tag = "2")]
+    pub data: BTreeMap<String, Vec<u8>>,
+}
+
+impl Object for Secret {
+    const PREFIX: &'static str = "/registry/secrets/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ConfigMap {
+    #[prost(btree_map = "string, bytes", tag = "2")]
+    pub data: BTreeMap<String, Vec<u8>>,
+    #[prost(btree_map = "string, bytes", tag = "3")]
+    pub binary_data: BTreeMap<String, Vec<u8>>,
+}
+
+impl Object for ConfigMap {
+    const PREFIX: &'static str = "/registry/configmaps/";
+}
+
+/// An object of any kind.
+#[derive(Clone, PartialEq, Message)]
+pub struct Any {
+    #[prost(message, required, tag = "1")]
+    pub metadata: Meta,
+}

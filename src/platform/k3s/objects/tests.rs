@@ -1,0 +1,113 @@
+//! Reads and changes objects as a real K3s has stored them.
+
+use super::schema::*;
+use super::stored::*;
+use super::*;
+
+fn read<T: Object>(value: &[u8]) -> T {
+    T::read(value).unwrap()
+}
+
+fn taint(key: &str, effect: &str) -> Taint {
+    Taint { key: key.to_owned(), value: "7".to_owned(), effect: effect.to_owned() }
+}
+
+#[test]
+fn node_is_read_and_loses_only_its_taint_or_its_addresses() {
+    let (server, worker): (Node, Node) = (read(NODE), read(WORKER));
+    assert_eq!((server.is_server(), worker.is_server(), worker.is_ready()), (true, false, true));
+    assert_eq!(server.address(), "10.88.0.2".parse().ok());
+
+    let theirs = node::tainted(NODE, "theirs", Some(&taint("theirs", "NoSchedule"))).unwrap();
+    let both = node::tainted(&theirs, "ours/", Some(&taint("ours/off", "NoSchedule"))).unwrap();
+    assert_eq!(read::<Node>(&both).spec.taints.len(), 2);
+    assert_eq!(node::tainted(&both, "ours/", None), Some(theirs));
+    assert_eq!(node::tainted(NODE, "ours/", None), None);
+
+    let bare = node::without_addresses(NODE).unwrap();
+    assert!(!String::from_utf8_lossy(&bare).contains("10.88.0.2\u{12}"));
+    let mut expected = server;
+    expected.status.addresses.clear();
+    expected
+        .metadata
+        .annotations
+        .retain(|key, _| !key.ends_with("al-ip") && !key.ends_with("node-ip"));
+    assert_eq!(read::<Node>(&bare), expected);
+}
+
+#[test]
+fn node_takes_a_pod_by_its_labels_and_taints() {
+    let (anywhere, picky) = (read::<Pod>(POD).spec, read::<Pod>(PICKY_POD).spec);
+    let takes = |node: &Node| [&anywhere, &picky].map(|pod| node.takes(pod));
+    let mut node: Node = read(NODE);
+    assert_eq!((takes(&node), takes(&read(WORKER))), ([true, true], [true, false]));
+    node.metadata.labels.remove("kubernetes.io/os");
+    node.spec.taints = vec![taint("a", "PreferNoSchedule")];
+    assert_eq!(takes(&node), [true, false]);
+    node.spec.taints = vec![taint("a", "NoSchedule")];
+    assert_eq!(takes(&node), [false, false]);
+}
+
+#[test]
+fn pod_is_marked_deleted_or_given_time_once_and_keeps_all_else() {
+    let before: Pod = read(POD);
+    assert_eq!((before.is_ready(), &*before.spec.node_name), (true, "pi-2"));
+    assert_eq!(before.controller().unwrap().uid, read::<ReplicaSet>(REPLICA_SET).metadata.uid);
+
+    let marked = pod::not_ready(POD, 1_800_000_000).unwrap();
+    assert_eq!((read::<Pod>(&marked).is_ready(), marked.len()), (false, POD.len() + 1));
+    assert_eq!(pod::not_ready(&marked, 9), None);
+
+    let deleted = pod::deleted(POD, 100).unwrap();
+    let mut expected = before;
+    expected.metadata.generation += 1;
+    expected.metadata.deletion_timestamp = Some(Time { seconds: 130, nanos: Some(0) });
+    assert_eq!((read::<Pod>(&deleted), pod::deleted(&deleted, 200)), (expected, None));
+
+    let patient = pod::tolerating(POD, |it| it.key.ends_with("unreachable"), 300).unwrap();
+    let seconds = read::<Pod>(&patient).spec.tolerations.into_iter().map(|it| it.seconds);
+    assert_eq!(seconds.collect::<Vec<_>>(), [Some(12), Some(300)]);
+    assert_eq!(pod::tolerating(&patient, |_| true, 12).as_deref(), Some(POD));
+}
+
+#[test]
+fn templates_volumes_and_leases_are_read() {
+    let templates =
+        [read::<StatefulSet>(STATEFUL_SET).spec.template, read::<Job>(JOB).spec.template];
+    assert_eq!(templates.map(|it| it.spec.grace_seconds), [30, 30]);
+    let claim = read::<Pod>(FILES_POD).spec.volumes.remove(0).source.claim.unwrap();
+    assert_eq!([claim.name, read::<Claim>(CLAIM).spec.volume_name], ["files-pi-2"; 2]);
+
+    let (held, released) = (read::<Lease>(LEASE).spec, lease::released(LEASE).unwrap());
+    assert!(held.holder.starts_with("pi-1_") && held.seconds == 45);
+    assert_eq!(read::<Lease>(&released).spec, LeaseSpec { holder: String::new(), ..held });
+}
+
+#[test]
+fn object_loses_one_finalizer_and_goes_only_if_it_has_waited_for_it() {
+    let protection = "kubernetes.io/pv-protection";
+    let Some(Change::Write(freed)) = finalizer::removed(VOLUME, protection) else { panic!() };
+    assert_eq!(read::<Volume>(&freed).spec, read::<Volume>(VOLUME).spec);
+    assert_eq!(finalizer::removed(&freed, protection), None);
+    let with = |pod: &[u8], names: &[&str]| {
+        let add = |it: &mut wire::Fields| names.iter().for_each(|name| it.add(14, *name));
+        wire::edited(pod, |pod| pod.each(wire::METADATA, add)).unwrap()
+    };
+    let deleted = pod::deleted(POD, 1).unwrap();
+    assert_eq!(finalizer::removed(&with(&deleted, &["a"]), "a"), Some(Change::Delete));
+    let left = Change::Write(with(&deleted, &["b"]));
+    assert_eq!(finalizer::removed(&with(&deleted, &["a", "b"]), "a"), Some(left));
+
+    let json = |more| format!(r#"{{"metadata":{{{more}"finalizers":["a"]}}}}"#).into_bytes();
+    let stays = Change::Write(br#"{"metadata":{}}"#.into());
+    assert_eq!(finalizer::removed(&json(""), "a"), Some(stays));
+    assert_eq!(finalizer::removed(&json(r#""deletionTimestamp":"t","#), "a"), Some(Change::Delete));
+}
+
+#[test]
+fn what_cannot_be_read_is_left_alone() {
+    for value in [&POD[..POD.len() - 9], b"k8s:enc:aescbc:v1:key:", b"{}", b""] {
+        assert_eq!((Pod::read(value), pod::not_ready(value, 1)), (None, None));
+        assert_eq!(finalizer::removed(value, "a"), None);
+    }
+}

@@ -1,0 +1,103 @@
+//! Changes protobuf field by field: a derived message would drop the fields that it does not know.
+
+use prost::encoding::{self, DecodeContext, WireType};
+
+/// What a stored object begins with.
+const MAGIC: &[u8] = b"k8s\0";
+
+/// The envelope's field with the object.
+const RAW: u32 = 2;
+
+/// The fields that every object has.
+pub(super) const METADATA: u32 = 1;
+pub(super) const SPEC: u32 = 2;
+pub(super) const STATUS: u32 = 3;
+
+/// The number of each field, and its bytes as they are stored.
+pub(super) struct Fields(Vec<(u32, Vec<u8>)>);
+
+/// The next field: its number, its bytes, and of those its content.
+fn next<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
+    let whole = *rest;
+    let (number, kind) = encoding::decode_key(rest).ok()?;
+    let mut content = *rest;
+    encoding::skip_field(kind, number, rest, DecodeContext::default()).ok()?;
+    if kind == WireType::LengthDelimited {
+        encoding::decode_varint(&mut content).ok()?;
+    }
+    Some((number, &whole[..whole.len() - rest.len()], &content[..content.len() - rest.len()]))
+}
+
+fn content(mut field: &[u8]) -> &[u8] {
+    next(&mut field).map_or(&[], |(_, _, content)| content)
+}
+
+/// The object in a stored value. `None`: it is JSON, or encrypted.
+pub(super) fn object(value: &[u8]) -> Option<&[u8]> {
+    let mut rest = value.strip_prefix(MAGIC)?;
+    std::iter::from_fn(|| next(&mut rest)).find(|field| field.0 == RAW).map(|field| field.2)
+}
+
+/// The stored value with its object changed. `None`: it cannot be read, or stays as it is.
+pub(super) fn edited(value: &[u8], edit: impl Fn(&mut Fields)) -> Option<Vec<u8>> {
+    let mut envelope = Fields::split(value.strip_prefix(MAGIC)?)?;
+    envelope.each(RAW, edit);
+    Some([MAGIC, &envelope.joined()].concat()).filter(|new| new != value)
+}
+
+impl Fields {
+    fn split(mut rest: &[u8]) -> Option<Self> {
+        let mut fields = Vec::new();
+        while !rest.is_empty() {
+            fields.push(next(&mut rest).map(|(number, whole, _)| (number, whole.to_vec()))?);
+        }
+        Some(Self(fields))
+    }
+
+    fn joined(&self) -> Vec<u8> {
+        self.0.iter().flat_map(|(_, whole)| whole).copied().collect()
+    }
+
+    /// These fields as a message of the schema.
+    pub(super) fn read<T: prost::Message + Default>(&self) -> T {
+        T::decode(&self.joined()[..]).unwrap_or_default()
+    }
+
+    /// Changes every message in the fields with this number.
+    pub(super) fn each(&mut self, number: u32, edit: impl Fn(&mut Self)) {
+        for (_, whole) in self.0.iter_mut().filter(|field| field.0 == number) {
+            let Some(mut inner) = Self::split(content(whole)) else { continue };
+            edit(&mut inner);
+            whole.clear();
+            encoding::bytes::encode(number, &inner.joined(), whole);
+        }
+    }
+
+    /// Removes the fields with this number for whose content `goes` holds.
+    pub(super) fn remove(&mut self, number: u32, goes: impl Fn(&[u8]) -> bool) {
+        self.0.retain(|(found, whole)| *found != number || !goes(content(whole)));
+    }
+
+    /// Adds text or a message, in the API server's own order: it takes equal bytes for an update
+    /// that changes nothing.
+    pub(super) fn add(&mut self, number: u32, content: impl Into<Vec<u8>>) {
+        encoding::bytes::encode(number, &content.into(), self.insert(number));
+    }
+
+    /// The same in place of what is there.
+    pub(super) fn set(&mut self, number: u32, content: impl Into<Vec<u8>>) {
+        self.remove(number, |_| true);
+        self.add(number, content);
+    }
+
+    pub(super) fn set_number(&mut self, number: u32, value: i64) {
+        self.remove(number, |_| true);
+        encoding::int64::encode(number, &value, self.insert(number));
+    }
+
+    fn insert(&mut self, number: u32) -> &mut Vec<u8> {
+        let at = self.0.partition_point(|field| field.0 <= number);
+        self.0.insert(at, (number, Vec::new()));
+        &mut self.0[at].1
+    }
+}

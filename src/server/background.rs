@@ -1,0 +1,184 @@
+//! Lists every task that runs beside a node. The names are for the owner, who reads them when one
+//! fails.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::context::ProcessContext;
+use super::host::status_text;
+use super::live::Live;
+use super::start::enter::Entered;
+use super::tasks::Tasks;
+use super::upkeep::{certificates, contacts, failures, lost_peers, pulse, space};
+use k3s_server_api::etcd::{self, Api, Retention, Settings};
+use k3s_server_appliance::boards::{self, K3sWatch};
+use k3s_server_appliance::cluster_address::Keeper;
+use k3s_server_appliance::conditions::{self, Watched};
+use k3s_server_appliance::rollout::{BoardAgent, Coordinator, WorkerDesk};
+use k3s_server_appliance::upgrade::{self, Installed};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::flags;
+use k3s_server_cluster::raft::Node;
+use k3s_server_cluster::start_check::Finder;
+use k3s_server_cluster::token::rotation;
+use k3s_server_data::backup;
+use k3s_server_data::data_dir::scrub::{self, Scrubber};
+use k3s_server_data::healing::ending::stopped;
+use k3s_server_data::healing::{named_server, split};
+use k3s_server_platform::nodes;
+use k3s_server_settings::config::{AutoCompaction, Config};
+
+/// What the tasks are made of.
+pub(super) struct Background<'a> {
+    pub(super) config: &'a Config,
+    pub(super) context: &'a ProcessContext,
+    pub(super) entered: &'a Entered,
+    pub(super) live: &'a Live,
+    pub(super) api: &'a Api,
+    pub(super) settings: Settings,
+}
+
+impl Background<'_> {
+    /// `damaged` hears what the check of the card finds.
+    pub(super) fn start(
+        &self,
+        scrubbing: &Arc<scrub::Progress>,
+        damaged: watch::Sender<u64>,
+        stopping: watch::Receiver<bool>,
+    ) -> Tasks {
+        let mut tasks = Tasks::new(&self.context.duties, &self.context.env.clock);
+        self.keep_in_touch(&mut tasks);
+        self.look_after_the_cluster(&mut tasks);
+        self.look_after_the_data(&mut tasks, scrubbing, damaged, stopping);
+        self.tell(&mut tasks, scrubbing);
+        tasks
+    }
+
+    fn node(&self) -> Node {
+        self.live.node.clone()
+    }
+
+    /// Finds the other servers, and follows what the cluster decides.
+    fn keep_in_touch(&self, tasks: &mut Tasks) {
+        let Entered { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
+        let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
+        let incarnation = peers.call_metadata().incarnation;
+        let finder = Finder { cluster, node, incarnation, transport: Arc::clone(transport) };
+        let token = rotation::Follower { dir: path(), pki: pki.clone(), current: password.clone() };
+        let (names, address) = (&self.context.dbus_state.names, &self.context.cluster_address);
+        let renews =
+            certificates::keep_certificates(pki.clone(), names.subscribe(), address.watch());
+        // The leader sends what this node missed now, and not when it would have tried again.
+        peers.greet();
+        let calls = lost_peers::call_lost(self.node(), peers.clone(), password.clone(), path());
+        tasks.duty("calling new cards", calls);
+        tasks.duty(
+            "finding moved servers",
+            lost_peers::find_lost(self.node(), peers.clone(), finder),
+        );
+        tasks.duty("noting addresses", contacts::keep(self.node(), Arc::clone(book), path()));
+        tasks.duty("following the flags", flags::follow(self.node(), (**flags).clone(), path()));
+        tasks.duty("following the token", token.follow(self.node()));
+        tasks.duty("renewing the datastore's certificates", renews);
+        tasks.follower(
+            "forgetting removed servers",
+            lost_peers::forget_removed(self.node(), peers.clone()),
+        );
+    }
+
+    /// What the servers do together for K3s and the boards.
+    fn look_after_the_cluster(&self, tasks: &mut Tasks) {
+        let (config, Live { node, boards, lifecycle, .. }) = (self.config, self.live);
+        let Entered { transport, password, desk, .. } = self.entered;
+        let rollouts = Coordinator::new(self.node(), boards.clone());
+        desk.get_or_init(|| {
+            Box::new(WorkerDesk { server: rollouts.clone(), password: password.clone() })
+        });
+        let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
+        let keeper = Keeper { node: self.node(), boards: boards.clone(), handle, written };
+        tasks.duty("exchanging reports", boards::exchange(boards.clone(), Arc::clone(transport)));
+        tasks.duty("watching K3s", K3sWatch::new(config).run(boards.clone()));
+        tasks.duty("labelling Nodes", nodes::members::follow(self.node()));
+        tasks.duty("finding boards that are off", lifecycle.clone().run());
+        tasks.duty("watching Nodes and pods", lifecycle.clone().tend_pods());
+        tasks.duty("following the cluster's address", keeper.follow());
+        tasks.duty("holding the cluster's address", keeper.run());
+        let clock = Arc::clone(&node.env().clock);
+        tasks.duty("looking at what is installed", Installed::publish(boards.clone(), clock));
+        tasks.duty("ending upgrades", upgrade::release_format(self.node(), boards.changes()));
+        if let Some(schedule) = upgrade::Schedule::of(config, node, boards, &rollouts) {
+            tasks.duty("automatic upgrades", schedule.run());
+        }
+        tasks.duty("rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
+    }
+
+    /// Keeps the data small, checks it, and makes copies of it.
+    fn look_after_the_data(
+        &self,
+        tasks: &mut Tasks,
+        scrubbing: &Arc<scrub::Progress>,
+        damaged: watch::Sender<u64>,
+        stopping: watch::Receiver<bool>,
+    ) {
+        let (dir, Live { leases, backups, .. }) = (&self.entered.dir, self.live);
+        let stop = stopped(stopping);
+        tasks.duty("expiring leases", Arc::clone(leases).run(self.node(), self.settings, stop));
+        let retention = match self.config.etcd.auto_compaction {
+            AutoCompaction::Off => None,
+            AutoCompaction::Periodic(time) => Some(Retention::Time(time)),
+            AutoCompaction::Revisions(count) => Some(Retention::Revisions(count)),
+        };
+        if let Some(retention) = retention {
+            tasks.duty("compacting history", etcd::keep_history(self.api.clone(), retention));
+        }
+        let scrubber = Scrubber {
+            env: self.context.env.clone(),
+            store: dir.store.clone(),
+            wal: dir.wal.clone(),
+            path: dir.path.clone(),
+            progress: Arc::clone(scrubbing),
+            timings: Timings::of_process(),
+            damaged,
+        };
+        tasks.duty("checking the card", scrub::run(scrubber));
+        tasks.duty("making backups", backup::run(backups.clone()));
+        tasks.duty("uploading backups", backup::run_upload(backups.clone()));
+        tasks.duty(
+            "watching the card's room",
+            space::keep_space_alarm(self.node(), self.settings.quota_bytes),
+        );
+        tasks.duty("clearing alarms", space::clear_alarms_of_former_members(self.node()));
+        tasks.duty(
+            "watching for failures",
+            failures::watch_failures(self.node(), self.context.shutdown.clone()),
+        );
+    }
+
+    /// Tells systemd, the journal and the owner.
+    fn tell(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::Progress>) {
+        let ProcessContext { env, notifier, repeats, monitor, outlook, .. } = self.context;
+        let (boards, book) = (&self.live.boards, &self.entered.book);
+        let watched = Watched {
+            node: self.node(),
+            boards: boards.clone(),
+            config: self.config.clone(),
+            path: self.entered.dir.path.clone(),
+            scrub: Arc::clone(scrubbing),
+            book: Arc::clone(book),
+            slowly: conditions::Slowly::default(),
+        };
+        tasks.duty("reading alarms and resets", conditions::look_slowly(watched.clone()));
+        tasks.duty("listing conditions", conditions::run(watched, monitor.clone()));
+        tasks.duty("telling systemd", status_text::report_status(self.node(), *notifier));
+        tasks.duty("logging alarms", status_text::report_alarms(self.node()));
+        tasks.duty("counting lines", status_text::keep_count(env.clone(), repeats.clone()));
+        tasks.duty("logging a split", split::tell(self.node(), Arc::clone(book)));
+        tasks.follower("showing conditions", outlook.clone().follow(boards.clone()));
+        tasks.follower("testing the watchdog", pulse::hang_on_signal(self.node()));
+        if self.config.boolean("cluster-init") {
+            tasks.follower("advising the founder", named_server::advise_founder(self.node()));
+        }
+    }
+}

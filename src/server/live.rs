@@ -1,0 +1,134 @@
+//! Starts a node with the parts that follow its store, and hands them to those that serve.
+
+use super::error::RunError;
+use super::start::enter::Entered;
+use super::wiring::defragment;
+use super::wiring::dispatch::RunningNode;
+use super::wiring::follow::{LeaseClocks, NextStep, Watchers};
+use super::wiring::leases::LeasesOfLeader;
+use super::wiring::membership::NodeMembership;
+use super::wiring::metrics::NodeMetrics;
+use k3s_server_api::etcd::{self, Api, Leases, Settings};
+use k3s_server_appliance::boards::{self, Boards};
+use k3s_server_appliance::node_lifecycle::NodeLifecycle;
+use k3s_server_appliance::notify::trial;
+use k3s_server_base::env::Env;
+use k3s_server_base::limits;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::raft::{self, Node, Parts};
+use k3s_server_data::backup::BackupService;
+use k3s_server_data::backup::source;
+use k3s_server_settings::config::Config;
+use k3s_server_store::watch::{Hub, Limits as WatchLimits};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// A node that takes part, and the followers of its store: watches and leases.
+pub(super) struct Live {
+    pub(super) node: Node,
+    pub(super) hub: Hub,
+    pub(super) leases: Arc<Leases>,
+    pub(super) backups: BackupService,
+    pub(super) boards: Boards,
+    pub(super) lifecycle: NodeLifecycle,
+}
+
+impl Live {
+    pub(super) async fn start(
+        config: &Config,
+        env: &Env,
+        entered: &Entered,
+        stopping: watch::Receiver<bool>,
+    ) -> Result<Self, RunError> {
+        let dir = &entered.dir;
+        let revision = dir.store.read()?.revision();
+        let hub = Hub::new(revision, WatchLimits::default());
+        let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
+        let node = start_node(config, env, entered, &hub, &leases).await?;
+        let source = source::Source::new(&node, &entered.pki, &entered.password, stopping);
+        let backups = BackupService::new(config, env, source);
+        let run = env.entropy.next_u64();
+        let boards = Boards::new(node.watch_status(), Arc::clone(&env.clock), run);
+        let lifecycle = NodeLifecycle::new(node.clone(), boards.clone());
+        Ok(Self { node, hub, leases, backups, boards, lifecycle })
+    }
+
+    /// What answers the other servers.
+    pub(super) fn running(&self, api: &Api) -> RunningNode {
+        RunningNode { node: self.node.clone(), api: api.clone(), boards: self.boards.clone() }
+    }
+
+    /// What the metrics page shows of it.
+    pub(super) fn metrics(&self, settings: Settings) -> NodeMetrics {
+        NodeMetrics {
+            node: self.node.clone(),
+            hub: self.hub.clone(),
+            leases: Arc::clone(&self.leases),
+            quota_bytes: settings.quota_bytes,
+        }
+    }
+
+    pub(super) fn parts(
+        &self,
+        config: &Config,
+        env: &Env,
+        settings: Settings,
+        entered: &Entered,
+    ) -> etcd::Parts {
+        let (node, boards) = (&self.node, self.boards.clone());
+        let (transport, config) = (Arc::clone(&entered.transport), config.clone());
+        etcd::Parts {
+            node: node.clone(),
+            hub: self.hub.clone(),
+            leases: Arc::clone(&self.leases),
+            env: env.clone(),
+            membership: Arc::new(NodeMembership(node.clone())),
+            leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone(), transport })),
+            backup: self.backups.source().for_clients(),
+            backups: Arc::new(self.backups.clone()),
+            boards: Arc::new(move || boards::reply(&boards)),
+            test_messages: Arc::new(move |asked| Box::pin(trial::answer(config.clone(), asked))),
+            defragment: defragment::defragment(node.clone()),
+            settings,
+            flags: Arc::clone(&entered.flags),
+        }
+    }
+}
+
+async fn start_node(
+    config: &Config,
+    env: &Env,
+    entered: &Entered,
+    hub: &Hub,
+    leases: &Arc<Leases>,
+) -> Result<Node, RunError> {
+    let Entered { dir, member, .. } = entered;
+    let parts = Parts {
+        env: env.clone(),
+        cluster: dir.identity.cluster,
+        member: member.clone(),
+        wal: dir.wal.clone(),
+        store: dir.store.clone(),
+        followers: vec![
+            Arc::new(Watchers(hub.clone())),
+            Arc::new(LeaseClocks { leases: Arc::clone(leases), store: dir.store.clone() }),
+            Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
+        ],
+        transport: Arc::clone(&entered.transport),
+        led_to: entered.book.led_to(),
+    };
+    let election_min = config.etcd.election_timeout;
+    let options = raft::Options {
+        heartbeat: config.etcd.heartbeat_interval,
+        election_min,
+        election_max: limits::election_max(election_min),
+        learner_silent_max: Timings::of_process().learner_silent,
+        checkpoint: entered.tuning.checkpoint,
+    };
+    let node = Node::start(parts, &options).await?;
+    if dir.identity.phase == k3s_server_cluster::identity::Phase::Founding {
+        node.found(member).await?;
+    }
+    node.elect_if_alone().await?;
+    Ok(node)
+}

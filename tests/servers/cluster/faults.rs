@@ -1,0 +1,154 @@
+//! Breaks things at random in real servers: within a bounded time the fault is healed, or `status`
+//! says that not all is well.
+//!
+//! `FAULT_SEED` draws other faults, and `FAULTS=all` takes every one.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use k3s_server::testkit::Random;
+
+use crate::support::cluster::Cluster;
+use crate::support::k3s_port::K3sPort;
+use crate::support::machine::{LONG, Machine, until};
+
+const KEYS: [&str; 4] = ["rollout", "workers", "cluster-address", "format-hold"];
+
+/// Tasks that only some configurations have.
+const OPTIONAL: [&str; 4] =
+    ["automatic upgrades", "compacting history", "sending messages", "calling the heartbeat"];
+
+#[derive(Clone, Debug)]
+enum Fault {
+    Hangs(String),
+    Panics(String),
+    Garbage(&'static str),
+    K3sDies,
+}
+
+/// From the source, so that a new task needs no entry here.
+fn tasks() -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server");
+    let source = ["background.rs", "process.rs"]
+        .map(|file| fs::read_to_string(root.join(file)).unwrap())
+        .concat();
+    let calls = source
+        .split("tasks.")
+        .skip(1)
+        .filter(|it| it.starts_with("duty(") || it.starts_with("follower("));
+    let names = calls.map(|call| call.split('"').nth(1).unwrap().to_owned());
+    // The founder's advice is given once, and D-Bus is not served without a bus.
+    let ends = ["advising the founder", "answering on D-Bus"];
+    names.filter(|name| !OPTIONAL.contains(&&**name) && !ends.contains(&&**name)).collect()
+}
+
+fn faults(random: &mut Random) -> Vec<Fault> {
+    let tasks = tasks();
+    assert!(25 < tasks.len(), "{tasks:?}");
+    let kinds: [Vec<Fault>; 4] = [
+        tasks.iter().cloned().map(Fault::Hangs).collect(),
+        tasks.iter().cloned().map(Fault::Panics).collect(),
+        KEYS.map(Fault::Garbage).into(),
+        vec![Fault::K3sDies],
+    ];
+    if std::env::var("FAULTS").is_ok_and(|how_many| how_many == "all") {
+        return kinds.concat();
+    }
+    let mut draw = |kind: usize| {
+        kinds[kind][usize::try_from(random.below(kinds[kind].len() as u64)).unwrap()].clone()
+    };
+    [0, 1, 2, 0, 3, 2].map(&mut draw).into()
+}
+
+/// The conditions that need the owner, but for those of the machine that runs the test.
+fn alarms(machine: &Machine) -> BTreeSet<String> {
+    let status = machine.cli(&["status", "-o", "json"]).json();
+    let Some(all) = status["cluster"]["conditions"].as_array() else {
+        return ["no answer".to_owned()].into();
+    };
+    let is_ours = |id: &str| !id.starts_with("card-") && id != "clock-wrong";
+    let all = all
+        .iter()
+        .filter(|one| one["severity"] != "notice" && is_ours(one["id"].as_str().unwrap()));
+    all.map(|one| one["sentence"].as_str().unwrap().to_owned()).collect()
+}
+
+fn prepare(machine: &mut Machine, patience: &'static str) {
+    let file = machine.dir.join("fault").to_str().unwrap().to_owned().leak();
+    machine.environment = vec![("K3S_SERVER_TEST_FAULT", file), ("K3S_SERVER_TEST_DUTY", patience)];
+}
+
+/// Plants the fault on one server, looks from another one for `limit`, and mends it. Returns
+/// whether it was noticed.
+fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) -> bool {
+    let other = (at + 1) % cluster.machines.len();
+    until("all is well", || alarms(&cluster.machines[other]).is_empty());
+    let (victim, file) = (&cluster.machines[at], cluster.machines[at].dir.join("fault"));
+    let key = |name| format!("/k3s-server/{name}");
+    // What a sentence must name: an alarm about something else is no notice of this fault.
+    let named = match fault {
+        Fault::Hangs(task) => {
+            fs::write(&file, format!("hang {task}")).map(|()| victim.name.clone()).unwrap()
+        }
+        Fault::Panics(task) => {
+            fs::write(&file, format!("panic {task}")).map(|()| victim.name.clone()).unwrap()
+        }
+        Fault::Garbage(name) => {
+            victim.put(&key(name), "garbage");
+            key(name)
+        }
+        Fault::K3sDies => {
+            let _port = K3sPort::open(victim.address);
+            until("K3s is seen", || victim.get("/").contains("<dd>ready"));
+            format!("K3s on {}", victim.name)
+        }
+    };
+    let (began, observer) = (Instant::now(), &cluster.machines[other]);
+    let is_healed =
+        || matches!(fault, Fault::Garbage(name) if observer.value(&key(name)) != "garbage");
+    let mut is_seen = false;
+    while !is_seen && began.elapsed() < limit {
+        is_seen = alarms(observer).iter().any(|one| one.contains(&named)) || is_healed();
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    match fault {
+        Fault::Garbage("rollout" | "workers") => drop(observer.run(&["rollout", "cancel"])),
+        Fault::Garbage(name) => drop(observer.ctl(&["del", &key(name)])),
+        Fault::Hangs(_) | Fault::Panics(_) | Fault::K3sDies => {
+            drop(fs::remove_file(file));
+            let victim = &mut cluster.machines[at];
+            if let Fault::Panics(task) = fault {
+                let (status, said) = victim.ended();
+                assert!(
+                    status != 0 && said.contains(&format!("a bug in the task \"{task}\"")),
+                    "{said}"
+                );
+            } else {
+                victim.kill();
+            }
+            victim.up();
+        }
+    }
+    is_seen
+}
+
+#[test]
+fn every_fault_is_healed_or_is_not_well() {
+    let seed = std::env::var("FAULT_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let (mut random, mut cluster) =
+        (Random::new(seed), Cluster::with(3, "", |one| prepare(one, "10")));
+    for fault in faults(&mut random) {
+        let at = usize::try_from(random.below(3)).unwrap();
+        assert!(is_noticed(&mut cluster, at, &fault, LONG), "FAULT_SEED={seed}: {fault:?} on {at}");
+    }
+}
+
+/// The planted fault: a server that waits a day before it misses a task.
+#[test]
+fn task_that_hangs_unwatched_is_found_out() {
+    let mut cluster = Cluster::with(1, "", |one| prepare(one, "86400"));
+    let fault = Fault::Hangs("expiring leases".to_owned());
+    assert!(!is_noticed(&mut cluster, 0, &fault, Duration::from_secs(15)));
+}
