@@ -44,6 +44,7 @@ const STEP_BYTES: u64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct Meter {
     permit: Mutex<Permit>,
+    /// Only grows, under `permit`. A relaxed load that sees an older value takes that lock.
     granted: AtomicU64,
     used: AtomicU64,
 }

@@ -461,7 +461,7 @@ impl Node {
     }
 
     /// The format in which the cluster's data is written, as far as this node knows: never too
-    /// high.
+    /// high. So a relaxed load will do, which at worst sees the one before.
     pub fn format(&self) -> u32 {
         self.shared.counters.format.load(Relaxed)
     }

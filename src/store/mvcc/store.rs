@@ -179,7 +179,10 @@ impl Store {
 
     /// The moment after the last applied command.
     pub fn read(&self) -> Result<ReadTxn, StoreError> {
+        // A hint: a writer that misses it only leaves the commit to the next reader.
         self.inner.was_read.store(true, Ordering::Relaxed);
+        // `false` is released after a commit, which this read then sees. `true` is set before the
+        // write is answered, and the answer's channel orders it before a read that follows.
         if self.inner.uncommitted.load(Ordering::Acquire) {
             self.publish()?;
         }
@@ -258,6 +261,8 @@ impl Store {
         self.inner.bytes.store(batch.bytes(), Ordering::Relaxed);
         writer.open = Open::Batch(batch);
         self.inner.uncommitted.store(true, Ordering::Release);
+        // Second: a reader that has acquired the new version must find the write uncommitted, or
+        // it would keep the old records under the new version.
         self.inner.records_version.fetch_add(has_set_record.into(), Ordering::Release);
         Ok(value)
     }

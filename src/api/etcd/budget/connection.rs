@@ -28,6 +28,8 @@ pub(super) struct Activity {
     opened: Instant,
     /// Milliseconds after `opened`.
     last: AtomicU64,
+    /// Relaxed: it is set before `task` is woken and read after it is registered, and those two
+    /// synchronise.
     ended: AtomicBool,
     /// The connection's task.
     task: AtomicWaker,

@@ -15,7 +15,7 @@
 //!   By then every node that has them is taken for dead, and two cards lost what a third one never
 //!   had.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl VoteGuard {
     }
 
     pub(in crate::raft) fn is_over(&self) -> bool {
-        self.over.load(Relaxed)
+        self.over.load(SeqCst)
     }
 
     /// Whether a candidate whose log ends there may be elected with this node's help.
@@ -80,7 +80,7 @@ pub(in crate::raft) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>) {
                 waited.as_secs()
             );
         }
-        vote_guard.over.store(true, Relaxed);
+        vote_guard.over.store(true, SeqCst);
         node.raft().runtime_config().elect(true);
         return;
     }
@@ -114,7 +114,7 @@ mod tests {
         for bad in [Some(id(3, 6)), Some(id(2, 90)), None] {
             assert!(vote_guard.allows(bad).is_err(), "{bad:?}");
         }
-        vote_guard.over.store(true, Relaxed);
+        vote_guard.over.store(true, SeqCst);
         assert_eq!(vote_guard.allows(None), Ok(()));
     }
 }

@@ -255,6 +255,7 @@ impl Node {
     ) -> Result<Outcome, ProposeError> {
         let room = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
         room.unwrap_or(Err(ProposeError::TooManyRequests))?;
+        // Relaxed: only this task has it.
         let entered = AtomicBool::new(false);
         let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
