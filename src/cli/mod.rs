@@ -18,6 +18,7 @@ mod failure;
 mod flags;
 mod health;
 mod import;
+mod install;
 mod join;
 mod k3s;
 mod kubeconfig;
@@ -37,7 +38,6 @@ mod upgrade;
 mod wal;
 mod world;
 
-use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
@@ -48,11 +48,9 @@ use clap_complete::Shell;
 use self::call::Call;
 pub use self::failure::Exit;
 use self::failure::Failure;
-use self::options::{AFTER_HELP, directory_argument};
+use self::options::{AFTER_HELP, directory_argument, with_two_dashes};
 pub use self::world::World;
 use k3s_server_base::wrap::hanging;
-use k3s_server_settings::config::Kind;
-use k3s_server_settings::config::keys::find;
 
 const NAME: &str = "k3s-server";
 
@@ -76,6 +74,7 @@ const COMMANDS: [(&str, &[Command]); 5] = [
     (
         "Set up",
         &[
+            (install::parser, install::run),
             (k3s::parser, k3s::run),
             (import::parser, import::run),
             (config::parser, config::run),
@@ -220,29 +219,4 @@ fn completion(call: &mut Call<'_>) -> Result<(), Failure> {
 fn with_one_name(script: &[u8]) -> Vec<u8> {
     let (set, read) = (NAME.replace('-', "__"), NAME.replace('-', "__subcmd__"));
     String::from_utf8_lossy(script).replace(&read, &set).into_bytes()
-}
-
-/// K3s' flag library takes `-cluster-init` for `--cluster-init`; so do we, for whole names only.
-fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
-    let mut is_value = false;
-    let mut only_values = false;
-    let one = |argument: &OsString| {
-        let text = argument.to_str().unwrap_or_default();
-        if is_value || only_values {
-            is_value = false;
-            return argument.clone();
-        }
-        only_values = text == "--";
-        let bare = text.trim_start_matches('-');
-        let name = bare.split('=').next().unwrap_or_default();
-        let key = find(name).filter(|_| text.starts_with('-'));
-        is_value = key.is_some_and(|key| key.kind != Kind::Bool) && !bare.contains('=');
-        match key {
-            Some(key) if 1 < key.name.len() && !text.starts_with("--") => {
-                OsString::from(format!("-{text}"))
-            }
-            _ => argument.clone(),
-        }
-    };
-    arguments.iter().map(one).collect()
 }

@@ -1,13 +1,13 @@
 //! What several subcommands have in common: the keys as flags, the server to ask, the form of the
 //! output.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches};
 
-use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{Given, Key, Kind, Repeat};
 
 pub(super) const AFTER_HELP: &str =
@@ -145,6 +145,31 @@ pub(super) fn given(matches: &ArgMatches) -> Vec<Given> {
             texts.map(|text| Given::new(key, text)).collect::<Vec<_>>()
         })
         .collect()
+}
+
+/// K3s' flag library takes `-cluster-init` for `--cluster-init`; so do we, for whole names only.
+pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
+    let mut is_value = false;
+    let mut only_values = false;
+    let one = |argument: &OsString| {
+        let text = argument.to_str().unwrap_or_default();
+        if is_value || only_values {
+            is_value = false;
+            return argument.clone();
+        }
+        only_values = text == "--";
+        let bare = text.trim_start_matches('-');
+        let name = bare.split('=').next().unwrap_or_default();
+        let key = find(name).filter(|_| text.starts_with('-'));
+        is_value = key.is_some_and(|key| key.kind != Kind::Bool) && !bare.contains('=');
+        match key {
+            Some(key) if 1 < key.name.len() && !text.starts_with("--") => {
+                OsString::from(format!("-{text}"))
+            }
+            _ => argument.clone(),
+        }
+    };
+    arguments.iter().map(one).collect()
 }
 
 /// Takes any text, so that a wrong value is reported like one in a file; offers the right ones to

@@ -12,7 +12,8 @@ use k3s_server_settings::config::{Host, Paths, Variables};
 pub struct World {
     /// Arguments, the program's name first.
     pub arguments: Vec<OsString>,
-    /// Environment variables that some key reads, and those of a proxy.
+    /// Environment variables that some key reads, those of a proxy, and those that K3s' installer
+    /// would look at.
     pub variables: Variables,
     /// This host.
     pub host: Host,
@@ -25,9 +26,13 @@ pub struct World {
 impl World {
     /// That of this process.
     pub fn of_process() -> Self {
-        let known = |name: &str| KEYS.iter().any(|key| key.environment.contains(&name));
+        let known = |name: &str| {
+            KEYS.iter().any(|key| key.environment.contains(&name))
+                || ["K3S_", "INSTALL_K3S_", "CONTAINERD_"].iter().any(|it| name.starts_with(it))
+        };
+        let text = |text: OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .map(|(name, value)| (text(name), text(value)))
             .filter(|(name, _)| known(name) || name.to_uppercase().ends_with("_PROXY"))
             .collect();
         let host = Host {

@@ -80,6 +80,7 @@ fn help_texts_are_as_printed() {
         (&["member", "remove", "--help"], "help-member-remove.txt"),
         (&["token", "--help"], "help-token.txt"),
         (&["status", "--help"], "help-status.txt"),
+        (&["install", "--help"], "help-install.txt"),
         (&["health", "--help"], "help-health.txt"),
         (&["wal", "repair", "--help"], "help-wal-repair.txt"),
     ] {

@@ -22,7 +22,7 @@ use k3s_server_base::run_dir;
 use k3s_server_platform::installer::InstallError;
 use k3s_server_platform::systemctl;
 
-const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
+pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 
 pub(super) fn parser() -> clap::Command {
     let value =
@@ -76,14 +76,30 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         replace: call.flag("replace"),
     };
     let wait = call.value("wait").map(Duration::from_secs).filter(|_| !call.flag("no-start"));
-    let (is_configured, out) = (is_configured(&call.world.paths), &mut *call.out);
-    // A terminal that is gone must not stop an installation half way.
-    let mut say = |text: String| drop(writeln!(out, "{text}").and_then(|()| out.flush()));
-    let failed = |error: InstallError| Failure::failed(error.to_string()).remedied(error.remedy());
-    let env = host::env();
-    let change = client::block_on(installer::install(&env, &request, &mut say))?.map_err(failed)?;
-    let proxy = client::block_on(installer::keep_proxy(&env, &call.world.variables))?;
-    if let Some(file) = proxy.map_err(failed)? {
+    let installed =
+        client::block_on(installer::install(&host::env(), &request, &mut teller(call.out)))?;
+    finish(call, installed.map_err(refused)?, wait)
+}
+
+/// Prints lines at once. A terminal that is gone must not stop an installation half way.
+pub(in crate::cli) fn teller(out: &mut dyn io::Write) -> impl FnMut(String) {
+    |text| drop(writeln!(out, "{text}").and_then(|()| out.flush()))
+}
+
+fn refused(error: InstallError) -> Failure {
+    Failure::failed(error.to_string()).remedied(error.remedy())
+}
+
+/// Starts the K3s that is in place and waits for it, or says what it lacks. Without `wait` nothing
+/// is started.
+pub(in crate::cli) fn finish(
+    call: &mut Call<'_>,
+    change: Change,
+    wait: Option<Duration>,
+) -> Result<(), Failure> {
+    let (is_configured, mut say) = (is_configured(&call.world.paths), teller(call.out));
+    let proxy = client::block_on(installer::keep_proxy(&host::env(), &call.world.variables))?;
+    if let Some(file) = proxy.map_err(refused)? {
         say(format!("K3s uses the same proxy: see {}", file.display()));
     }
     let Some(wait) = wait else { return Ok(()) };

@@ -1,6 +1,6 @@
 //! `k3s …`: install K3s, take its configuration over or give it back, and what the units run.
 
-mod install;
+pub(super) mod install;
 mod prepare;
 mod uninstall;
 mod units;

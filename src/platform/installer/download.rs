@@ -25,11 +25,24 @@ fn agent(url: &str) -> Agent {
     web::client(config, Trust::Board)
 }
 
-/// The newest patch release of this one's minor version. K3s' server redirects to the page of the
-/// release; a mirror may have its name in a file.
+/// The newest patch release of this one's minor version.
 pub fn newest_patch(server: &str, of: Version) -> Result<Version, InstallError> {
-    let url = format!("{}/channels/{}", server.trim_end_matches('/'), of.channel());
-    let failed = |why: String| InstallError::Download { url: url.clone(), why };
+    ask_channel(server, &of.channel(), |found| of.has_minor_of(*found))
+}
+
+/// The release that a channel names, such as `stable` or `v1.36`.
+pub fn newest_in(server: &str, channel: &str) -> Result<Version, InstallError> {
+    ask_channel(server, channel, |_| true)
+}
+
+/// K3s' server redirects to the page of the release; a mirror may have its name in a file.
+fn ask_channel(
+    server: &str,
+    channel: &str,
+    fits: impl Fn(&Version) -> bool,
+) -> Result<Version, InstallError> {
+    let url = format!("{}/channels/{channel}", server.trim_end_matches('/'));
+    let failed = |why: String| InstallError::Download { url: without_password(&url), why };
     let request = agent(server).get(&url).config().max_redirects(0).build();
     let answer = request.call().map_err(|error| failed(error.to_string()))?;
     let text = match answer.headers().get(http::header::LOCATION) {
@@ -40,8 +53,14 @@ pub fn newest_patch(server: &str, of: Version) -> Result<Version, InstallError> 
         }
     };
     let name = text.trim().rsplit('/').next().unwrap_or_default().replace("%2B", "+");
-    let found = name.parse().ok().filter(|found| of.has_minor_of(*found));
-    found.ok_or_else(|| failed(format!("the answer names no release of {}", of.channel())))
+    let found = name.parse().ok().filter(fits);
+    found.ok_or_else(|| failed(format!("the answer names no release of {channel}")))
+}
+
+/// For messages: a mirror's URL may have a user and a password.
+fn without_password(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest))
 }
 
 /// One release on one server.
@@ -87,9 +106,7 @@ impl Download {
         InstallError::Download { url: self.shown(name), why: why.to_string() }
     }
 
-    /// Without the user and password that a mirror's URL may have.
     fn shown(&self, name: &str) -> String {
-        let (scheme, rest) = self.directory.split_once("://").unwrap_or(("", &self.directory));
-        format!("{scheme}://{}/{name}", rest.rsplit('@').next().unwrap_or(rest))
+        without_password(&format!("{}/{name}", self.directory))
     }
 }

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use k3s_server_base::env::Env;
 
 use self::download::Download;
-pub use self::download::newest_patch;
+pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{CopyError, Place};
 use self::release::{Architecture, Checksum, PINNED, Version};

@@ -60,8 +60,8 @@ pub(crate) fn is_readable(config: &Config, path: &Path) -> bool {
     access(config, path) == Access::Reads
 }
 
-/// Replaces a drop-in of the configuration, durably. The server can read it, other users never.
-pub(crate) fn file(config: &Config, path: &Path, text: &str) -> io::Result<()> {
+/// Replaces a file of the configuration, durably. The server can read it, other users never.
+pub fn file(config: &Config, path: &Path, text: &str) -> io::Result<()> {
     replace(path, text, runner(config).map(|user| user.gid.as_raw()), 0o640)
 }
 

@@ -21,7 +21,7 @@
 //! When K3s is started and stopped: the units in `systemd/`.
 
 pub mod existing;
-mod grant;
+pub mod grant;
 pub mod handover;
 pub mod installation;
 pub mod kubeconfig;

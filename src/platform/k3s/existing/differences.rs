@@ -55,7 +55,7 @@ pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
 }
 
 /// Whether two lists of values mean the same, in any order.
-pub(crate) fn same(key: &Key, one: &[String], other: &[String]) -> bool {
+pub fn same(key: &Key, one: &[String], other: &[String]) -> bool {
     let plain = |text: &String| {
         if key.kind == Kind::Bool {
             return kinds::boolean(text).unwrap_or(false).to_string();

@@ -145,7 +145,7 @@ impl Effective {
 }
 
 /// The texts of some values.
-pub(crate) fn texts(items: &[Item]) -> Vec<String> {
+pub fn texts(items: &[Item]) -> Vec<String> {
     items.iter().map(|item| item.text.clone()).filter(|text| !text.is_empty()).collect()
 }
 
