@@ -29,6 +29,7 @@ mod k3s_remedies;
 mod mismatches;
 mod network;
 mod nodes;
+mod one_line;
 mod package;
 mod real_k3s;
 mod rebooting;

@@ -11,9 +11,15 @@ use crate::system::layout::{install, lay_out, root};
 use crate::system::story::CONFIG;
 
 /// Builds the package with this version, and puts it onto the host's disk.
-fn build(host: &Host, version: &str) -> PathBuf {
+pub fn build(host: &Host, version: &str) -> PathBuf {
     let tree = host.parts.disk.join(format!("package-{version}"));
     lay_out(&tree);
+    // Two thirds less to pack and unpack. What was laid out is a link to the program of all tests.
+    let program = tree.join("usr/bin/k3s-server");
+    fs::remove_file(&program).unwrap();
+    let mut strip = Command::new("strip");
+    strip.arg("-o").arg(&program).arg(env!("CARGO_BIN_EXE_k3s-server"));
+    assert!(strip.status().unwrap().success());
     for script in ["preinst", "postinst", "prerm", "postrm"] {
         let to = tree.join("DEBIAN").join(script);
         install(&root().join("packaging/scripts").join(script), &to, 0o755);

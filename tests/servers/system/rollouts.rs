@@ -19,7 +19,7 @@ pub const TURN: &str = "k3s-server-turn.service";
 /// Stands before the stand-in. `kubectl` keeps a node's cordon in the datastore; the kubelet's
 /// kubeconfig says whether its Node is ready. A start renews the certificate, hangs, or leaves the
 /// Node not ready, if the test has left a file for that.
-const WRAPPER: &str = r#"#!/bin/sh
+pub const WRAPPER: &str = r#"#!/bin/sh
 ctl() {
     tls=/var/lib/k3s-server/tls
     etcdctl --command-timeout=30s --cacert=$tls/ca.crt --cert=$tls/client.crt --key=$tls/client.key "$@"

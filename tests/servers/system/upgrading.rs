@@ -2,7 +2,7 @@
 
 mod k3s;
 mod packages;
-mod repository;
+pub mod repository;
 
 use crate::system::host::{LONG, UNIT};
 use crate::system::story::{cluster, while_writing};

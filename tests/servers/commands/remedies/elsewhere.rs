@@ -136,6 +136,31 @@ const BY_OTHER_TESTS: &[Followed] = &[
         "download_is_installed_only_whole_and_with_its_checksum",
     ),
     (
+        "run the line without it",
+        "tests/servers/system/one_line.rs",
+        "line_that_cannot_work_changes_nothing",
+    ),
+    (
+        "put K3s in place with",
+        "tests/servers/system/one_line.rs",
+        "board_with_other_plans_is_left_alone",
+    ),
+    (
+        "remove them and run the line again",
+        "tests/servers/system/one_line.rs",
+        "board_with_other_plans_is_left_alone",
+    ),
+    (
+        "move its settings to this line",
+        "tests/servers/system/one_line.rs",
+        "board_with_other_plans_is_left_alone",
+    ),
+    (
+        "install the packages alone",
+        "tests/servers/system/one_line.rs",
+        "beside_a_k3s_that_runs_it_names_the_import",
+    ),
+    (
         "run this as root: sudo k3s-server k3s install",
         "tests/servers/system/k3s_install.rs",
         "one_command_starts_k3s_and_replaces_only_its_own_program_unasked",

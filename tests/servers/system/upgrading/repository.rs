@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
@@ -53,8 +54,16 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// At the first host's address, also while that host is off. It is every host's only source.
+    /// It is every host's only source, and needs no signature.
     pub fn of(hosts: &[Host]) -> Self {
+        let repository = Self::unknown_to(hosts);
+        let line = format!("deb [trusted=yes] {}/ ./\n", repository.url);
+        hosts.iter().for_each(|host| host.write("/etc/apt/sources.list", &line));
+        repository
+    }
+
+    /// At the first host's address, also while that host is off. The hosts have no source at all.
+    pub fn unknown_to(hosts: &[Host]) -> Self {
         let files = tempfile::tempdir().unwrap();
         let (root, parts) = (files.path().to_owned(), hosts[0].parts.clone());
         let (tell, address) = mpsc::channel();
@@ -79,11 +88,15 @@ impl Repository {
         });
         let url = format!("http://{}", address.recv().unwrap());
         for host in hosts {
-            host.shell("rm -rf /etc/apt/sources.list.d/*");
+            host.shell("rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*");
             host.write("/etc/apt/apt.conf", "Acquire::http::Pipeline-Depth 0;\n");
-            host.write("/etc/apt/sources.list", format!("deb [trusted=yes] {url}/ ./\n"));
         }
         Self { url, files }
+    }
+
+    /// What is served.
+    pub fn directory(&self) -> &Path {
+        self.files.path()
     }
 
     pub fn put(&self, path: &str, bytes: impl AsRef<[u8]>) {

@@ -1,0 +1,233 @@
+//! `curl …/install.sh | sh` on hosts that have nothing of ours, from what `packaging/repository`
+//! makes of the package, served on their own network.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+use std::sync::OnceLock;
+use std::thread;
+
+use tempfile::TempDir;
+
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, property, ready};
+use crate::system::lab::Lab;
+use crate::system::layout::root;
+use crate::system::package;
+use crate::system::rollouts::{TURN, WRAPPER, all_well, patience, succeeds};
+use crate::system::story::CONFIG;
+use crate::system::upgrading::repository::Repository;
+
+/// Not the pinned one, whose checksum is built in.
+const RELEASE: &str = "v1.36.4+k3s1";
+const TOKEN: &str = "K3S_TOKEN='a-long-\"random\"-$text' INSTALL_K3S_CHANNEL=stable";
+
+/// Every file that the script or the program could write, and the processes of the units. The
+/// stand-in for K3s makes no node password, so each handover has a note of that for a moment.
+const STATE: &str = "
+    find /etc /usr/bin /usr/local /var/lib/dpkg/status /var/lib/apt/lists \\
+        -path /etc/rancher/node -prune -o -type f -printf '%p %i %T@\\n'
+    ls /var/cache
+    systemctl show -p MainPID k3s-server.service k3s.service k3s-agent.service";
+
+/// The publisher's keys `old` and `new`, and the web server.
+struct Publisher {
+    site: Repository,
+    home: TempDir,
+}
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+impl Publisher {
+    /// Has published release 1, signed with the old key, and a stand-in for K3s.
+    fn of(hosts: &[Host]) -> Self {
+        static FIRST: OnceLock<Vec<u8>> = OnceLock::new();
+        let publisher = Self { site: Repository::unknown_to(hosts), home: TempDir::new().unwrap() };
+        let keys = "trap 'gpgconf --kill gpg-agent' EXIT; for name in old new; do
+                gpg --batch --passphrase '' --quick-generate-key $name ed25519 sign never
+                gpg --export-secret-keys =$name >$name
+            done; cat old new >both";
+        let home = publisher.home.path();
+        run(Command::new("sh").args(["-ec", keys]).env("GNUPGHOME", home).current_dir(home));
+        let first = FIRST.get_or_init(|| fs::read(package::build(&hosts[0], "1")).unwrap());
+        fs::write(home.join("k3s-server.deb"), first).unwrap();
+        run(Command::new(root().join("packaging/board/build")).arg(home));
+        publisher.publish("old");
+        publisher.site.release(RELEASE, WRAPPER);
+        publisher.site.put("channels/stable", RELEASE);
+        for host in hosts {
+            let stand_in = include_str!("k3s-stand-in").replace("v1.36.3+k3s1", RELEASE);
+            host.write("/usr/local/bin/k3s-stand-in", stand_in);
+            host.shell("chmod 755 /usr/local/bin/k3s-stand-in");
+            [UNIT, TURN].into_iter().for_each(|unit| patience(host, unit, 600));
+        }
+        publisher
+    }
+
+    fn publish(&self, key: &str) {
+        let mut command = Command::new("sh");
+        command.args(["-c", "packaging/repository \"$0\" \"$1\"/*.deb"]).current_dir(root());
+        command.args([self.site.directory(), self.home.path()]);
+        command.env("SIGNING_KEY", self.home.path().join(key));
+        run(command.env("REPOSITORY_URL", &self.site.url));
+    }
+
+    /// The line of K3s' manual, with our address, and with K3s from this server.
+    fn line(&self, variables: &str, arguments: &str) -> String {
+        let url = &self.site.url;
+        format!("curl -sfL {url}/install.sh | {variables} sh -s - {arguments} --k3s-mirror {url}")
+    }
+}
+
+/// Does something that must leave the host as it was.
+fn unchanged<T>(host: &Host, act: impl FnOnce() -> T) -> T {
+    let state = || host.shell(STATE).lines().map(str::to_owned).collect::<BTreeSet<_>>();
+    let (before, done, after) = (state(), act(), state());
+    let changed: Vec<_> = before.symmetric_difference(&after).collect();
+    assert!(changed.is_empty(), "{}: {changed:#?}", host.name());
+    done
+}
+
+/// What a line says that must fail, and change nothing.
+fn refused(host: &Host, line: &str) -> String {
+    let (status, said) = unchanged(host, || host.command(&["sh", "-c", line]));
+    assert_ne!(status, 0, "{line}: {said}");
+    said
+}
+
+#[test]
+fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_key() {
+    let Some(lab) = Lab::boot_bare(4) else { return };
+    let (hosts, publisher) = (&lab.hosts, Publisher::of(&lab.hosts));
+    let first = format!("https://{}:6443", hosts[0].parts.address);
+    let lines = [
+        publisher.line(TOKEN, "server --cluster-init"),
+        publisher.line(TOKEN, &format!("server --server {first}")),
+        publisher.line(&format!("{TOKEN} INSTALL_K3S_EXEC='server --server {first}'"), ""),
+        publisher.line(&format!("{TOKEN} K3S_URL={first} INSTALL_K3S_VERSION={RELEASE}"), ""),
+    ];
+    // As on a Pi, the second one is typed by an account that may use sudo.
+    hosts[1].shell("useradd owner; echo 'owner ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/owner");
+    hosts[1].write("/etc/hosts", "127.0.0.1 localhost pi-2\n");
+    let install = |at: usize| {
+        let account = if at == 1 { "owner" } else { "root" };
+        hosts[at].run(&["runuser", "-u", account, "--", "sh", "-c", &lines[at]])
+    };
+
+    install(0);
+    thread::scope(|scope| (1..4).for_each(|at| drop(scope.spawn(move || install(at)))));
+
+    all_well(&hosts[0], 4);
+    assert_eq!(hosts[1].ctl(&["member", "list"]).lines().count(), 3);
+    hosts[..3].iter().for_each(|host| ready(host, K3S));
+    ready(&hosts[3], "k3s-agent.service");
+    assert_eq!(hosts[1].shell(&format!("stat -c '%U:%G %a' {CONFIG}")), "root:k3s-server 640\n");
+    hosts[0].put("kept", "1");
+
+    for at in [0, 3] {
+        assert!(unchanged(&hosts[at], || install(at)).contains("is installed already"));
+    }
+
+    fs::copy(package::build(&hosts[0], "2"), publisher.home.path().join("k3s-server.deb")).unwrap();
+    publisher.publish("both");
+    succeeds(&hosts[0], &["upgrade", "--no-wait"]);
+    // The limit is for a rollout that hangs, on however busy a machine.
+    hosts[0].shell("timeout 900 k3s-server rollout status --watch");
+    publisher.publish("new");
+    for host in hosts {
+        assert_eq!(host.run(&["dpkg-query", "-Wf", "${Version}", "k3s-server"]), "2");
+        host.shell("apt-get update --error-on=any");
+    }
+    assert_eq!(hosts[2].value("kept"), "1");
+}
+
+#[test]
+fn line_that_cannot_work_changes_nothing() {
+    let Some(lab) = Lab::boot_bare(1) else { return };
+    let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
+    let (site, good) = (&publisher.site, publisher.line(TOKEN, "server --cluster-init"));
+
+    // Cut off after every line, and at each of the last bytes. `sh -x` marks what it runs.
+    host.shell(&format!("curl -sfL {}/install.sh >/root/whole", site.url));
+    let cuts = "cd /root; for n in $(seq $(($(wc -l <whole) - 1))); do head -n $n whole | sh -x || true; done
+                for n in $(seq 2 30); do head -c -$n whole | sh -x || true; done";
+    let said = host.shell(cuts);
+    assert!(said.contains("Syntax error") && !said.contains("+ "), "{said}");
+
+    let said = refused(host, &publisher.line("K3S_TOKEN=SECRET", "server --cluster-init"));
+    assert!(said.contains("too short") && !said.contains("SECRET"), "{said}");
+    let said = refused(host, &publisher.line(&format!("{TOKEN} INSTALL_K3S_NAME=a"), "server"));
+    assert!(said.contains("found INSTALL_K3S_NAME") && said.contains("run the line without it"));
+
+    // One byte of the package is another one.
+    let path = site.directory().join("apt/k3s-server_1_all.deb");
+    let mut bytes = fs::read(&path).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&path, bytes).unwrap();
+    assert!(refused(host, &good).contains("Hash Sum mismatch"));
+
+    // The whole repository is another publisher's.
+    let script = fs::read(site.directory().join("install.sh")).unwrap();
+    publisher.publish("new");
+    site.put("install.sh", script);
+    assert!(refused(host, &good).contains("is not signed"));
+}
+
+#[test]
+fn board_with_other_plans_is_left_alone() {
+    let Some(lab) = Lab::boot_bare(1) else { return };
+    let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
+    host.shell("mount -t tmpfs model /sys/firmware");
+    host.write("/sys/firmware/devicetree/base/model", "Raspberry Pi 5 Model B Rev 1.0\0");
+
+    let said =
+        host.command(&["sh", "-c", &publisher.line("INSTALL_K3S_VERSION=v1.99.0+k3s1", "")]).1;
+    assert!(said.contains("404") && said.contains("put K3s in place with"), "{said}");
+    host.shell(&format!("dpkg --status k3s-server-board; test ! -e {CONFIG}"));
+    host.write("/root/k3s", WRAPPER);
+    host.shell("k3s-server k3s install --file /root/k3s");
+    let line = |arguments| {
+        publisher.line("INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true", arguments)
+    };
+
+    for file in ["/etc/rancher/k3s/config.yaml", "/boot/firmware/k3s-server.yaml"] {
+        host.write(file, "token: a-long-random-text\n");
+        let said = refused(host, &line("server"));
+        assert!(said.contains(file) && said.contains("move its settings to this line"), "{said}");
+        host.run(&["rm", file]);
+    }
+    let said = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
+    assert!(said.contains("needs a reboot") && !host.is_active(), "{said}");
+
+    let mended = line("--token a-long-random-text").replace("START=true", "START=false");
+    let said = refused(host, &mended.replace("random", "other"));
+    assert!(said.contains("in: token") && said.contains("remove them and run the line again"));
+    host.run(&["systemctl", "start", "--no-block", UNIT]);
+    until("it tries to join", || host.journal().contains("joining through"));
+    host.run(&["rm", CONFIG]);
+    host.shell(&mended);
+    ready(host, K3S);
+}
+
+#[test]
+fn beside_a_k3s_that_runs_it_names_the_import() {
+    let Some(lab) = Lab::boot_bare(1) else { return };
+    let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
+    host.write("/usr/local/bin/k3s", "#!/bin/sh\nexec sleep infinity\n");
+    host.write(
+        "/etc/systemd/system/k3s.service",
+        "[Service]\nExecStart=/usr/local/bin/k3s server\n",
+    );
+    host.shell("chmod 755 /usr/local/bin/k3s; systemctl daemon-reload; systemctl start k3s");
+    let running = property(host, K3S, "MainPID");
+
+    let said = refused(host, &publisher.line(TOKEN, "server --cluster-init"));
+
+    assert!(said.contains("found k3s.service") && said.contains("install the packages alone"));
+    host.shell(&format!("curl -sfL {}/install.sh | sh -s - packages", publisher.site.url));
+    host.shell("k3s-server help import; dpkg -L k3s-server | grep doc/k3s-server/docs/import.md");
+    assert_eq!((property(host, K3S, "MainPID"), host.is_active()), (running, false));
+}
