@@ -8,7 +8,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-system test-k3s deb release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -42,6 +42,11 @@ test-system: setup
 test-k3s: setup
 	tests/k3s/run
 
+# The unit tests, the simulator, the crash tests and etcd's transcripts as arm64 programs. On amd64 under qemu-user: root.
+#   make test-arm64 ONLY="sim mixed"       some of: lib sim crash state_crash etcd mixed
+test-arm64: setup
+	.ci/test-arm64 $(ONLY)
+
 # Debian packages in target/deb.
 #   make deb                               for this machine's own architecture
 #   make deb ARCH="amd64 arm64"            for others, too: needs root for the tree they are built in
@@ -49,8 +54,13 @@ test-k3s: setup
 deb:
 	PROFILE=$(PROFILE) packaging/deb $(ARCH)
 
+# install.sh and a signed apt repository of the packages that `make deb` has left, in target/publish.
+#   make repository SIGNING_KEY=FILE REPOSITORY_URL=URL      see packaging/repository
+repository:
+	packaging/repository target/publish target/deb/*.deb
+
 # All that the page of a release needs, in target/publish: packages, image, checksums, parts and
-# their licences, notes.
+# their licences, notes. With SIGNING_KEY and REPOSITORY_URL also what `make repository` makes.
 #   make release                           for both architectures, with the image: root, and hours
 #   make release ARCH=amd64                one package, and what belongs to it
 release:

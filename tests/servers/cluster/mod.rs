@@ -31,6 +31,7 @@ mod outages;
 mod outside;
 mod owners;
 mod power;
+mod processors;
 mod reset;
 mod restore;
 mod serving;
