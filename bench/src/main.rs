@@ -45,6 +45,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let ended = match arguments.split_first() {
         Some((first, rest)) if first == "card" => card::run(rest),
+        Some((first, rest)) if first == "plug" => card::hold_plugs(rest),
         Some((first, _)) if first == "list" => {
             list();
             Ok(())

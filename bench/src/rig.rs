@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::card::{self, Counters};
+use crate::card::{self, Counters, Queue};
 use crate::sys;
 
 /// How to mount: as the product's image does.
@@ -27,7 +27,7 @@ pub enum Medium {
 pub struct Emulated {
     dir: PathBuf,
     image: PathBuf,
-    device: Option<String>,
+    queue: Option<Queue>,
     process: Child,
 }
 
@@ -99,7 +99,7 @@ impl Medium {
     /// Mounts what a power cut has left: half of the writes that no flush covered, and a part of one more.
     pub fn restore_power(&self) -> Result<(), Box<dyn Error>> {
         let card = self.switchable()?;
-        let device = card.device.as_deref().ok_or("the card has no device")?;
+        let device = &card.queue.as_ref().ok_or("the card has no device")?.device();
         // While the card takes nothing, so that the page cache is lost.
         run("umount", &[text(&card.mount_point())])?;
         card.ask("restore 0.5 prefix 1")?;
@@ -116,7 +116,7 @@ impl Medium {
     /// Forgets what the kernel has of it in memory, as after a reboot.
     pub fn forget_cache(&self) -> Result<(), Box<dyn Error>> {
         if let Self::Emulated(card) = self
-            && let Some(device) = &card.device
+            && let Some(device) = &card.queue.as_ref().map(Queue::device)
         {
             run("umount", &[text(&card.mount_point())])?;
             run("mount", &["-o", MOUNT_OPTIONS, device, text(&card.mount_point())])?;
@@ -146,7 +146,7 @@ impl Emulated {
             .args([profile, &bytes.to_string(), &seed.to_string()])
             .stdin(Stdio::null())
             .spawn()?;
-        let mut card = Self { dir, image, device: None, process };
+        let mut card = Self { dir, image, queue: None, process };
         let file = card.dir.join("fuse").join(card::IMAGE);
         if !sys::wait_while(Duration::from_secs(20), || !file.exists()) {
             return Err(format!("the card {name} did not come up (FUSE needs root)").into());
@@ -156,17 +156,12 @@ impl Emulated {
     }
 
     fn format_and_mount(&mut self, file: &Path) -> Result<(), Box<dyn Error>> {
-        // direct I/O: one request of the file system is one command of the card.
-        let device = run("losetup", &["--find", "--show", "--direct-io=on", text(file)])?;
-        let device = self.device.insert(device.trim().to_owned());
-        let queue = Path::new("/sys/block").join(device.trim_start_matches("/dev/")).join("queue");
-        // As sdhci has it. Both outlive a detach of the loop device, so they are always written.
-        fs::write(queue.join("max_sectors_kb"), "512")?;
-        fs::write(queue.join("write_cache"), "write back")?;
+        let queue = self.queue.insert(Queue::attach(file, &self.dir.join("control"))?);
+        let device = &queue.device();
         let format = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";
         run("mkfs.ext4", &["-q", "-b", "4096", "-E", format, "-J", "size=16", device])?;
         run("mount", &["-o", MOUNT_OPTIONS, device, text(&self.dir.join("mounted"))])?;
-        Ok(())
+        queue.plug()
     }
 
     fn mount_point(&self) -> PathBuf {
@@ -183,9 +178,7 @@ impl Drop for Emulated {
         // What fails here was not made, or is gone.
         drop(self.ask("slow off"));
         drop(run("umount", &[text(&self.mount_point())]));
-        if let Some(device) = &self.device {
-            drop(run("losetup", &["--detach", device]));
-        }
+        self.queue = None;
         let fuse = self.dir.join("fuse");
         let mut tries = 0;
         while run("umount", &[text(&fuse)]).is_err() && tries < 50 {

@@ -1,5 +1,5 @@
 //! The few system calls the standard library does not offer. The only `unsafe` of this package.
-#![allow(unsafe_code, reason = "each is one call with plain numbers, see the comments")]
+#![allow(unsafe_code, reason = "each is a system call, see the comments")]
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -54,6 +54,48 @@ pub fn sync_file_system(path: &Path) -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Makes `/dev/loopNUMBER`; fails if it is there.
+pub fn add_loop_device(number: u32) -> io::Result<()> {
+    control_loop_device(0x4C80, number)
+}
+
+/// Removes it; fails while it is in use.
+pub fn remove_loop_device(number: u32) -> io::Result<()> {
+    control_loop_device(0x4C81, number)
+}
+
+fn control_loop_device(request: libc::Ioctl, number: u32) -> io::Result<()> {
+    let control = std::fs::File::open("/dev/loop-control")?;
+    // SAFETY: only numbers; the descriptor is open for as long as `control` lives.
+    match unsafe { libc::ioctl(control.as_raw_fd(), request, libc::c_ulong::from(number)) } {
+        0.. => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Begins `count` reads of the same bytes of a file that was opened for direct I/O, and never asks
+/// what became of them. Threads that wait for theirs would count as load of the machine.
+pub fn begin_reads(file: &std::fs::File, (at, length): (u64, u32), count: usize) -> io::Result<()> {
+    #[repr(align(4096))]
+    struct Page([u8; 4096]);
+    let page = &mut Box::leak(Box::new(Page([0; 4096]))).0[..length as usize];
+    let mut context: libc::c_ulong = 0;
+    // SAFETY: all zeros are a request to read; the kernel copies it, and writes only to `context`
+    // and to `page`, which is never freed or looked at.
+    let have_begun = unsafe {
+        let mut request: libc::iocb = std::mem::zeroed();
+        request.aio_fildes = file.as_raw_fd() as u32;
+        request.aio_buf = page.as_mut_ptr() as u64;
+        request.aio_nbytes = length.into();
+        request.aio_offset = at as i64;
+        let requests = [&raw const request];
+        libc::syscall(libc::SYS_io_setup, count, &raw mut context) == 0
+            && (0..count)
+                .all(|_| libc::syscall(libc::SYS_io_submit, context, 1_i64, requests.as_ptr()) == 1)
+    };
+    if have_begun { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Sends a signal to a process this one started.

@@ -1,7 +1,7 @@
 //! The card's control socket: one line in, one JSON line out.
 //!
 //! Commands: `counters` · `slow on|off` · `tidy on|off` · `stall MS` · `factor F` · `lie on|off` · `failwrites on|off` · `cut` ·
-//! `restore KEEP none|prefix|garbage SEED`.
+//! `restore KEEP none|prefix|garbage SEED` · `plugs` · `unplug`.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -50,6 +50,8 @@ fn obey(card: &Card, words: &[&str]) -> Result<serde_json::Value, String> {
     let mut state = card.state();
     match words {
         ["counters"] => return serde_json::to_value(state.counters()).map_err(|e| e.to_string()),
+        ["plugs"] => return Ok(card.plugs().len().into()),
+        ["unplug"] => card.unplug(),
         ["slow", on] => state.set_slow(*on == "on"),
         ["tidy", on] => state.tidies = *on == "on",
         ["stall", ms] => state.stall(Duration::from_millis(number(ms)?)),

@@ -26,6 +26,10 @@ use crate::sys;
 /// Name of the one file.
 pub const IMAGE: &str = "disk.img";
 
+/// Offset and length of a read that is not answered before [`Card::unplug`]. No file system reads
+/// this sector alone.
+pub const PLUG: (u64, u32) = (512, 512);
+
 const ROOT_INODE: u64 = 1;
 const IMAGE_INODE: u64 = 2;
 const FOREVER: Duration = Duration::from_secs(3_600);
@@ -43,13 +47,24 @@ pub struct Card {
     state: Mutex<State>,
     answers: Mutex<VecDeque<(Instant, Answer)>>,
     wake: Condvar,
+    plugs: Mutex<Vec<ReplyData>>,
     /// The sparse file behind it.
     pub image: File,
 }
 
 impl Card {
     pub fn new(state: State, image: File) -> Self {
-        Self { state: Mutex::new(state), answers: Mutex::default(), wake: Condvar::new(), image }
+        let (answers, wake, plugs) = Default::default();
+        Self { state: Mutex::new(state), answers, wake, plugs, image }
+    }
+
+    /// The reads of [`PLUG`] that wait.
+    pub fn plugs(&self) -> MutexGuard<'_, Vec<ReplyData>> {
+        self.plugs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn unplug(&self) {
+        self.plugs().drain(..).for_each(|reply| reply.data(&[0; PLUG.1 as usize]));
     }
 
     /// The state. A thread that panicked ends the process, so a poisoned lock is never seen.
@@ -241,6 +256,10 @@ impl Filesystem for Disk {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        if (offset, size) == PLUG {
+            self.card.plugs().push(reply);
+            return;
+        }
         let now = Instant::now();
         let mut state = self.card.state();
         let length = u64::from(size).min(state.size.saturating_sub(offset)) as usize;

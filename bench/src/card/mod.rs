@@ -6,6 +6,7 @@
 mod control;
 mod disk;
 mod latency;
+mod queue;
 mod state;
 mod wear;
 
@@ -18,6 +19,7 @@ pub use control::ask;
 use disk::Card;
 pub use disk::IMAGE;
 use latency::Profile;
+pub use queue::{Queue, hold_plugs};
 pub use state::Counters;
 use state::State;
 

@@ -1,0 +1,120 @@
+//! A loop device that queues as the driver of a card does: one request at the card, one prepared,
+//! the others in the scheduler.
+//!
+//! A loop device takes 128 requests at once and serves them in order, so that no scheduler has a
+//! choice. Its depth can be lowered to four while it has no scheduler. Three of these places are
+//! then taken by reads that the card never answers: the plugs.
+//!
+//! # Invariants
+//!
+//! - A change of the queue's settings waits for every request, so it is made without plugs.
+//! - The lowered depth outlives a detach, so the device is one of our own, and is removed.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::control::ask;
+use super::disk::PLUG;
+use crate::rig::{run, text};
+use crate::sys;
+
+/// The least that the kernel accepts.
+const DEPTH: usize = 4;
+
+const PLUGS: usize = DEPTH - 1;
+
+/// Above the devices that `losetup --find` hands to other programs.
+const NUMBERS: std::ops::Range<u32> = 200..456;
+
+/// See the module documentation.
+pub struct Queue {
+    number: u32,
+    /// The card's control socket.
+    control: PathBuf,
+    plugs: Option<Child>,
+}
+
+impl Queue {
+    /// A new device on the card's file, with the settings that Raspberry Pi OS has for a card.
+    pub fn attach(file: &Path, control: &Path) -> Result<Self, Box<dyn Error>> {
+        let number = NUMBERS.into_iter().find(|number| sys::add_loop_device(*number).is_ok());
+        let number = number.ok_or("no loop device can be made")?;
+        let queue = Self { number, control: control.to_owned(), plugs: None };
+        // direct I/O: one request of the file system is one command of the card.
+        run("losetup", &["--direct-io=on", &queue.device(), text(file)])?;
+        queue.set("scheduler", "none")?;
+        queue.set("nr_requests", &DEPTH.to_string())?;
+        queue.set("scheduler", "mq-deadline")?;
+        queue.set("nr_requests", "128")?;
+        queue.set("max_sectors_kb", "512")?;
+        queue.set("write_cache", "write back")?;
+        // A Pi's kernel does not throttle write-back, and another may not either.
+        drop(queue.set("wbt_lat_usec", "0"));
+        Ok(queue)
+    }
+
+    pub fn device(&self) -> String {
+        format!("/dev/loop{}", self.number)
+    }
+
+    /// Its directory in `/sys`.
+    pub fn directory(&self) -> PathBuf {
+        PathBuf::from(format!("/sys/block/loop{}", self.number))
+    }
+
+    pub fn set(&self, name: &str, value: &str) -> Result<(), Box<dyn Error>> {
+        assert!(self.plugs.is_none(), "{name} would wait for the plugs");
+        let file = self.directory().join("queue").join(name);
+        Ok(fs::write(&file, value).map_err(|error| format!("{}: {error}", file.display()))?)
+    }
+
+    /// From now on the card gets one request at a time.
+    pub fn plug(&mut self) -> Result<(), Box<dyn Error>> {
+        // In the idle class: mq-deadline serves no class while a higher one has a request out.
+        let mut holder = Command::new("ionice");
+        holder.args(["-c", "idle"]).arg(std::env::current_exe()?);
+        holder.args(["plug", &self.device(), text(&self.control)]).stdin(Stdio::piped());
+        self.plugs = Some(holder.spawn()?);
+        let are_in = || ask(&self.control, "plugs").is_ok_and(|n| n.trim() == PLUGS.to_string());
+        if !sys::wait_while(Duration::from_secs(60), || !are_in()) {
+            return Err(format!("{}: its queue cannot be shortened", self.device()).into());
+        }
+        Ok(())
+    }
+
+    pub fn unplug(&mut self) {
+        if let Some(mut holder) = self.plugs.take() {
+            // Closes its input first.
+            drop(holder.wait());
+        }
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        self.unplug();
+        drop(run("losetup", &["--detach", &self.device()]));
+        // The kernel lets go of a loop device a moment after it says so.
+        sys::wait_while(Duration::from_secs(5), || sys::remove_loop_device(self.number).is_err());
+    }
+}
+
+/// `bench-sd plug DEVICE SOCKET`: keeps the plugs in until its input ends.
+///
+/// A process cannot end while it has reads out. So they are not the benchmark's own, which may be
+/// killed.
+pub fn hold_plugs(arguments: &[String]) -> Result<(), Box<dyn Error>> {
+    let [device, control] = arguments else {
+        return Err("plug: expected DEVICE SOCKET".into());
+    };
+    let device = File::options().read(true).custom_flags(libc::O_DIRECT).open(device)?;
+    let held = sys::begin_reads(&device, PLUG, PLUGS)
+        .and_then(|()| io::copy(&mut io::stdin(), &mut io::sink()));
+    ask(Path::new(control), "unplug")?;
+    Ok(held.map(drop)?)
+}
