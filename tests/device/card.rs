@@ -36,6 +36,24 @@ impl Card {
         run("sync", &["-f", text(&self.mount_point())]).unwrap();
     }
 
+    /// Gives the mount the option that the board's package gives it.
+    pub fn remount_lazytime(&self) {
+        run("mount", &["-o", "remount,lazytime", text(&self.mount_point())]).unwrap();
+    }
+
+    /// Drops the files of `dir` and ext4's own blocks from memory, as a flood of other pages does.
+    pub fn forget(&self, dir: &Path) {
+        // Empties the journal, which holds on to its blocks.
+        for step in ["--freeze", "--unfreeze"] {
+            run("fsfreeze", &[step, text(&self.mount_point())]).unwrap();
+        }
+        let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        for path in files.chain(self.device.clone()) {
+            let advice = nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED;
+            nix::fcntl::posix_fadvise(fs::File::open(path).unwrap(), 0, 0, advice).unwrap();
+        }
+    }
+
     /// What the device was given since it was made.
     pub fn counters(&self) -> Counters {
         let name = self.device.as_ref().unwrap().file_name().unwrap();

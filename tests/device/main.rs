@@ -112,6 +112,33 @@ async fn isolated_append_costs_one_block_and_one_flush() {
     assert_eq!(cost, Counters { bytes: WRITES * BLOCK, flushes: WRITES });
 }
 
+/// Without `lazytime` the first append reads the inode's block, to give the journal a new time.
+#[tokio::test]
+async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
+    let Some(card) = card() else { return };
+    card.remount_lazytime();
+    let mut log = Log::open(card, &host::env(), Options::default().linger).await;
+    // The writer's thread calls back. The device's count would include ext4's own reading ahead.
+    let read_by_writer = async |log: &mut Log| {
+        let (sender, counts) = oneshot::channel();
+        let done = move |_| drop(sender.send(std::fs::read_to_string("/proc/thread-self/io")));
+        let entry = log.entry();
+        log.wal.append(vec![entry], Urgency::Urgent, done).unwrap();
+        let counts = counts.await.unwrap().unwrap_or_default();
+        counts.lines().find(|line| line.starts_with("read_bytes")).map(str::to_owned)
+    };
+
+    let before = read_by_writer(&mut log).await;
+    log.card.forget(&log.card.mount_point().join("wal"));
+    let after = read_by_writer(&mut log).await;
+    log.close().await;
+
+    if before.is_none() {
+        eprintln!("skipped: this kernel does not count what a thread reads");
+    }
+    assert_eq!(after, before);
+}
+
 #[tokio::test]
 async fn a_batch_of_64_costs_its_bytes_in_whole_blocks_and_one_flush() {
     let Some(card) = card() else { return };

@@ -61,11 +61,12 @@ impl Board {
     }
 
     /// Runs a script of the package, which must succeed without a complaint. What it printed.
+    /// Programs in the board's `bin` stand in for those of this machine.
     pub fn run(&self, name: &str, arguments: &[&str]) -> String {
         let output = Command::new(script(name))
             .args(arguments)
             .env_clear()
-            .env("PATH", PATH)
+            .env("PATH", format!("{}:{PATH}", self.path("bin").display()))
             .env("BOARD_ROOT", self.dir.path())
             .env("ADOPT_GROUP", "nogroup")
             .env("ADOPT_PROGRAM", env!("CARGO_BIN_EXE_k3s-server"))

@@ -20,6 +20,7 @@ mod files;
 mod adopt;
 mod bake;
 mod boot;
+mod card;
 mod names;
 mod recipes;
 mod settings;
