@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Arg;
 use k3s_server_base::env::host;
 use k3s_server_platform::doctor::{self, LENGTH_MAX, Verdict};
+use k3s_server_platform::k3s::worker;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::call::Call;
@@ -18,9 +19,10 @@ pub(super) fn parser() -> clap::Command {
         .about("Test this board, and print a report without secrets")
         .long_about(
             "Test this board within two minutes: the kernel's features for K3s, a packet through a \
-             bridged veth, the clock, the card's fsync times, and the supply with all cores busy. \
-             Run it as root, with or without a running server. It writes 12 MiB and leaves nothing \
-             behind. The report holds no token, name, address or serial number.",
+             bridged veth, the clock, the card's fsync times alone and beside a writer, and the \
+             supply with all cores busy. Run it as root, with or without a running server. It \
+             writes about 30 MiB and leaves nothing behind. The report holds no token, name, \
+             address or serial number.",
         )
         .mut_arg("db-dir", |flag| flag.hide(false))
         .arg(output())
@@ -36,7 +38,9 @@ pub(super) fn parser() -> clap::Command {
 
 /// Text is printed test by test, so that a board that dies under one has shown the others.
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
-    let db_dir = call.config().ok().map(|config| config.db_dir.clone());
+    let config = call.config().ok();
+    let is_worker = config.as_ref().is_some_and(worker::is_worker);
+    let db_dir = config.map(|config| config.db_dir.clone());
     let (db_dir, length) =
         (db_dir.as_deref(), call.value("seconds").map_or(LENGTH_MAX, Duration::from_secs));
     let (format, out) = (call.format(), &mut *call.out);
@@ -47,7 +51,8 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         }
         findings.push(finding);
     };
-    doctor::run(&host::env(), db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR)), length, &mut tell);
+    let directory = db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR));
+    doctor::run(&host::env(), directory, is_worker, length, &mut tell);
     if db_dir.is_none() {
         // The errors themselves quote the file.
         tell(doctor::Finding {

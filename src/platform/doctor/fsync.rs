@@ -2,10 +2,10 @@
 //! benchmarks emulate.
 //!
 //! Blocks in order are what the log writes, and even a bad card is quick at them. Scattered blocks
-//! are what the file system and containerd add, and tell cards apart. The file has no name, so
-//! nothing is left of it, even after a power cut.
+//! are what the file system and containerd add, and tell cards apart. The files have no name,
+//! so nothing is left of them, even after a power cut.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
@@ -15,6 +15,7 @@ use k3s_server_base::env::Env;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 
 use super::finding::{Finding, Verdict};
+use super::sharing::{beside_writer, sync};
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -22,7 +23,7 @@ const BLOCK_BYTES: usize = 4096;
 const UNIT_BYTES: u64 = 4 << 20;
 const UNITS: u64 = 32;
 
-/// Of each kind: with the zeros before, the test writes 12 MiB.
+/// Of each kind: with the zeros before, the test writes 12 MiB on a quiet card.
 const WRITES_MAX: u64 = UNIT_BYTES / BLOCK_BYTES as u64;
 
 /// The test must not be what fills the card of a running server.
@@ -61,26 +62,28 @@ impl Times {
 }
 
 /// Tests the file system that holds `directory`, or will hold it, for at most about `length`.
-pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Finding {
-    let untested = |why: &str| Finding::new("fsync", Verdict::Untested, why);
+pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<Finding> {
+    let untested = |why: &str| vec![Finding::new("fsync", Verdict::Untested, why)];
     let directory = directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."));
     if env.disk.free_bytes(directory).is_ok_and(|free| free < FREE_BYTES_MIN) {
         return untested(&format!("needs {} MiB of free space", FREE_BYTES_MIN >> 20));
     }
     match measure(env, directory, length) {
-        Ok((in_order, scattered)) => judge(in_order, scattered),
+        Ok([in_order, scattered, beside]) => vec![judge(in_order, scattered), shared(beside)],
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => untested("needs root"),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             untested("the file system cannot make or reserve a file without a name")
         }
-        Err(error) => Finding::new("fsync", Verdict::Failed, format!("a write failed: {error}")),
+        Err(error) => {
+            vec![Finding::new("fsync", Verdict::Failed, format!("a write failed: {error}"))]
+        }
     }
 }
 
-fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<(Times, Times)> {
+fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[Times; 3]> {
     let mut options = OpenOptions::new();
-    let file =
-        options.write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits()).open(directory)?;
+    options.write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits());
+    let file = options.open(directory)?;
     let bytes = (UNITS * UNIT_BYTES).try_into().map_err(io::Error::other)?;
     fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
     // As in the log, each block was written before: a first write also commits ext4's journal.
@@ -88,28 +91,37 @@ fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<(Times, 
         file.write_all_at(&[0; BLOCK_BYTES], offset)?;
     }
     sync(&file)?;
-    let series = |offset: &dyn Fn(u64) -> u64| {
-        let (end, mut times, mut block) =
-            (env.clock.now() + length / 2, Vec::new(), [0; BLOCK_BYTES]);
-        for number in (0..WRITES_MAX).take_while(|number| *number == 0 || env.clock.now() < end) {
-            env.entropy.fill(&mut block);
-            let began = env.clock.now();
-            file.write_all_at(&block, offset(number))?;
-            sync(&file)?;
-            times.push(env.clock.now() - began);
-        }
-        io::Result::Ok(Times::of(times))
+    let write = |offset: u64| {
+        let mut block = [0; BLOCK_BYTES];
+        env.entropy.fill(&mut block);
+        let began = env.clock.now();
+        file.write_all_at(&block, offset)?;
+        sync(&file)?;
+        Ok(env.clock.now() - began)
     };
-    Ok((series(&|at| at * BLOCK_BYTES as u64)?, series(&|at| at % UNITS * UNIT_BYTES)?))
+    let series = |offset: &dyn Fn(u64) -> u64| {
+        let end = env.clock.now() + length / 4;
+        let numbers = (0..WRITES_MAX).take_while(|number| *number == 0 || env.clock.now() < end);
+        numbers.map(|number| write(offset(number))).collect::<io::Result<_>>().map(Times::of)
+    };
+    let in_order = |at| at % WRITES_MAX * BLOCK_BYTES as u64;
+    let quiet = (series(&in_order)?, series(&|at| at % UNITS * UNIT_BYTES)?);
+    let beside = beside_writer(env, &options.open(directory)?, length, |at| write(in_order(at)))?;
+    Ok([quiet.0, quiet.1, Times::of(beside)])
 }
 
-#[allow(clippy::disallowed_methods, reason = "env::Disk has no file without a name")]
-fn sync(file: &File) -> io::Result<()> {
-    file.sync_data()
+fn ms(time: Duration) -> String {
+    format!("{:.1}", time.as_secs_f64() * 1e3)
+}
+
+/// No verdict: whether the settings are in force is known without a clock.
+fn shared(Times { count, median, slowest, .. }: Times) -> Finding {
+    let (median, slowest) = (ms(median), ms(slowest));
+    let found = format!("{count} fsyncs beside a writer: median {median} ms, slowest {slowest} ms");
+    Finding::new("shared card", Verdict::Info, found)
 }
 
 fn judge(in_order: Times, scattered: Times) -> Finding {
-    let ms = |time: Duration| format!("{:.1}", time.as_secs_f64() * 1e3);
     let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
     let own = |name, of: fn(Times) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
     let mut table = row("ms for 4 KiB", "in order", "scattered")

@@ -11,6 +11,7 @@ mod fsync;
 mod kernel;
 mod load;
 mod network;
+mod sharing;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,13 @@ pub const LENGTH_MAX: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(12);
 
 /// Tests this board, for a datastore in `directory`, and tells each finding as it is made.
-pub fn run(env: &Env, directory: &Path, length: Duration, tell: &mut dyn FnMut(Finding)) {
+pub fn run(
+    env: &Env,
+    directory: &Path,
+    is_worker: bool,
+    length: Duration,
+    tell: &mut dyn FnMut(Finding),
+) {
     type Step = fn(&Env, &Path, Duration) -> Vec<Finding>;
     let steps: [(&str, Duration, Step); 6] = [
         ("board", Duration::ZERO, |_, directory, _| describe(Path::new("/"), directory)),
@@ -43,7 +50,7 @@ pub fn run(env: &Env, directory: &Path, length: Duration, tell: &mut dyn FnMut(F
             [network::bridged_veth()].into_iter().chain(pods).collect()
         }),
         ("clock", Duration::ZERO, |env, _, _| vec![clock(env)]),
-        ("fsync", length, |env, directory, length| vec![fsync::test(env, directory, length)]),
+        ("fsync", length, fsync::test),
         // After the card's test: a card should not be written to while the supply is strained.
         ("supply", length, |env, _, length| {
             load::test(env, Path::new("/"), Path::new(run_dir::DAEMON), length)
@@ -53,7 +60,9 @@ pub fn run(env: &Env, directory: &Path, length: Duration, tell: &mut dyn FnMut(F
     for (test, length, step) in steps {
         let (env, directory) = (env.clone(), PathBuf::from(directory));
         let found = within(test, length + PATIENCE, move || step(&env, &directory, length));
-        found.into_iter().for_each(&mut *tell);
+        // A worker has no datastore whose writes could go first.
+        let applies = |finding: &Finding| !is_worker || finding.test != sharing::SETTINGS;
+        found.into_iter().filter(applies).for_each(&mut *tell);
     }
 }
 
@@ -98,6 +107,7 @@ fn describe(root: &Path, directory: &Path) -> Vec<Finding> {
         let verdict = if is_needed { Verdict::Failed } else { Verdict::Warning };
         Finding::new("card", verdict, &missing.what).fix(&missing.fix)
     }));
+    findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings
 }
 

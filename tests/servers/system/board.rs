@@ -72,6 +72,7 @@ fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
             let mut findings = report["findings"].as_array().unwrap().iter();
             findings.find(|finding| finding["test"] == test).map(|found| found["verdict"].clone())
         };
+        assert_eq!(of("shared card").is_some(), of("fsync").unwrap() != "untested", "{said}");
         (of(test).unwrap(), of("fsync").unwrap(), of("settings"))
     };
 
