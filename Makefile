@@ -8,7 +8,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -105,7 +105,7 @@ bench-sd: setup
 		ours=target/$${PROFILE:-dist}/k3s-server
 
 # A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
-#   make bench-k3s K3S=/path/to/k3s    everything: 35 minutes after the build; a second run adds what is missing
+#   make bench-k3s K3S=/path/to/k3s    everything: about two hours after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
 bench-k3s: setup
 	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
@@ -113,6 +113,12 @@ bench-k3s: setup
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
 		ours=target/$${PROFILE:-dist}/k3s-server
+
+# An fsync on an emulated card beside an image pull, a database and a reader, with each setting of the board's package
+# and without it. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.
+bench-shared: setup
+	cargo build --workspace --bins --examples
+	target/debug/examples/bench-sd shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=target/debug/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
 test-harness: setup

@@ -10,12 +10,14 @@ mod limit;
 mod load;
 mod machine;
 mod measures;
+mod neighbour;
 mod plan;
 mod plot;
 mod power_cut;
 mod report;
 mod rig;
 mod share;
+mod shared_card;
 mod subject;
 mod sys;
 mod targets;
@@ -34,6 +36,7 @@ use subject::Subject;
 const USAGE: &str = "\
 bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [ours=PROGRAM] [other=PROGRAM,PROGRAM]
 bench-sd k3s k3s=PROGRAM [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N] [idle=SECONDS] [results=DIRECTORY]
+bench-sd shared [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N]
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
 
@@ -52,6 +55,9 @@ fn main() -> ExitCode {
         }
         Some((first, rest)) if first == "table" => table_again(rest),
         Some((first, rest)) if first == "k3s" => with_k3s(rest),
+        Some((first, rest)) if first == "shared" => options(rest, shared_card::OPTIONS)
+            .map_err(Into::into)
+            .and_then(|options| shared_card::measure(&options)),
         _ => measure(&arguments),
     };
     match ended {

@@ -91,6 +91,45 @@ impl Medium {
         }
     }
 
+    /// Changes settings of the card's queue.
+    pub fn change_queue(
+        &mut self,
+        change: impl FnOnce(&Queue) -> Result<(), Box<dyn Error>>,
+    ) -> Result<(), Box<dyn Error>> {
+        let Self::Emulated(Emulated { queue: Some(queue), .. }) = self else {
+            return Err("the queue of a real card is its owner's".into());
+        };
+        queue.unplug();
+        change(queue)?;
+        queue.plug()
+    }
+
+    /// As the kernel's driver, sends no flush to a card without a cache. Beside a neighbour a flush
+    /// would wait its turn, too. Flushes are then not counted, and the power must not be cut.
+    pub fn flush_only_a_cache(&mut self, profile: &str) -> Result<(), Box<dyn Error>> {
+        let how = if card::profile_named(profile)?.cache { "write back" } else { "write through" };
+        self.change_queue(|queue| queue.set("write_cache", how))
+    }
+
+    /// Runs the script of the board's package on this card, to `apply` or `revert` its settings.
+    /// It reads a configuration with the program `ours`.
+    pub fn board_settings(&mut self, verb: &str, ours: &Path) -> Result<(), Box<dyn Error>> {
+        let script = "../packaging/board/files/usr/libexec/k3s-server-card";
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
+        let [config, notes] = ["yaml", "notes"].map(|end| self.path().with_extension(end));
+        let settings = format!("db-dir: {}\nstorage-medium: sd\n", text(&self.path()));
+        self.change_queue(|_| {
+            fs::write(&config, settings)?;
+            let mut command = Command::new(script);
+            command.arg(verb).env("ADOPT_PROGRAM", ours).env_remove("K3S_DB_DIR");
+            command.env("K3S_CONFIG_FILE", config).env("CARD_NOTES", &notes);
+            if !command.status()?.success() || notes.exists() != (verb == "apply") {
+                return Err(format!("{command:?} has not done it").into());
+            }
+            Ok(())
+        })
+    }
+
     /// From now on every request fails.
     pub fn cut_power(&self) -> Result<(), Box<dyn Error>> {
         self.switchable()?.ask("cut").map(drop)
@@ -194,6 +233,12 @@ impl Drop for Emulated {
         drop(fs::remove_dir_all(&self.dir));
         drop(fs::remove_dir(scratch()));
     }
+}
+
+/// Gives a thread the class of I/O that the board's package gives the datastore, or takes it away.
+pub fn set_realtime(thread: u32, is_realtime: bool) -> Result<(), Box<dyn Error>> {
+    let class = if is_realtime { "realtime" } else { "none" };
+    run("ionice", &["-c", class, "-p", &thread.to_string()]).map(drop)
 }
 
 /// Mount points, sockets and logs of this run.

@@ -56,6 +56,13 @@ pub fn sync_file_system(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Drops a range of a file from the page cache.
+pub fn forget_pages(file: &std::fs::File, offset: u64, length: u64) {
+    let (file, advice) = (file.as_raw_fd(), libc::POSIX_FADV_DONTNEED);
+    // SAFETY: only numbers; the descriptor is open for as long as `file` is borrowed.
+    unsafe { libc::posix_fadvise(file, offset as i64, length as i64, advice) };
+}
+
 /// Makes `/dev/loopNUMBER`; fails if it is there.
 pub fn add_loop_device(number: u32) -> io::Result<()> {
     control_loop_device(0x4C80, number)

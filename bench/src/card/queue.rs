@@ -62,15 +62,10 @@ impl Queue {
         format!("/dev/loop{}", self.number)
     }
 
-    /// Its directory in `/sys`.
-    pub fn directory(&self) -> PathBuf {
-        PathBuf::from(format!("/sys/block/loop{}", self.number))
-    }
-
     pub fn set(&self, name: &str, value: &str) -> Result<(), Box<dyn Error>> {
         assert!(self.plugs.is_none(), "{name} would wait for the plugs");
-        let file = self.directory().join("queue").join(name);
-        Ok(fs::write(&file, value).map_err(|error| format!("{}: {error}", file.display()))?)
+        let file = format!("/sys/block/loop{}/queue/{name}", self.number);
+        Ok(fs::write(&file, value).map_err(|error| format!("{file}: {error}"))?)
     }
 
     /// From now on the card gets one request at a time.

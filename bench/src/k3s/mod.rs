@@ -20,6 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::machine;
+use crate::neighbour::Neighbour;
 use crate::subject::Subject;
 use results::{Results, SUBJECTS};
 use scenario::{Cards, Lengths, Scenario};
@@ -33,10 +34,16 @@ pub const OPTIONS: &[&str] =
 const INSIDE: &str = "BENCH_K3S_INSIDE";
 
 /// In the order in which they run on one cluster.
-const SCENARIOS: [Scenario; 8] = [
+const SCENARIOS: [Scenario; 14] = [
     Scenario::Idle,
     Scenario::Series,
     Scenario::Steady,
+    Scenario::Beside(Neighbour::Pull, true),
+    Scenario::Beside(Neighbour::Pull, false),
+    Scenario::Beside(Neighbour::Database, true),
+    Scenario::Beside(Neighbour::Database, false),
+    Scenario::Beside(Neighbour::Reader, true),
+    Scenario::Beside(Neighbour::Reader, false),
     Scenario::Pause(Cards::Leader, 12),
     Scenario::Pause(Cards::Two, 12),
     Scenario::Pause(Cards::Two, 25),
@@ -171,7 +178,9 @@ mod tests {
             cases("worn", is_first, only).into_iter().map(|case| case.0).collect()
         };
         assert_eq!(names(true, &[]).len(), SCENARIOS.len());
-        assert_eq!(names(false, &[]), ["worn/idle", "worn/series", "worn/steady"]);
+        let later = names(false, &[]);
+        assert_eq!(later[..3], ["worn/idle", "worn/series", "worn/steady"]);
+        assert_eq!(later[3..], names(true, &["beside"]));
         assert_eq!(names(false, &["two"]), ["worn/pause-two-12s", "worn/pause-two-25s"]);
     }
 }

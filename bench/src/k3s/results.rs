@@ -29,6 +29,11 @@ const ROWS: &[(&str, &str, &str, usize)] = &[
     ("steady", "KB a second to a card", "card_kb_s", 0),
     ("steady", "memory of a server, MiB", "rss_mib", 0),
     ("steady", "processor time of a server, % of a core", "cpu_percent", 1),
+    ("beside", "p50, ms", "p50_ms", 0),
+    ("beside", "p99, ms", "p99_ms", 0),
+    ("beside-pull", "the pull, MB a second", "neighbour", 1),
+    ("beside-database", "the database, commits a second", "neighbour", 0),
+    ("beside-reader", "the reader, MB a second", "neighbour", 1),
     ("pause", "writes", "writes", 0),
     ("pause", "slowest write that succeeded, ms", "max_ms", 0),
     ("", "failed writes", "failed", 0),
@@ -86,8 +91,9 @@ impl Results {
             let [theirs, ours] = SUBJECTS.map(|subject| self.rounds(case, subject).len());
             for (of, heading, measure, digits) in ROWS {
                 let cells = SUBJECTS.map(|subject| self.cell(case, subject, measure, *digits));
-                let is_news =
-                    !of.is_empty() || scenario.starts_with("pause") || cells != ["0", "0"];
+                let is_news = !of.is_empty()
+                    || ["pause", "beside"].iter().any(|of| scenario.starts_with(of))
+                    || cells != ["0", "0"];
                 if scenario.starts_with(of) && is_news {
                     let cells = cells.join(" | ");
                     let _ = writeln!(table, "| {case} | {heading} | {theirs}, {ours} | {cells} |");

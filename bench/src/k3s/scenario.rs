@@ -1,6 +1,7 @@
 //! What is done to a cluster, and what is measured meanwhile.
 
 use std::error::Error;
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::api::Write;
 use super::servers::{Servers, address, sleep_until};
-use crate::measures::Measures;
+use crate::measures::{Measures, median};
+use crate::neighbour::{Neighbour, make_home};
 
 /// Writes a second, through all servers in turn.
 const RATE: u32 = 30;
@@ -41,6 +43,8 @@ pub enum Scenario {
     Steady,
     /// For so many seconds.
     Pause(Cards, u64),
+    /// On every card; with the settings of the board's package, or without.
+    Beside(Neighbour, bool),
 }
 
 /// For how long the scenarios without an end of their own last.
@@ -65,6 +69,8 @@ impl Scenario {
             Self::Idle => "idle".to_owned(),
             Self::Series => "series".to_owned(),
             Self::Steady => "steady".to_owned(),
+            Self::Beside(neighbour, false) => format!("beside-{}-stock", neighbour.name()),
+            Self::Beside(neighbour, true) => format!("beside-{}-settings", neighbour.name()),
             Self::Pause(Cards::LeaderAndOne, seconds) => format!("pause-leader-and-one-{seconds}s"),
             Self::Pause(cards, seconds) => format!("pause-{cards:?}-{seconds}s").to_lowercase(),
         }
@@ -76,11 +82,21 @@ impl Scenario {
 
     /// Leaves the servers ready for the next one.
     pub fn run(self, servers: &mut Servers, lengths: Lengths) -> Result<Round, Box<dyn Error>> {
+        let (mut homes, mut speed) = (Vec::new(), None);
+        if let Self::Beside(_, has_settings) = self {
+            homes = servers.cards.iter().map(make_home).collect::<Result<_, _>>()?;
+            servers.board_settings(has_settings)?;
+        }
         let (before, exits, began) = (servers.usage()?, servers.exits, Instant::now());
         let writes = match self {
             Self::Idle => sleep_until(began + lengths.idle).map(|()| Vec::new())?,
             Self::Series => series(servers)?,
-            Self::Steady => steady(servers, lengths.steady, &[], Duration::ZERO)?,
+            Self::Steady => steady(servers, &|at| at < lengths.steady, &[], Duration::ZERO)?,
+            Self::Beside(neighbour, _) => {
+                let (writes, found) = beside(servers, neighbour, &homes, lengths.steady)?;
+                speed = Some(found);
+                writes
+            }
             Self::Pause(cards, seconds) => {
                 let (leader, pause) = (servers.leader()?, Duration::from_secs(seconds));
                 let paused = match cards {
@@ -88,12 +104,16 @@ impl Scenario {
                     Cards::Two => vec![(leader + 1) % 3, (leader + 2) % 3],
                     Cards::LeaderAndOne => vec![leader, (leader + 1) % 3],
                 };
-                steady(servers, BEFORE + pause + AFTER, &paused, pause)?
+                steady(servers, &|at| at < BEFORE + pause + AFTER, &paused, pause)?
             }
         };
         let (seconds, after) = (began.elapsed().as_secs_f64(), servers.usage()?);
+        if matches!(self, Self::Beside(_, true)) {
+            servers.board_settings(false)?;
+        }
         servers.until_ready()?;
         let mut measures = of_writes(&writes);
+        measures.extend(speed.map(|speed| ("neighbour".to_owned(), speed)));
         let others = [
             ("seconds", seconds),
             ("exits", f64::from(servers.exits - exits)),
@@ -119,18 +139,40 @@ fn series(servers: &Servers) -> Result<Vec<Write>, Box<dyn Error>> {
     (0..OBJECTS).map(one).collect()
 }
 
+/// Writes for as long as any neighbour works. Also returns their speed.
+fn beside(
+    servers: &mut Servers,
+    neighbour: Neighbour,
+    homes: &[PathBuf],
+    length: Duration,
+) -> Result<(Vec<Write>, f64), Box<dyn Error>> {
+    thread::scope(|scope| {
+        let start = |home: &PathBuf| {
+            let home = home.clone();
+            scope.spawn(move || neighbour.run(&home, length))
+        };
+        let all: Vec<_> = homes.iter().map(start).collect();
+        let any_works = |_| all.iter().any(|one| !one.is_finished());
+        let writes = steady(servers, &any_works, &[], Duration::ZERO)?;
+        let speeds =
+            all.into_iter().map(|one| Ok(one.join().map_err(|_| "a neighbour failed")??));
+        Ok((writes, median(speeds.collect::<Result<_, Box<dyn Error>>>()?)))
+    })
+}
+
 /// Each write begins at its time, however long those before it take.
 fn steady(
     servers: &mut Servers,
-    length: Duration,
+    goes_on: &dyn Fn(Duration) -> bool,
     paused: &[usize],
     pause: Duration,
 ) -> Result<Vec<Write>, Box<dyn Error>> {
     let (api, began) = (&servers.api()?, Instant::now());
     thread::scope(|scope| {
         let mut writes = Vec::new();
-        for number in 0..length.as_secs() as u32 * RATE {
-            sleep_until(began + Duration::from_secs(1) * number / RATE)?;
+        let due = |number: u32| Duration::from_secs(1) * number / RATE;
+        for number in (0..u32::MAX).take_while(|number| goes_on(due(*number))) {
+            sleep_until(began + due(number))?;
             if number == BEFORE.as_secs() as u32 * RATE {
                 paused.iter().try_for_each(|at| servers.cards[*at].stall(pause))?;
             }

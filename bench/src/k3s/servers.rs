@@ -163,6 +163,7 @@ pub struct Servers {
     pub cards: Vec<Medium>,
     /// How often a K3s has ended by itself.
     pub exits: u32,
+    ours: PathBuf,
 }
 
 /// The address of a server, from 1.
@@ -202,11 +203,13 @@ impl Servers {
     ) -> Result<Self, Box<dyn Error>> {
         // The switch still knows these addresses by the MACs of the cluster before.
         run("ip", &["neighbour", "flush", "dev", "br0"])?;
-        let mut all = Self { servers: Vec::new(), cards: Vec::new(), exits: 0 };
+        let ours = programs.ours.program.clone();
+        let mut all = Self { servers: Vec::new(), cards: Vec::new(), exits: 0, ours };
         for number in 1..=count {
-            let card =
+            let mut card =
                 Medium::emulated(&format!("k3s-{number}"), profile, CARD_BYTES, number as u64)?;
             card.slow(false)?;
+            card.flush_only_a_cache(profile)?;
             fs::create_dir(card.path().join("db"))?;
             all.cards.push(card);
         }
@@ -224,6 +227,25 @@ impl Servers {
         }
         all.cards.iter().try_for_each(|card| card.slow(true))?;
         Ok(all)
+    }
+
+    /// Makes the settings of the board's package, or takes them back. An embedded etcd cannot have
+    /// the realtime class: it is part of K3s, and containerd would inherit it.
+    pub fn board_settings(&mut self, are_on: bool) -> Result<(), Box<dyn Error>> {
+        let verb = if are_on { "apply" } else { "revert" };
+        self.cards.iter_mut().try_for_each(|card| card.board_settings(verb, &self.ours))?;
+        // Twice, for the threads that began meanwhile.
+        let stores = self.servers.iter().filter_map(|server| server.store.as_ref());
+        for store in stores.flat_map(|store| [store, store]) {
+            for thread in fs::read_dir(format!("/proc/{}/task", store.0.id()))? {
+                let thread = thread?;
+                let set = rig::set_realtime(thread.file_name().to_string_lossy().parse()?, are_on);
+                if thread.path().exists() {
+                    set?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The administrator's client.

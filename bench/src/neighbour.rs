@@ -1,0 +1,144 @@
+//! What else uses a board's card: an image pull, a database, a reader.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::rig::Medium;
+use crate::sys;
+
+const MIB: usize = 1 << 20;
+
+/// What the database changes and the reader reads, in pages of PostgreSQL's size.
+const TABLE_BYTES: u64 = 64 << 20;
+const PAGE_BYTES: usize = 8192;
+
+const READERS: u64 = 4;
+
+/// See the module documentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Neighbour {
+    Pull,
+    Database,
+    Reader,
+}
+
+/// Makes a neighbour's directory on a card, in place of the one before. That takes none of the
+/// card's time.
+pub fn make_home(card: &Medium) -> Result<PathBuf, Box<dyn Error>> {
+    let home = card.path().join("neighbour");
+    card.slow(false)?;
+    if home.exists() {
+        fs::remove_dir_all(&home)?;
+    }
+    fs::create_dir(&home)?;
+    let table = File::create(home.join("table"))?;
+    // Page by page: the kernel writes back whole pieces of the size in which they came.
+    for offset in (0..TABLE_BYTES).step_by(PAGE_BYTES) {
+        table.write_all_at(&[1; PAGE_BYTES], offset)?;
+    }
+    sys::sync_file_system(&home)?;
+    card.slow(true)?;
+    Ok(home)
+}
+
+impl Neighbour {
+    pub const ALL: [Self; 3] = [Self::Pull, Self::Database, Self::Reader];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Pull => "pull",
+            Self::Database => "database",
+            Self::Reader => "reader",
+        }
+    }
+
+    /// What [`Self::run`] returns.
+    pub const fn unit(self) -> &'static str {
+        match self {
+            Self::Pull | Self::Reader => "MB/s",
+            Self::Database => "commits/s",
+        }
+    }
+
+    /// Works in its home for `length`, and says at what speed. A pull takes what it takes, for
+    /// 34 MB to each second of `length`.
+    pub fn run(self, home: &Path, length: Duration) -> io::Result<f64> {
+        let began = Instant::now();
+        let done = match self {
+            Self::Pull => pull(home, length.as_secs() as usize)? as f64 / 1e6,
+            Self::Database => commit(home, began + length)? as f64,
+            Self::Reader => read(home, began + length)? as f64 / 1e6,
+        };
+        Ok(done / began.elapsed().as_secs_f64())
+    }
+}
+
+/// As containerd does it with the board's drop-in: it downloads a layer and syncs it, unpacks many
+/// small files and a few programs, and syncs the file system.
+fn pull(home: &Path, scale: usize) -> io::Result<usize> {
+    let bytes = vec![2; 16 * MIB];
+    let mut layer = File::create(home.join("layer"))?;
+    (0..10 * scale).try_for_each(|_| layer.write_all(&bytes[..MIB]))?;
+    layer.sync_all()?;
+    let mut total = 10 * scale * MIB;
+    for package in 0..10 * scale {
+        let directory = home.join(package.to_string());
+        fs::create_dir(&directory)?;
+        let program = (package % 10 == 0).then_some(bytes.len());
+        for (name, length) in (1..=40).map(|kib| kib * 900).chain(program).enumerate() {
+            fs::write(directory.join(name.to_string()), &bytes[..length])?;
+            total += length;
+        }
+    }
+    sys::sync_file_system(home)?;
+    Ok(total)
+}
+
+/// Each commit syncs a log that grows, and changes four pages, which every 200th syncs.
+fn commit(home: &Path, end: Instant) -> io::Result<u64> {
+    let table = File::options().write(true).open(home.join("table"))?;
+    let (mut log, random) = (File::create(home.join("log"))?, RandomState::new());
+    let mut commits = 0;
+    while Instant::now() < end {
+        log.write_all(&[3; PAGE_BYTES])?;
+        log.sync_data()?;
+        for change in 0..4 {
+            let page = random.hash_one((commits, change)) % (TABLE_BYTES / PAGE_BYTES as u64);
+            table.write_all_at(&[4; PAGE_BYTES], page * PAGE_BYTES as u64)?;
+        }
+        commits += 1;
+        if commits % 200 == 0 {
+            table.sync_data()?;
+        }
+    }
+    table.sync_data()?;
+    Ok(commits)
+}
+
+/// Each thread reads its part of the table again and again, as if it were too large for memory.
+fn read(home: &Path, end: Instant) -> io::Result<u64> {
+    const PART: u64 = TABLE_BYTES / READERS;
+    let reader = |start: u64| {
+        let (table, mut buffer, mut done) = (File::open(home.join("table"))?, vec![0; MIB], 0);
+        while Instant::now() < end {
+            if done % PART == 0 {
+                sys::forget_pages(&table, start, PART);
+            }
+            table.read_exact_at(&mut buffer, start + done % PART)?;
+            done += MIB as u64;
+        }
+        Ok(done)
+    };
+    thread::scope(|scope| {
+        let all: Vec<_> = (0..READERS).map(|at| scope.spawn(move || reader(at * PART))).collect();
+        all.into_iter()
+            .map(|one| one.join().map_err(|_| io::Error::other("a reader failed"))?)
+            .sum()
+    })
+}
