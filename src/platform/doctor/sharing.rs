@@ -74,7 +74,7 @@ pub(super) fn beside_writer(
     mut probe: impl FnMut(u64) -> io::Result<Duration>,
 ) -> io::Result<Vec<Duration>> {
     let is_realtime = is_realtime();
-    let mut bytes = vec![0; MIB as usize];
+    let mut bytes = vec![0; 1 << 20];
     env.entropy.fill(&mut bytes);
     for at in 0..length.as_secs().min(WRITER_MIB_MAX) {
         bulk.write_all_at(&bytes, at * MIB)?;
