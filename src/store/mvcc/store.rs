@@ -497,11 +497,12 @@ impl Store {
         }
         // What no reader has read is part of what is replaced, or older.
         writer.open = Open::None;
-        self.inner.uncommitted.store(false, Ordering::Release);
         match self.install(from) {
             Ok((engine, head)) => {
                 writer.writes += 1;
                 *self.slot() = Some(Arc::new(engine));
+                // Not before: until now a reader has to wait, or it would miss what was dropped.
+                inner.uncommitted.store(false, Ordering::Release);
                 inner.bytes.store(head.bytes, Ordering::Relaxed);
                 inner.records_version.fetch_add(1, Ordering::Release);
                 old.backend.retire();
