@@ -39,6 +39,7 @@ pub fn look(root: &Path, directory: &Path) -> Board {
     let mount = mount::of(root, directory);
     let card = card_under(root, directory, mount.as_ref());
     let missing = prerequisites::missing(&prerequisites::KernelFacts {
+        memory_mib: prerequisites::memory_mib(root),
         memory_controller: prerequisites::memory_controller(root),
         command_line: prerequisites::command_line(root),
         awaits_reboot: prerequisites::awaits_reboot(root),

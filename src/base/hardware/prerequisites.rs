@@ -19,7 +19,7 @@ const NO_MEMORY_CONTROLLER: &str =
 pub enum Weight {
     /// K3s does not start, or the card is about to fail.
     Needed,
-    /// It works, and wears the card more than it has to.
+    /// It works, but wears the card more than it has to, or is short of memory.
     Advised,
 }
 
@@ -50,6 +50,7 @@ pub(super) struct KernelFacts<'a> {
     pub(super) mount: Option<&'a Mount>,
     pub(super) medium: Option<Medium>,
     pub(super) worn: Option<String>,
+    pub(super) memory_mib: Option<u64>,
 }
 
 /// Whether control groups can limit memory; `None` if the kernel does not tell.
@@ -68,6 +69,16 @@ pub(super) fn memory_controller(root: &Path) -> Option<bool> {
         (Some(_), None) => Some(false),
         (_, old) => old,
     }
+}
+
+/// A board of 2 GB has more than this, and one of 1 GB less.
+const SERVER_MEMORY_MIB: u64 = 1_400;
+
+/// All the memory that the kernel has.
+pub(super) fn memory_mib(root: &Path) -> Option<u64> {
+    let table = fs::read_to_string(root.join("proc/meminfo")).ok()?;
+    let total = table.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(total.trim().strip_suffix(" kB")?.parse::<u64>().ok()? / 1_024)
 }
 
 /// Where a Raspberry Pi's kernel command line is, by age of the system.
@@ -126,6 +137,13 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
         let fix =
             "replace it: another card, then the same configuration and `server` with the token";
         missing.push(Missing { weight: Weight::Needed, what: worn.clone(), fix: fix.to_owned() });
+    }
+    if let Some(mib) = facts.memory_mib.filter(|mib| *mib < SERVER_MEMORY_MIB) {
+        let what = format!(
+            "this board has {mib} MiB of memory, and a server with K3s takes up to 1.2 GB without apps"
+        );
+        let fix = "use a board with 2 GB for a server; this one can be a worker".to_owned();
+        missing.push(Missing { weight: Weight::Advised, what, fix });
     }
     if let Some(mount) = facts.mount
         && facts.medium.is_some_and(Medium::wears)
@@ -219,5 +237,21 @@ mod tests {
         assert!(fixes(&KernelFacts { mount: Some(&good), ..options.clone() }).is_empty());
         let disk = KernelFacts { medium: Some(Medium::SolidState), ..options };
         assert!(fixes(&disk).is_empty(), "an SSD does not mind");
+    }
+
+    #[test]
+    fn board_of_one_gigabyte_is_too_small_for_a_server() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        for (kib, advice) in [(928_000, 1), (1_890_000, 0)] {
+            fs::write(
+                root.path().join("proc/meminfo"),
+                format!("MemTotal:  {kib} kB\nMemFree: 1 kB\n"),
+            )
+            .unwrap();
+            let facts =
+                KernelFacts { memory_mib: memory_mib(root.path()), ..KernelFacts::default() };
+            assert_eq!(missing(&facts).len(), advice);
+        }
     }
 }
