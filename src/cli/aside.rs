@@ -23,7 +23,7 @@ pub(super) fn parser() -> clap::Command {
         .about("List or delete the data that this server has set aside")
         .long_about(
             "List or delete the data that this server has set aside: before a restore, a join or a resync. \
-             `k3s-server restore NAME` brings it back. Nothing but this command deletes it.",
+             `restore NAME` brings it back. Nothing but this command deletes it.",
         )
         .subcommand_required(true)
         .disable_help_subcommand(true)

@@ -55,7 +55,7 @@ pub(super) fn parser() -> clap::Command {
             "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
              and restarts this server with the backup's data. The servers that it reaches follow with their K3s, \
              and so does a single one that is off. A quorum that it does not reach keeps its data. Each server \
-             keeps its old data: see `k3s-server aside list`.",
+             keeps its old data: see `aside list`.",
         )
         .arg(backup)
         .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))

@@ -25,7 +25,7 @@ pub(super) fn parser() -> clap::Command {
         .long_about(
             "End a split, in which two clusters go on where there was one. Run it as root on one server of the \
              side whose data is not to count. All servers of this side set their data aside and join the other \
-             side; `k3s-server aside list` shows the old data.",
+             side; `aside list` shows the old data.",
         )
         .arg(server.help("A server of the other side, if there are several sides"))
         .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
@@ -58,8 +58,8 @@ fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide
 async fn give_way(call: &mut Call<'_>, config: &Config, env: &Env) -> Result<(), Failure> {
     let dir = &config.db_dir;
     let boards = boards::ask(&Connection::of(config)).await.map_err(failed)?;
-    let side: Vec<Member> = boards.into_iter().map(|board| board.member).collect();
-    let to = choose(yielding::other_sides(env, dir, &side).await?, call.value("to"))?;
+    let mut side: Vec<Member> = boards.into_iter().map(|board| board.member).collect();
+    let to = choose(yielding::other_sides(env, dir, &mut side).await?, call.value("to"))?;
     let theirs = to.names.join(", ");
     let question = format!(
         "The data of {theirs} takes the place of that on {}, and K3s restarts. Yield?",

@@ -72,7 +72,7 @@ impl Caps {
     };
     /// For metrics and health.
     pub const OBSERVERS: Self = Self {
-        total: 80,
+        total: 64,
         for_loopback: 16,
         per_address: 16,
         handshakes: 64,
@@ -549,7 +549,7 @@ mod tests {
             place.established(now).then_some(place)
         };
         let held: Vec<Place> = (0..=255).filter_map(|host| connect([10, 0, 0, host])).collect();
-        assert_eq!(held.len(), 64);
+        assert_eq!(held.len(), 48);
         assert!(connect([127, 0, 0, 1]).is_some());
     }
 }

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::OtherSide;
-use k3s_server_cluster::identity;
+use k3s_server_base::proto::node::{HelloReply, OtherSide};
+use k3s_server_cluster::identity::{self, Identity};
 use k3s_server_cluster::raft::Member;
+use k3s_server_cluster::start_check::sides;
 
 use super::backup::apart;
 use super::error::RestoreError;
@@ -24,14 +25,22 @@ async fn with_others<T: Default>(
     .await
 }
 
-/// The other sides that these servers hear, each once. `dir` is the data directory of one of them.
+/// Takes out of `members` those that have gone to another side than the server in `dir`. Returns
+/// the other sides that the rest hear, each once.
 pub async fn other_sides(
     env: &Env,
     dir: &Path,
-    side: &[Member],
+    members: &mut Vec<Member>,
 ) -> Result<Vec<OtherSide>, RestoreError> {
-    let answers = with_others(env, dir, async |others| others.finder.answers(side).await).await?;
-    let mut sides: Vec<_> = answers.into_iter().flat_map(|(_, reply)| reply.other_sides).collect();
+    let answers =
+        with_others(env, dir, async |others| others.finder.answers(members).await).await?;
+    let own = Identity::load(env, dir)?.map(|own| own.node);
+    let side = |reply: &HelloReply| reply.resets.as_ref().map(|resets| sides::id(&resets.all));
+    let own = answers.iter().find(|(who, _)| Some(*who) == own).and_then(|(_, reply)| side(reply));
+    let (here, gone): (Vec<_>, Vec<_>) =
+        answers.into_iter().partition(|(_, reply)| side(reply) == own);
+    members.retain(|member| gone.iter().all(|(who, _)| *who != member.id));
+    let mut sides: Vec<_> = here.into_iter().flat_map(|(_, reply)| reply.other_sides).collect();
     sides.sort_by_key(|side| side.id);
     sides.dedup_by_key(|side| side.id);
     Ok(sides)

@@ -178,8 +178,9 @@ fn one_command_takes_along_the_server_that_runs_and_the_one_that_was_off() {
 }
 
 /// The backup names none of the servers that there are now, and none of them knows the new card.
+/// So the command reaches none.
 #[test]
-fn quorum_that_runs_follows_a_new_card_with_a_backup_from_before_it_joined() {
+fn quorum_that_a_new_card_does_not_know_keeps_its_data_until_it_yields() {
     let mut cluster = Cluster::of(1, "");
     cluster.machines[0].put("kept", "then");
     let (backup, lines) = (save(&cluster, "alone"), with_its_token(&cluster));
@@ -196,6 +197,9 @@ fn quorum_that_runs_follows_a_new_card_with_a_backup_from_before_it_joined() {
     cluster.machines[0].run(&["restore", &backup, "--yes"]);
     cluster.machines[0].up();
 
+    cluster.machines.iter_mut().for_each(|machine| machine.says("two clusters"));
+    assert_eq!(cluster.machines[1].value("kept"), "since");
+    cluster.machines[1].run(&["yield", "--yes"]);
     cluster.machines.iter().for_each(|machine| comes_to_have(machine, "kept", "then"));
     cluster.settled(3);
 }
