@@ -118,7 +118,14 @@ impl Host {
 
     /// `systemctl reboot`, and boots again.
     pub fn reboot(&mut self) {
-        self.shell("systemctl --no-block reboot");
+        // As logind asks for it. The shutdown may cut the answer off; that it reboots is checked next.
+        self.command(&[
+            "systemctl",
+            "start",
+            "--no-block",
+            "--job-mode=replace-irreversibly",
+            "reboot.target",
+        ]);
         self.goes_down();
         self.switch_on();
         self.booted();
@@ -267,8 +274,9 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         if thread::panicking() && self.running.is_some() {
-            let line = format!("journalctl --sync; journalctl --no-pager -n 40 -u {UNIT}");
-            let (_, said) = self.command(&["sh", "-c", &line]);
+            let line =
+                "journalctl --sync; journalctl --no-pager -n 80 -u 'k3s*'; systemctl list-jobs";
+            let (_, said) = self.command(&["sh", "-c", line]);
             eprintln!("--- journal of {}\n{said}", self.name());
         }
         if self.running.is_some() {

@@ -148,7 +148,11 @@ fn k3s_that_is_still_starting_ends_with_the_store() {
     host.run(&["systemctl", "stop", UNIT]);
     host.run(&["systemctl", "start", UNIT]);
     let is = |unit, state| property(host, unit, "ActiveState") == state;
-    until("K3s starts", || is(K3S, "activating"));
+    // Not a step before it: systemd goes on to the next one if a stop ends one that may fail.
+    until("K3s is in its slow step", || {
+        let step = format!("/proc/{}/comm", property(host, K3S, "ControlPID"));
+        host.command(&["cat", &step]).1.trim() == "sleep"
+    });
 
     host.run(&["systemctl", "stop", UNIT]);
 
@@ -348,8 +352,10 @@ fn token_that_k3s_has_changed_becomes_that_of_every_server() {
         until("the store has it", || {
             host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-random-text\n")
         });
-        host.run(&["systemctl", "restart", K3S]);
+        // A start may meet the election after the other server's restart, and is then repeated.
+        host.command(&["systemctl", "restart", K3S]);
         ready(host, K3S);
+        assert!(!host.run(&["journalctl", "-u", K3S]).contains("different token"));
         // Its configuration still has the old one.
         host.run(&["k3s-server", "check"]);
         host.run(&["systemctl", "restart", UNIT]);

@@ -37,7 +37,7 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
          -out /var/lib/rancher/k3s/agent/client-kubelet.crt; systemctl restart {UNIT}"
     ));
 
-    shows(host, "/", &["certificates on pi-1 end on", "certificates: 0 of 1 done, stopped"]);
+    shows(host, "/", &["certificates on pi-1 expire on", "certificates: 0 of 1 done, stopped"]);
     let gauges = [
         r#"k3s_server_condition{id="certificate-ending",board="pi-1",severity="warning"} 1"#,
         r#"k3s_server_condition{id="rollout-stopped",board="",severity="warning"} 1"#,

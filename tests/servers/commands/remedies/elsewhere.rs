@@ -11,6 +11,31 @@ type Followed = (&'static str, &'static str, &'static str);
 
 const BY_OTHER_TESTS: &[Followed] = &[
     (
+        "run it on a spare board",
+        "tests/servers/cluster/restore/owners_word.rs",
+        "trial_is_a_cluster_of_its_own_on_a_spare_board",
+    ),
+    (
+        "let that restore finish",
+        "tests/servers/cluster/restore/owners_word.rs",
+        "second_restore_at_the_same_time_is_refused",
+    ),
+    (
+        " on, where",
+        "tests/servers/cluster/restore/owners_word.rs",
+        "restore_is_taken_back_from_what_any_server_has_set_aside",
+    ),
+    (
+        "nothing, if you have",
+        "tests/servers/cluster/restore/owners_word.rs",
+        "restore_is_taken_back_from_what_any_server_has_set_aside",
+    ),
+    (
+        "correct what `k3s-server check` names",
+        "tests/servers/cluster/conditions.rs",
+        "setting_that_cannot_be_read_is_a_condition_until_it_is_corrected",
+    ),
+    (
         "remove it the way it came",
         "tests/servers/system/k3s_install.rs",
         "k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes",
@@ -396,10 +421,49 @@ const BY_NOBODY: &[(&str, &str)] = &[
     ("add a heat sink or a fan", "a hot board"),
     ("give that board a heat sink", "a hot board"),
     ("look for a pod that writes much", "a slow card"),
-    ("free space on that card: `k3s crictl", "a K3s with images"),
+    ("free space on that card: `k3s-server aside", "a K3s with images"),
     ("free space on the full cards; for a quota", "nothing: the journal's remedy says the same"),
     ("make a backup with `k3s-server etcd-snapshot save`, then", "a worn card"),
-    ("run `journalctl -u k3s -e` on that board", "a K3s that fails"),
+    ("run `journalctl -u 'k3s*' -e` on that board", "a K3s that fails"),
+    (
+        "; if it is gone for good, run `k3s-server member remove",
+        "nothing: tests/servers/cluster/membership.rs removes members",
+    ),
+    ("`kubectl describe node {node}` shows why", "a real kubelet that fails"),
+    (
+        "install the package k3s-server-board, and run",
+        "a real card: tests/image/card.rs imitates one",
+    ),
+    ("not reached, or of an older release", "a side with a server that is off"),
+    (
+        "nothing, unless writes are missing",
+        "nothing: tests/servers/cluster/owners.rs reads the list",
+    ),
+    ("to follow only with room for", "a follower with a full card"),
+    ("waiting for room: the cluster's data needs", "a follower with a full card"),
+    (
+        "{error}; `k3s-server rollout cancel` replaces it",
+        "nothing: tests/servers/cluster/faults.rs runs it",
+    ),
+    ("{error}; `k3s-server rollout resume --ignore-budgets`", "a budget: tests/k3s has one"),
+    ("use a board with 2 GB for a server", "a board of 1 GB"),
+    ("run `apt full-upgrade` on that board", "an update that removes a package"),
+    ("run `systemctl start k3s-server-turn.path", "a unit that was disabled"),
+    ("remove `bind-address` from the configuration", "a K3s that binds one address"),
+    (
+        "remove a cause that is named; else run",
+        "systemd: tests/servers/cluster/faults.rs starts it again",
+    ),
+    (
+        "remove what it waits for, or run",
+        "ten minutes: tests/servers/system/rollouts.rs resumes and cancels",
+    ),
+    ("wait for its start; if this lasts, upgrade", "a server of 0.1.0"),
+    ("start the other servers; if they are lost for good", "five minutes without a leader"),
+    (
+        "bring that board back. If it is off and stays off",
+        "pods: tests/k3s takes a Node out of service",
+    ),
     ("run `k3s-server restart`: K3s renews", "a K3s that has run for most of a year"),
     ("`journalctl -u k3s-server` on the servers shows why", "servers that hear nothing"),
     ("replace them with `k3s certificate rotate-ca`", "a K3s of ten years"),

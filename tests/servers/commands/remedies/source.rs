@@ -27,6 +27,8 @@ const OTHERS: &[&str] = &[
     "set is not in order",
     "set aside to be filled again",
     "look for",
+    "set aside",
+    "this server sets its data aside and joins {theirs}; `k3s-server status` shows how far all are",
     "upgrade to {upgrade}",
     "join the cluster of {url}",
     "go on with the datastore on disk",
