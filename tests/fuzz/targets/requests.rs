@@ -200,6 +200,7 @@ const DECODERS: &[(&str, Decode)] = &[
     ("ServerStatusRequest", only::<node::ServerStatusRequest>),
     ("ChangeFlagRequest", only::<node::ChangeFlagRequest>),
     ("NodesRequest", only::<node::NodesRequest>),
+    ("TestMessagesRequest", only::<node::TestMessagesRequest>),
     ("BackupsRequest", only::<node::BackupsRequest>),
 ];
 

@@ -118,14 +118,12 @@ impl Host {
 
     /// `systemctl reboot`, and boots again.
     pub fn reboot(&mut self) {
-        // As logind asks for it. The shutdown may cut the answer off; that it reboots is checked next.
-        self.command(&[
-            "systemctl",
-            "start",
-            "--no-block",
-            "--job-mode=replace-irreversibly",
-            "reboot.target",
-        ]);
+        // logind on a busy machine may deny it, although root asks.
+        for _ in 0..5 {
+            if !self.command(&["systemctl", "--no-block", "reboot"]).1.contains("Access denied") {
+                break;
+            }
+        }
         self.goes_down();
         self.switch_on();
         self.booted();

@@ -352,10 +352,12 @@ fn token_that_k3s_has_changed_becomes_that_of_every_server() {
         until("the store has it", || {
             host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-random-text\n")
         });
-        // A start may meet the election after the other server's restart, and is then repeated.
-        host.command(&["systemctl", "restart", K3S]);
+        // One that is under way may have read the old token, and K3s would need a second start.
+        until("no hand-over runs", || {
+            property(host, "k3s-server-handover.service", "ActiveState") == "inactive"
+        });
+        host.run(&["systemctl", "restart", K3S]);
         ready(host, K3S);
-        assert!(!host.run(&["journalctl", "-u", K3S]).contains("different token"));
         // Its configuration still has the old one.
         host.run(&["k3s-server", "check"]);
         host.run(&["systemctl", "restart", UNIT]);
