@@ -13,4 +13,5 @@ pub mod k3s;
 
 pub mod doctor;
 pub mod installer;
+pub mod inventory;
 pub mod nodes;

@@ -113,6 +113,8 @@ kinds! {
     ConfigurationWrong = "configuration-wrong",
     /// Something that "all is well" would promise cannot be found out.
     Unknown = "unknown",
+    /// A unit of the package, or a file under `/run`, is gone.
+    FilesMissing = "files-missing",
     /// apt has kept updates back in the last upgrade.
     UpdatesKeptBack = "updates-kept-back",
     /// A backup was restored within the last day.

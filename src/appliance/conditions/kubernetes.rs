@@ -31,6 +31,7 @@ pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Ve
         let of_board = [
             worker(name, state).filter(|_| board.is_worker),
             unknown(name, state),
+            files_missing(name, state),
             kept_back(name, state),
             lacks_node.map(|node| not_ready(node.as_str(), "is not registered")),
         ];
@@ -81,6 +82,18 @@ fn unknown(name: &str, state: &BoardState) -> Option<Finding> {
             patience: Timings::of_process().duty_patience,
             ..Finding::new(Kind::Unknown, sentence, remedy)
         }
+    })
+}
+
+fn files_missing(name: &str, state: &BoardState) -> Option<Finding> {
+    (!state.missing.is_empty()).then(|| {
+        let sentence =
+            one_line(&format!("On {name} k3s-server lacks {}", state.missing.join(", ")));
+        let remedy = "bring a unit back with `systemctl unmask`, or install the package again; \
+                      then reboot that board, which also makes the files under /run anew";
+        // An upgrade of the package replaces the units, and a start of K3s the files.
+        let patience = Timings::of_process().duty_patience;
+        Finding { patience, ..Finding::new(Kind::FilesMissing, sentence, remedy) }
     })
 }
 

@@ -12,9 +12,12 @@ use crate::boards::K3sState;
 use k3s_server_base::announce;
 use k3s_server_base::duty;
 use k3s_server_base::env::Env;
+use k3s_server_base::env::threads::blocking;
 use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
+use k3s_server_platform::inventory::Inventory;
 use k3s_server_platform::k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -25,6 +28,9 @@ pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
 /// again, by its name, so that they do not restart together.
 const ALONE_AFTER_SECONDS: u32 = 60 * 60;
 
+/// Between two looks at the units and files of the package.
+const INVENTORY: Duration = Duration::from_secs(20);
+
 /// Knows this board's state, and passes its jobs to root.
 pub struct BoardAgent {
     env: Env,
@@ -34,17 +40,22 @@ pub struct BoardAgent {
     looked: Option<(Instant, bool)>,
     /// When K3s is restarted without a turn, unless its certificates are renewed before.
     renews_alone: Option<Instant>,
+    inventory: Option<Inventory>,
+    /// What the last look at it has missed, and when.
+    missing: Option<(Instant, Vec<String>)>,
 }
 
 impl BoardAgent {
     /// `renews`: whether the owner lets K3s' certificates be renewed.
     pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
-        Self { env: env.clone(), mailbox, renews, looked: None, renews_alone: None }
+        let (looked, renews_alone, inventory, missing) = Default::default();
+        Self { env: env.clone(), mailbox, renews, looked, renews_alone, inventory, missing }
     }
 
     /// For the daemon of this host.
     pub fn of_host(env: &Env, config: &Config) -> Self {
-        Self::new(env, Arc::new(Files::of_daemon()), config.boolean("renew-certificates"))
+        let (mailbox, renews) = (Files::of_daemon(), config.boolean("renew-certificates"));
+        Self { inventory: Inventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
     /// The board's state now. Root is asked for new facts when K3s has started.
@@ -66,7 +77,20 @@ impl BoardAgent {
         let is_due = facts.certificates_end.is_some_and(|end| certificates::is_due(end, today));
         let wants_renewal = self.renews && is_due && is_ready;
         let goes_down = run_dir::of_handover().is_some_and(|it| runs::goes_down(&it));
-        BoardState { trouble: None, lacks_root, k3s, facts, job, wants_renewal, goes_down }
+        let missing = self.missing(is_ready, now);
+        BoardState { trouble: None, lacks_root, missing, k3s, facts, job, wants_renewal, goes_down }
+    }
+
+    /// Nothing while K3s does not serve: that has a condition of its own.
+    fn missing(&mut self, is_ready: bool, now: Instant) -> Vec<String> {
+        let Some(inventory) = &mut self.inventory else { return Vec::new() };
+        if !is_ready {
+            inventory.forget();
+            self.missing = None;
+            return Vec::new();
+        }
+        self.missing.take_if(|(at, _)| *at + Timings::of_process().pause(INVENTORY) <= now);
+        self.missing.get_or_insert_with(|| (now, blocking(|| inventory.missing()))).1.clone()
     }
 
     /// Hands a job to root. One that does not arrive is still due the next time.

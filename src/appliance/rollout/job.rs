@@ -134,6 +134,9 @@ pub struct BoardState {
     pub trouble: Option<String>,
     /// Root's unit has not run in this boot, as on a host without the package.
     pub lacks_root: bool,
+    /// Units of the package and files under `/run` that are gone.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<String>,
     /// What its K3s does.
     pub k3s: K3sState,
     /// From root.

@@ -1,5 +1,5 @@
 //! Breaks things at random in real servers: within a bounded time the fault is healed, or `status`
-//! says that not all is well.
+//! says that not all is well. `system::faults` does the same to a host.
 //!
 //! `FAULT_SEED` draws other faults, and `FAULTS=all` takes every one.
 
@@ -16,9 +16,15 @@ use crate::support::machine::{LONG, Machine, until};
 
 const KEYS: [&str; 4] = ["rollout", "workers", "cluster-address", "format-hold"];
 
-/// Tasks that only some configurations have.
-const OPTIONAL: [&str; 4] =
-    ["automatic upgrades", "compacting history", "sending messages", "calling the heartbeat"];
+/// Tasks that only some configurations have, or only a daemon that systemd has started.
+const OPTIONAL: [&str; 6] = [
+    "automatic upgrades",
+    "compacting history",
+    "sending messages",
+    "calling the heartbeat",
+    "labelling Nodes",
+    "testing the watchdog",
+];
 
 #[derive(Clone, Debug)]
 enum Fault {
@@ -141,6 +147,7 @@ fn every_fault_is_healed_or_is_not_well() {
         (Random::new(seed), Cluster::with(3, "", |one| prepare(one, "10")));
     for fault in faults(&mut random) {
         let at = usize::try_from(random.below(3)).unwrap();
+        println!("{fault:?} on {at}");
         assert!(is_noticed(&mut cluster, at, &fault, LONG), "FAULT_SEED={seed}: {fault:?} on {at}");
     }
 }

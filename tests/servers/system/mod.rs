@@ -20,6 +20,7 @@ mod board;
 mod bus;
 mod carrying;
 mod credentials;
+mod faults;
 mod forming;
 mod importing;
 mod k3s;

@@ -11,6 +11,11 @@ type Followed = (&'static str, &'static str, &'static str);
 
 const BY_OTHER_TESTS: &[Followed] = &[
     (
+        "bring a unit back with `systemctl unmask`",
+        "tests/servers/system/faults.rs",
+        "masked_unit_is_told_until_its_remedy_is_followed",
+    ),
+    (
         "run it on a spare board",
         "tests/servers/cluster/restore/owners_word.rs",
         "trial_is_a_cluster_of_its_own_on_a_spare_board",
