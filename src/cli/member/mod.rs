@@ -171,6 +171,11 @@ impl Roll {
         self.rows.iter().any(|row| row.id() == id && row.answer.is_none())
     }
 
+    /// How far this member is behind, if it has answered.
+    pub(super) fn lag_of(&self, id: NodeId) -> Option<String> {
+        Some(self.lag(self.rows.iter().find(|row| row.id() == id)?)?.to_string())
+    }
+
     /// As most members that answer say.
     fn leader(&self) -> Option<u64> {
         let said = |row: &Row| row.answer.map(|answer| answer.leader).filter(|id| *id != 0);
@@ -302,7 +307,18 @@ pub(super) fn print(roll: &Roll, out: &mut dyn Write) -> io::Result<()> {
     let head = ["ID", "NAME", "ROLE", "ANSWERS", "LAG", "ADDRESS", "VERSION"];
     let rows: Vec<_> = roll.rows.iter().map(row).collect();
     table::draw(head, &rows, out)?;
-    let quorum = roll.quorum();
+    print_quorum(roll, |id| !roll.misses(id), out)
+}
+
+/// What follows the table, in which `answers` has said who does.
+pub(super) fn print_quorum(
+    roll: &Roll,
+    answers: impl Fn(NodeId) -> bool,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let voters = roll.rows.iter().filter(|row| !row.member.is_learner);
+    let answering = voters.filter(|row| answers(row.id())).count();
+    let quorum = Quorum { answering, ..roll.quorum() };
     writeln!(out, "{quorum}")?;
     for advice in advice(quorum) {
         writeln!(out, "{advice}")?;

@@ -233,18 +233,18 @@ impl Page {
                 write!(out, "{}", running(status))?;
                 write!(out, "{}", self.surroundings())?;
                 writeln!(out)?;
-                match roll {
-                    Some(roll) => member::print(roll, out)?,
-                    None => writeln!(out, "the members: ask a server that has a vote")?,
+                match (&self.overview, roll) {
+                    (Some(cluster), _) => {
+                        overview::print(cluster, roll.as_ref(), &self.volumes, out)?
+                    }
+                    (None, Some(roll)) => member::print(roll, out)?,
+                    (None, None) => writeln!(out, "the members: ask a server that has a vote")?,
                 }
             }
             Err(why) => {
                 write!(out, "{}", self.stopped(why))?;
                 write!(out, "{}", self.surroundings())?;
             }
-        }
-        if let Some(cluster) = &self.overview {
-            overview::print(cluster, &self.volumes, out)?;
         }
         write!(out, "{}", advice(&self.board))
     }

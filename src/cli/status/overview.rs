@@ -4,8 +4,9 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
+use crate::cli::member::{self, Roll};
 use crate::cli::table;
-use k3s_server_appliance::conditions::words::{one_line, size, span, to_the_minute};
+use k3s_server_appliance::conditions::words::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
@@ -14,12 +15,16 @@ use k3s_server_platform::nodes::volumes::{self, Volume};
 /// The answer comes last: that is what a terminal shows of a long output.
 pub(super) fn print(
     overview: &Overview,
+    roll: Option<&Roll>,
     volumes: &[Volume],
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let rows: Vec<_> = overview.boards.iter().map(row).collect();
-    writeln!(out)?;
-    table::draw(["BOARD", "ANSWERS", "K3S", "TEMPERATURE", "FREE"], &rows, out)?;
+    let rows: Vec<_> = overview.boards.iter().map(|board| row(board, roll)).collect();
+    table::draw(["BOARD", "ADDRESS", "ROLE", "ANSWERS", "LAG", "K3S", "HEAT", "FREE"], &rows, out)?;
+    if let Some(roll) = roll {
+        let answers = |id| overview.boards.iter().any(|it| it.id == id && it.away_for.is_none());
+        member::print_quorum(roll, answers, out)?;
+    }
     for (name, text) in shared(&overview.shared) {
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
     }
@@ -43,18 +48,25 @@ fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
         ("rollout", shared.rollout_summary()),
         (
             "certificates",
-            first.map(|(name, end)| format!("K3s' first ends on {}, on {name}", day(*end))),
+            first.map(|(name, end)| format!("K3s' first expires on {}, on {name}", day(*end))),
         ),
     ];
     lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
 
-fn row(board: &BoardOverview) -> [String; 5] {
+fn row(board: &BoardOverview, roll: Option<&Roll>) -> [String; 8] {
     let vitals = board.vitals.as_ref();
-    let away = board.away_for.map(|silent| format!("not for {}", span(silent.as_secs())));
+    let (role, answers) = match (board.away_for, board.is_voter) {
+        (None, _) => (board.role(), "yes"),
+        (Some(_), true) => ("voter", "NO"),
+        (Some(_), false) => ("learner", "NO"),
+    };
     [
         Some(board.name.clone()),
-        away.or_else(|| Some("yes".to_owned())),
+        Some(board.host.clone()),
+        Some(role.to_owned()),
+        Some(answers.to_owned()),
+        roll.and_then(|roll| roll.lag_of(board.id)),
         board.k3s_word().map(str::to_owned),
         vitals.and_then(|vitals| vitals.celsius).map(|celsius| format!("{celsius} °C")),
         vitals.and_then(|vitals| vitals.free_bytes).map(size),
@@ -124,8 +136,12 @@ mod tests {
 
     #[test]
     fn all_boards_are_one_table_and_each_condition_has_its_remedy() {
-        let named =
-            |name: &str| BoardOverview { name: name.to_owned(), ..BoardOverview::default() };
+        let named = |name: &str| BoardOverview {
+            name: name.to_owned(),
+            host: name.replace("pi-", "10.0.0."),
+            is_voter: true,
+            ..BoardOverview::default()
+        };
         let vitals = Vitals { celsius: Some(52), free_bytes: Some(20 << 30), ..Vitals::default() };
         let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
         let overview = Overview {
@@ -147,16 +163,15 @@ mod tests {
         let mut out = Vec::new();
         let [node, claim, name, size, path] =
             ["pi-1", "apps/db", "pv", "2Gi", "/d"].map(String::from);
-        print(&overview, &[Volume { node, claim, name, size, path }], &mut out).unwrap();
+        print(&overview, None, &[Volume { node, claim, name, size, path }], &mut out).unwrap();
         expect![[r#"
-
-            +-------+--------------------+-------+-------------+----------+
-            | BOARD | ANSWERS            | K3S   | TEMPERATURE | FREE     |
-            +-------+--------------------+-------+-------------+----------+
-            | pi-1  | yes                | ready | 52 °C       | 20.0 GiB |
-            | pi-2  | not for 10 minutes | -     | -           | -        |
-            | pi-3  | yes                | -     | -           | -        |
-            +-------+--------------------+-------+-------------+----------+
+            +-------+----------+----------+---------+-----+-------+-------+----------+
+            | BOARD | ADDRESS  | ROLE     | ANSWERS | LAG | K3S   | HEAT  | FREE     |
+            +-------+----------+----------+---------+-----+-------+-------+----------+
+            | pi-1  | 10.0.0.1 | follower | yes     | -   | ready | 52 °C | 20.0 GiB |
+            | pi-2  | 10.0.0.2 | voter    | NO      | -   | -     | -     | -        |
+            | pi-3  | 10.0.0.3 | follower | yes     | -   | -     | -     | -        |
+            +-------+----------+----------+---------+-----+-------+-------+----------+
             volumes: on pi-1, without a copy: apps/db (2Gi)
             The cluster works, and needs attention. No board may fail.
             WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00
