@@ -13,6 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::env::Clock;
 use crate::timings::Timings;
 
+/// Duties that rest for this long or longer wake at whole multiples of it, so that one wake-up of
+/// the process serves all.
+const BEAT: Duration = Duration::from_secs(1);
+
 tokio::task_local! {
     static OWN: Arc<Pulse>;
 }
@@ -39,6 +43,8 @@ struct Pulse {
     name: &'static str,
     clock: Arc<dyn Clock>,
     patience: Duration,
+    /// The first beat, the same for all duties.
+    origin: Instant,
     state: Mutex<State>,
 }
 
@@ -89,7 +95,8 @@ impl Duties {
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         let (clock, patience) = (Arc::clone(clock), Timings::of_process().duty_patience);
-        let pulse = Arc::new(Pulse { name, clock, patience, state: Mutex::default() });
+        let origin = self.all().iter().find_map(Weak::upgrade).map_or(clock.now(), |it| it.origin);
+        let pulse = Arc::new(Pulse { name, clock, patience, origin, state: Mutex::default() });
         drop(Rest::begin(&pulse));
         self.all().push(Arc::downgrade(&pulse));
         OWN.scope(pulse, work)
@@ -117,9 +124,18 @@ pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// Ends a round, and waits so long.
+/// Ends a round, and waits for [`on_the_beat`] of this pause.
 pub fn rest(clock: &dyn Clock, pause: Duration) -> impl Future<Output = ()> {
-    idle(clock.sleep(pause))
+    idle(clock.sleep(on_the_beat(pause)))
+}
+
+/// A pause of a duty, cut to end on the last beat within it. One below a second stays as it is.
+pub fn on_the_beat(pause: Duration) -> Duration {
+    let cut = |pulse: &Arc<Pulse>| {
+        let end = pulse.clock.now().saturating_duration_since(pulse.origin).saturating_add(pause);
+        pause - Duration::new(0, end.subsec_nanos())
+    };
+    if pause < BEAT { pause } else { OWN.try_with(cut).unwrap_or(pause) }
 }
 
 /// That of the duty which calls this.
@@ -199,5 +215,24 @@ mod tests {
         duties.watch("a test", &clock, rounds).await;
         clock.sleep(hour).await;
         assert_eq!(whys(), [], "it has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn duties_wake_together_and_none_later_than_it_asked() {
+        let (duties, clock) = (Duties::default(), crate::env::host::env().clock);
+        let begin = clock.now();
+        let wakes = |work_ms, pause_ms| {
+            let clock = &clock;
+            duties.watch("a test", clock, async move {
+                clock.sleep(Duration::from_millis(work_ms)).await;
+                rest(&**clock, Duration::from_millis(pause_ms)).await;
+                (clock.now() - begin).as_millis()
+            })
+        };
+
+        let all =
+            tokio::join!(wakes(0, 2000), wakes(300, 2000), wakes(1900, 1000), wakes(300, 900));
+
+        assert_eq!(all, (2000, 2000, 2000, 1200));
     }
 }

@@ -300,7 +300,7 @@ impl Leases {
             tokio::select! {
                 () = &mut stop => break,
                 () = task.leases.due.notified() => {}
-                () = duty::rest(&*task.leases.clock, sleep) => {}
+                () = duty::idle(task.leases.clock.sleep(sleep)) => {}
                 Some(_) = task.revocations.join_next() => {}
                 changed = task.status.changed() => {
                     if changed.is_err() {

@@ -35,7 +35,7 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
     loop {
         let is_round = tokio::select! {
             () = &mut tick => {
-                tick = boards.clock().sleep(INTERVAL);
+                tick = boards.clock().sleep(duty::on_the_beat(INTERVAL));
                 true
             }
             _ = duty::idle(own.changed()) => true,

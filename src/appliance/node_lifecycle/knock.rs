@@ -85,7 +85,7 @@ impl Knocks {
 
     pub(super) async fn run(&self, clock: &dyn Clock) {
         loop {
-            let pause = clock.sleep(INTERVAL);
+            let pause = clock.sleep(k3s_server_base::duty::on_the_beat(INTERVAL));
             let addresses: Vec<_> = self.known().values().map(|one| one.door.address).collect();
             let answers = join_all(addresses.iter().copied().map(answers)).await;
             let neighbours = match answers.contains(&false) {

@@ -50,6 +50,13 @@ struct Rounds {
     told: Option<String>,
 }
 
+/// What a round reads from the store, together: every read passes the other tasks to a thread.
+struct Stored {
+    rollout: Result<Revised<Rollout>, RecordError>,
+    workers: Revised<Workers>,
+    last_reset: Vec<u8>,
+}
+
 impl Coordinator {
     /// Publishes a first report: a server without one counts as an older release.
     pub fn new(node: Node, boards: Boards) -> Self {
@@ -119,8 +126,9 @@ impl Coordinator {
     }
 
     async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
+        let Stored { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
         // Reports and renewals go on without a record that cannot be read.
-        let (Revised { value, revision }, is_readable) = match record::get::<Rollout>(&self.node) {
+        let (Revised { value, revision }, is_readable) = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
                 duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
                 (Revised { value: None, revision: 0 }, false)
@@ -133,7 +141,7 @@ impl Coordinator {
         let Some(name) = status.member(status.node).map(|own| own.name.as_str()) else {
             return Ok(());
         };
-        let report = self.report(rounds, rollout.clone(), name)?;
+        let report = self.report(rounds, rollout.clone(), name, workers.value.clone(), &last_reset);
         self.boards.publish(&report);
         let (view, now) = (self.view(), self.node.env().clock.now());
         if report.is_leaving != rounds.is_leaving {
@@ -150,7 +158,7 @@ impl Coordinator {
             rounds.local.renew_if_urgent(name, &report.board);
         }
         if report.leads {
-            self.forget_promoted().await?;
+            self.forget_promoted(workers).await?;
         }
         match rollout {
             Some(rollout) if report.leads => {
@@ -170,7 +178,9 @@ impl Coordinator {
         rounds: &mut Rounds,
         rollout: Option<Rollout>,
         name: &str,
-    ) -> Result<Report, RecordError> {
+        known: Option<Workers>,
+        last_reset: &[u8],
+    ) -> Report {
         let status = status::status(&self.node);
         let k3s = self.boards.own::<K3sHealth>();
         let mut board = rounds.local.state(k3s.unwrap_or_default().state);
@@ -183,13 +193,8 @@ impl Coordinator {
         let own_trouble = own_trouble.into_iter().find(|(is_so, _)| *is_so);
         board.trouble = own_trouble.map(|(_, why)| why.to_owned());
         let job = rollout.as_ref().filter(|one| one.goes_on()).and_then(|one| one.job.as_ref());
-        let resets = threads::blocking(|| apply::resets(&self.node.store().read()?))?;
-        let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
-        let history = [&status.cluster.get().to_le_bytes()[..], &last_reset].concat();
-        let known = record::get::<Workers>(&self.node).inspect_err(|error| {
-            duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"))
-        });
-        let mut known = known.ok().and_then(|known| known.value).unwrap_or_default();
+        let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
+        let mut known = known.unwrap_or_default();
         known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
         let (now, mut visits) = (self.node.env().clock.now(), self.visits());
         visits.retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNANSWERED);
@@ -197,7 +202,7 @@ impl Coordinator {
             let state = visits.get(&name).map(|(_, state)| state.clone());
             (name, state)
         };
-        Ok(Report {
+        Report {
             board,
             is_leaving: job.is_some_and(|job| job.board == name),
             leads: status.role == Role::Leader,
@@ -205,15 +210,22 @@ impl Coordinator {
             history: Some(crc32c::crc32c(&history)),
             workers: known.keys.into_keys().map(worker).collect(),
             rollout,
-        })
+        }
+    }
+
+    fn stored(&self) -> Result<Stored, RecordError> {
+        let resets = apply::resets(&self.node.store().read()?)?;
+        let workers = record::get(&self.node).unwrap_or_else(|error| {
+            duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
+            Revised { value: None, revision: 0 }
+        });
+        let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
+        Ok(Stored { rollout: record::get(&self.node), workers, last_reset })
     }
 
     /// A worker that has become a server is one board.
-    async fn forget_promoted(&self) -> Result<(), RecordError> {
-        let Ok(Revised { value: Some(mut workers), revision }) = record::get::<Workers>(&self.node)
-        else {
-            return Ok(());
-        };
+    async fn forget_promoted(&self, known: Revised<Workers>) -> Result<(), RecordError> {
+        let Revised { value: Some(mut workers), revision } = known else { return Ok(()) };
         let (before, members) = (workers.keys.len(), self.node.status().members);
         workers.keys.retain(|name, _| members.iter().all(|member| member.name != *name));
         if workers.keys.len() < before {

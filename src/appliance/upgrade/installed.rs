@@ -15,11 +15,15 @@ use crate::boards::{Boards, Section};
 use crate::rollout::upgrade::Key;
 use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
+use k3s_server_base::timings::Timings;
 use k3s_server_platform::installer::release::Version;
 use k3s_server_platform::k3s::program;
 
 /// Between two looks at the files.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Between two searches for K3s' program, which read every unit of the host.
+const SEARCH: Duration = Duration::from_secs(30);
 
 /// A server's section. It only lets a command refuse early: root checks again in its turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,8 +51,11 @@ impl Installed {
         if !blocking(program::is_installed) {
             boards.publish(&Self::default());
         }
+        let mut found = None;
         loop {
-            let stamps = blocking(|| [&program::path(), Path::new(keys::TRUSTED)].map(stamp));
+            found.take_if(|(at, _)| *at + Timings::of_process().pause(SEARCH) <= clock.now());
+            let (_, program) = found.get_or_insert_with(|| (clock.now(), blocking(program::path)));
+            let stamps = blocking(|| [program.as_path(), Path::new(keys::TRUSTED)].map(stamp));
             if stamps != known
                 && let Ok(installed) = tokio::task::spawn_blocking(look).await
             {

@@ -282,7 +282,7 @@ impl Scrubber {
     async fn pace(&self, bytes: u64) {
         self.progress.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         let millis = bytes * 1_000 / limits::SCRUB_BYTES_PER_SECOND;
-        duty::rest(&*self.env.clock, Duration::from_millis(millis)).await;
+        duty::idle(self.env.clock.sleep(Duration::from_millis(millis))).await;
     }
 
     /// Tells and remembers that everything was read.
