@@ -248,8 +248,9 @@ pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
         host.shell(&format!("systemctl enable --now --no-block --quiet {} && sync", unit(at)));
         return;
     }
-    let phone = if at == WORKER { String::new() } else { format!("notify-url: http://{PHONE}/\n") };
-    host.write(CONFIG, text + &phone);
+    // A board finds out by itself that it has a card.
+    let of_server = format!("storage-medium: sd\nnotify-url: http://{PHONE}/\n");
+    host.write(CONFIG, text + if at == WORKER { "" } else { &of_server });
     host.shell(&format!("chgrp k3s-server {CONFIG} && chmod 640 {CONFIG} && sync"));
     host.run(&["systemctl", "start", "--no-block", "k3s-server"]);
 }

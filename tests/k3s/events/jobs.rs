@@ -1,5 +1,9 @@
 //! An owner's other jobs, and a day without any.
 
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::thread;
+
 use serde_json::{Value as Json, json};
 
 use crate::api::items;
@@ -7,14 +11,36 @@ use crate::apps::{self, DEPLOYMENTS, PODS};
 use crate::home::{self, SERVERS, WORKER, until};
 use crate::scene::Scene;
 use crate::system::host::Host;
+use crate::system::layout::root;
+use crate::table;
 
 const IDLE_SECONDS: u64 = 300;
 
-/// Bytes that its card has taken: the loop device's sectors.
-fn written(host: &Host) -> u64 {
-    let number = host.shell("findmnt -n -o MAJ:MIN /var/lib/rancher");
-    let stat = std::fs::read_to_string(format!("/sys/dev/block/{}/stat", number.trim())).unwrap();
-    512 * stat.split_whitespace().nth(6).unwrap().parse::<u64>().unwrap()
+/// Who writes a file, by a part of its path. The first that fits counts.
+const WRITERS: [(&str, &str); 8] = [
+    ("/var/lib/k3s-server/", "datastore"),
+    ("/server/db/", "datastore"),
+    ("/containerd/", "containerd"),
+    ("/var/log/pods/", "pods' logs"),
+    ("/var/log/journal/", "journal"),
+    ("/rancher/", "K3s"),
+    ("/kubelet/", "K3s"),
+    ("/", "other files"),
+];
+
+/// Bytes that its card takes while the cluster is idle, by writer.
+fn written(host: &Host) -> BTreeMap<&'static str, u64> {
+    let device = host.shell("findmnt -n -o MAJ:MIN /var/lib/rancher");
+    let mut trace = Command::new(root().join("tests/k3s/written"));
+    let output = trace.args([device.trim(), &IDLE_SECONDS.to_string()]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let (files, mut all) = (String::from_utf8(output.stdout).unwrap(), BTreeMap::new());
+    std::fs::write(table::directory().join(format!("{}.written", host.name())), &files).unwrap();
+    for (bytes, path) in files.lines().filter_map(|line| line.split_once(' ')) {
+        let writer = WRITERS.iter().find(|(part, _)| path.contains(part));
+        *all.entry(writer.map_or("ext4", |it| it.1)).or_default() += bytes.parse::<u64>().unwrap();
+    }
+    all
 }
 
 /// Of all its processes, with each shared page counted once, in MB.
@@ -29,12 +55,17 @@ pub fn idle(scene: &mut Scene<'_>) {
     scene.clients.writes.pause(true);
     // What the start has left in memory.
     scene.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
-    let before = SERVERS.map(|at| written(scene.host(at)));
-    scene.wait_until(IDLE_SECONDS);
-    let bytes: u64 = SERVERS.iter().map(|at| written(scene.host(*at)) - before[*at]).sum();
+    let cards = thread::scope(|scope| {
+        let hosts = SERVERS.map(|at| scene.host(at));
+        hosts.map(|host| scope.spawn(move || written(host))).map(|one| one.join().unwrap())
+    });
     scene.clients.writes.pause(false);
-    let daily = bytes / 3 * 86_400 / IDLE_SECONDS / 1_000_000;
-    scene.note(format!("a server's card takes {daily} MB a day"));
+    let mut all = BTreeMap::<_, u64>::new();
+    cards.iter().flatten().for_each(|(writer, bytes)| *all.entry(*writer).or_default() += bytes);
+    let daily = |bytes: u64| bytes / 3 * 86_400 / IDLE_SECONDS / 1_000_000;
+    let each: Vec<_> = all.iter().map(|(who, bytes)| format!("{who} {}", daily(*bytes))).collect();
+    let total = daily(all.values().sum());
+    scene.note(format!("a server's card takes {total} MB a day ({})", each.join(", ")));
     let server = SERVERS.map(|at| memory(scene.host(at))).into_iter().max().unwrap();
     let worker = memory(scene.host(WORKER));
     scene.note(format!("memory: {server} MB on a server, {worker} MB on the worker"));
@@ -58,7 +89,7 @@ pub fn tolerations(scene: &mut Scene<'_>) {
     scene.host(0).write(file, former);
     scene.host(0).shell("systemctl restart k3s");
     scene.host(0).shell(&format!("kubectl run former --image={} --labels=app=former", apps::IMAGE));
-    std::thread::sleep(std::time::Duration::from_secs(15));
+    thread::sleep(std::time::Duration::from_secs(15));
     assert_eq!(seconds(scene, "former"), [12, 12], "the owner's own arguments hold");
 
     scene.host(0).shell(&format!("rm {file}; systemctl restart k3s"));

@@ -69,16 +69,10 @@ fn try_overlay(tree: &Path) -> Result<(), String> {
     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// Directories below the disks of the hosts.
-struct Trees {
-    package: String,
-    tree: String,
-}
-
-/// The tree the hosts boot from, and the package's files above it; `None` with a line that says why.
-fn trees() -> Option<&'static Trees> {
-    static TREES: OnceLock<Option<Trees>> = OnceLock::new();
-    let trees = TREES.get_or_init(|| {
+/// The tree the hosts boot from; `None` with a line that says why.
+fn tree() -> Option<&'static str> {
+    static TREE: OnceLock<Option<String>> = OnceLock::new();
+    let tree = TREE.get_or_init(|| {
         if let Some(obstacle) = obstacle() {
             eprintln!("skipped: {obstacle}");
             return None;
@@ -92,13 +86,22 @@ fn trees() -> Option<&'static Trees> {
             eprintln!("skipped: hosts with systemd need overlays on this file system: {error}");
             return None;
         }
+        Some(tree.display().to_string())
+    });
+    tree.as_deref()
+}
+
+/// The package's files, to lie above the tree. Laying them out anew takes them from the hosts of
+/// another run, so a lab that does not use them leaves them alone.
+fn package() -> &'static str {
+    static PACKAGE: OnceLock<String> = OnceLock::new();
+    PACKAGE.get_or_init(|| {
         let package = root().join("target/system/package");
         let _ = fs::remove_dir_all(&package);
         lay_out(&package);
         shorten_waits(&package);
-        Some(Trees { package: package.display().to_string(), tree: tree.display().to_string() })
-    });
-    trees.as_ref()
+        package.display().to_string()
+    })
 }
 
 /// Hosts that install the real package ([`Lab::boot_bare`]) keep the times and sizes of a release.
@@ -134,19 +137,19 @@ fn network(pid: u32, line: &str) {
 impl Lab {
     /// Boots hosts `pi-1`, `pi-2`, … that have the package and no configuration. `None` where that cannot be.
     pub fn boot(count: usize) -> Option<Self> {
-        let Trees { package, tree } = trees()?;
-        Some(Self::boot_from(count, &format!("{package}:{tree}"), false))
+        let tree = tree()?;
+        Some(Self::boot_from(count, &format!("{}:{tree}", package()), false))
     }
 
     /// The same without the package.
     pub fn boot_bare(count: usize) -> Option<Self> {
-        Some(Self::boot_from(count, &trees()?.tree, false))
+        Some(Self::boot_from(count, tree()?, false))
     }
 
     /// The same with hosts that can run pods.
     #[allow(dead_code, reason = "for tests/k3s")]
     pub fn boot_for_kubelets(count: usize) -> Option<Self> {
-        Some(Self::boot_from(count, &trees()?.tree, true))
+        Some(Self::boot_from(count, tree()?, true))
     }
 
     fn boot_from(count: usize, lower: &str, has_kubelet: bool) -> Self {
