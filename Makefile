@@ -107,12 +107,13 @@ bench-sd: setup
 # A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
 #   make bench-k3s K3S=/path/to/k3s    everything: about two hours after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
+#   STORES=etcd,etcd-leases,k3s-server                 some columns; the second is etcd with the leases that we give K3s
 bench-k3s: setup
 	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
 	cargo build --profile $${PROFILE:-dist}
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
-		ours=target/$${PROFILE:-dist}/k3s-server
+		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
 
 # An fsync on an emulated card beside an image pull, a database and a reader, with each setting of the board's package
 # and without it. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.

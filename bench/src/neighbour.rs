@@ -20,7 +20,7 @@ const PAGE_BYTES: usize = 8192;
 
 const READERS: u64 = 4;
 
-/// See the module documentation.
+/// A program that shares the card with the datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Neighbour {
     Pull,

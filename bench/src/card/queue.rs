@@ -31,7 +31,7 @@ const PLUGS: usize = DEPTH - 1;
 /// Above the devices that `losetup --find` hands to other programs.
 const NUMBERS: std::ops::Range<u32> = 200..456;
 
-/// See the module documentation.
+/// The emulated card's queue of requests, as the kernel has it.
 pub struct Queue {
     number: u32,
     /// The card's control socket.

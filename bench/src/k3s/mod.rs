@@ -1,7 +1,8 @@
 //! `bench-sd k3s`: what a user of Kubernetes feels, with K3s on its embedded etcd and on k3s-server.
 //!
 //! One cluster runs at a time, in a network namespace without a way out. Every round is written
-//! down at once, and a later run with the same programs measures only what is missing.
+//! down at once, and a later run with the same programs measures only what is missing. A case
+//! keeps its rounds until other programs are measured in it.
 
 mod api;
 mod results;
@@ -22,13 +23,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::machine;
 use crate::neighbour::Neighbour;
 use crate::subject::Subject;
-use results::{Results, SUBJECTS};
+use results::Results;
 use scenario::{Cards, Lengths, Scenario};
-use servers::{INTERRUPTED, Programs, Servers};
+use servers::{Datastore, INTERRUPTED, Programs, Servers};
 
 /// The options.
 pub const OPTIONS: &[&str] =
-    &["k3s", "ours", "cards", "only", "rounds", "seconds", "idle", "results"];
+    &["k3s", "ours", "cards", "only", "columns", "rounds", "seconds", "idle", "results"];
 
 /// Set once this process has a network of its own.
 const INSIDE: &str = "BENCH_K3S_INSIDE";
@@ -87,6 +88,7 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
         return Err(format!("no case has such a name; there are CARD/ and {names}").into());
     }
     cards.iter().try_for_each(|card| crate::card::profile_named(card).map(drop))?;
+    let columns = columns(words("columns"))?;
     enter_own_network()?;
 
     let lengths = Lengths { idle, steady };
@@ -94,20 +96,15 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
     let mut results = Results::resume(directory, format!("{stamps:?} {lengths:?}"));
     let heading = heading(&programs, lengths);
     for (card, cases) in &plan {
-        for (count, subject) in
-            [3, 1].into_iter().flat_map(|count| SUBJECTS.map(|one| (count, one)))
+        for (count, datastore) in
+            [3, 1].into_iter().flat_map(|n| columns.iter().map(move |it| (n, *it)))
         {
-            let mut running = None;
-            for (case, scenario) in cases.iter().filter(|case| case.1.servers() == count) {
-                while results.rounds(case, subject).len() < rounds {
+            let (mut running, subject) = (None, datastore.name());
+            for (case, scenario) in cases.iter().filter(|case| case.1.runs_on(count, datastore)) {
+                while results.fresh_rounds(case, subject) < rounds {
                     let servers = match &mut running {
                         Some(servers) => servers,
-                        None => running.insert(Servers::start(
-                            &programs,
-                            subject == SUBJECTS[1],
-                            card,
-                            count,
-                        )?),
+                        None => running.insert(Servers::start(&programs, datastore, card, count)?),
                     };
                     let round = scenario.run(servers, lengths)?;
                     println!("{case}, {subject}: {:.1?}", round.measures);
@@ -119,6 +116,16 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
     }
     println!("{heading}\n{}\nwritten to {}", results.table(), directory.display());
     Ok(())
+}
+
+/// The datastores with these names, else all.
+fn columns(names: Option<Vec<&str>>) -> Result<Vec<Datastore>, String> {
+    let known = Datastore::ALL.map(Datastore::name);
+    let named = |name: &str| {
+        let found = Datastore::ALL.into_iter().find(|one| one.name() == name);
+        found.ok_or_else(|| format!("columns={name}: expected some of {}", known.join(",")))
+    };
+    names.unwrap_or(known.into()).into_iter().map(named).collect()
 }
 
 /// Starts this program again with a network and mounts of its own: a container that starts meanwhile
@@ -158,7 +165,8 @@ fn heading(programs: &Programs, lengths: Lengths) -> String {
     format!(
         "# Measured by `make bench-k3s`\n\n\
          Last run {}; {}. {k3s}; {}, build `{}`.\n\
-         A round of `idle` lasts {:?}, one of `steady` {:?}. A figure is the median of its rounds, with their range.\n",
+         A round of `idle` lasts {:?}, one of `steady` {:?}. A figure is the median of its rounds, with their range.\n\
+         A case that the last run has left out is from an earlier one.\n",
         machine::now("%Y-%m-%d %H:%M UTC"),
         machine::description(),
         programs.ours.version(),

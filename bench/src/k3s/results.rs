@@ -9,14 +9,13 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::scenario::Round;
+use super::servers::Datastore;
 use crate::measures::median;
 use crate::plot::{Plot, Scale};
 
-/// The two columns.
-pub const SUBJECTS: [&str; 2] = ["etcd", "k3s-server"];
-
-/// The case whose first round is plotted.
+/// The case whose first round is plotted, and the columns.
 const PLOTTED: &str = "typical-a1/pause-leader-12s";
+const SUBJECTS: [&str; 2] = [Datastore::Etcd.name(), Datastore::Ours.name()];
 
 /// The rows of a scenario, by the beginning of its name: heading, measure, digits after the point.
 const ROWS: &[(&str, &str, &str, usize)] = &[
@@ -40,30 +39,36 @@ const ROWS: &[(&str, &str, &str, usize)] = &[
     ("", "exits of K3s", "exits", 0),
 ];
 
-/// See the module documentation.
+/// The last rounds of each case.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Results {
-    /// Names the programs and the lengths: rounds of others are not mixed with these.
+    /// That of the rounds which are added.
+    #[serde(skip)]
     set_up: String,
     /// By case, then by subject.
     cases: BTreeMap<String, BTreeMap<String, Vec<Round>>>,
 }
 
 impl Results {
-    /// What earlier runs with the same set-up have left in this directory.
+    /// What earlier runs have left in this directory.
     pub fn resume(directory: &Path, set_up: String) -> Self {
         let text = fs::read_to_string(directory.join("k3s.json")).unwrap_or_default();
-        let earlier =
-            serde_json::from_str(&text).ok().filter(|found: &Self| found.set_up == set_up);
-        earlier.unwrap_or(Self { set_up, cases: BTreeMap::new() })
+        Self { set_up, ..serde_json::from_str(&text).unwrap_or_default() }
     }
 
-    pub fn rounds(&self, case: &str, subject: &str) -> &[Round] {
+    /// How many rounds there are with the present set-up.
+    pub fn fresh_rounds(&self, case: &str, subject: &str) -> usize {
+        self.rounds(case, subject).iter().filter(|round| round.set_up == self.set_up).count()
+    }
+
+    fn rounds(&self, case: &str, subject: &str) -> &[Round] {
         self.cases.get(case).and_then(|case| case.get(subject)).map_or(&[], Vec::as_slice)
     }
 
     pub fn add(&mut self, case: &str, subject: &str, mut round: Round) {
         let rounds = self.cases.entry(case.into()).or_default().entry(subject.into()).or_default();
+        rounds.retain(|earlier| earlier.set_up == self.set_up);
+        round.set_up.clone_from(&self.set_up);
         if case != PLOTTED || !rounds.is_empty() {
             round.writes.clear();
         }
@@ -84,19 +89,22 @@ impl Results {
     }
 
     pub fn table(&self) -> String {
-        let mut table = "| case | | rounds | embedded etcd | k3s-server |\n".to_owned();
-        table.push_str("|---|---|---|---:|---:|\n");
+        let mut table =
+            "| case | | rounds | embedded etcd | with our leases | k3s-server |\n".to_owned();
+        table.push_str("|---|---|---|---:|---:|---:|\n");
         for case in self.cases.keys() {
             let (_, scenario) = case.rsplit_once('/').unwrap_or_default();
-            let [theirs, ours] = SUBJECTS.map(|subject| self.rounds(case, subject).len());
+            let columns = Datastore::ALL.map(Datastore::name);
+            let rounds = columns.map(|subject| self.rounds(case, subject).len().to_string());
+            let rounds = rounds.join(", ");
             for (of, heading, measure, digits) in ROWS {
-                let cells = SUBJECTS.map(|subject| self.cell(case, subject, measure, *digits));
+                let cells = columns.map(|subject| self.cell(case, subject, measure, *digits));
                 let is_news = !of.is_empty()
                     || ["pause", "beside"].iter().any(|of| scenario.starts_with(of))
-                    || cells != ["0", "0"];
+                    || cells.iter().any(|cell| !["", "0"].contains(&&**cell));
                 if scenario.starts_with(of) && is_news {
                     let cells = cells.join(" | ");
-                    let _ = writeln!(table, "| {case} | {heading} | {theirs}, {ours} | {cells} |");
+                    let _ = writeln!(table, "| {case} | {heading} | {rounds} | {cells} |");
                 }
             }
         }
@@ -134,25 +142,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_are_kept_for_the_same_set_up_only_and_shown_with_their_range() {
+    fn rounds_of_another_set_up_replace_those_of_their_case_and_are_shown_with_their_range() {
         let directory = std::env::temp_dir().join(format!("bench-k3s-{}", std::process::id()));
         let mut results = Results::resume(&directory, "one".to_owned());
         for (subject, seconds) in [("etcd", 9.0), ("etcd", 3.0), ("etcd", 4.0), ("k3s-server", 2.0)]
         {
             let measures = [("seconds", seconds), ("failed", 0.0), ("exits", 0.0)];
             let measures = measures.map(|(name, value)| (name.to_owned(), value)).into();
-            results.add("worn/series", subject, Round { measures, writes: Vec::new() });
+            results.add("worn/series", subject, Round { measures, ..Round::default() });
         }
         results.write(&directory, "").unwrap();
 
-        let [same, other] = ["one", "two"].map(|set_up| Results::resume(&directory, set_up.into()));
+        let [same, mut other] =
+            ["one", "two"].map(|set_up| Results::resume(&directory, set_up.into()));
         fs::remove_dir_all(directory).unwrap();
 
         let rows: Vec<_> = same.table().lines().skip(2).map(str::to_owned).collect();
         assert_eq!(
             rows,
-            ["| worn/series | seconds for 200 objects | 3, 1 | 4.0 (3.0 to 9.0) | 2.0 |"]
+            ["| worn/series | seconds for 200 objects | 3, 0, 1 | 4.0 (3.0 to 9.0) |  | 2.0 |"]
         );
-        assert!(other.rounds("worn/series", "etcd").is_empty());
+        assert_eq!([&same, &other].map(|it| it.fresh_rounds("worn/series", "etcd")), [3, 0]);
+        other.add("worn/series", "etcd", Round::default());
+        assert_eq!(SUBJECTS.map(|subject| other.rounds("worn/series", subject).len()), [1, 1]);
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::api::Write;
-use super::servers::{Servers, address, sleep_until};
+use super::servers::{Datastore, Servers, address, sleep_until};
 use crate::measures::{Measures, median};
 use crate::neighbour::{Neighbour, make_home};
 
@@ -58,6 +58,9 @@ pub struct Lengths {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Round {
     pub measures: Measures,
+    /// Names the programs and the lengths: rounds of others are not mixed with this one.
+    #[serde(default)]
+    pub set_up: String,
     /// Of each write: when it began and how long it took, in milliseconds, and whether it succeeded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writes: Vec<(u32, u32, bool)>,
@@ -76,8 +79,11 @@ impl Scenario {
         }
     }
 
-    pub const fn servers(self) -> usize {
-        if matches!(self, Self::Pause(Cards::Single, _)) { 1 } else { 3 }
+    /// Whether it is for a cluster of so many servers with this datastore.
+    pub fn runs_on(self, count: usize, datastore: Datastore) -> bool {
+        let servers = if matches!(self, Self::Pause(Cards::Single, _)) { 1 } else { 3 };
+        let is_pause = matches!(self, Self::Pause(..));
+        count == servers && (is_pause || datastore != Datastore::EtcdWithOurLeases)
     }
 
     /// Leaves the servers ready for the next one.
@@ -129,7 +135,7 @@ impl Scenario {
         let point = |(number, write): (u32, &Write)| {
             (number * 1000 / RATE, write.took.as_millis() as u32, write.succeeded)
         };
-        Ok(Round { measures, writes: (0..).zip(&writes).map(point).collect() })
+        Ok(Round { measures, writes: (0..).zip(&writes).map(point).collect(), ..Round::default() })
     }
 }
 

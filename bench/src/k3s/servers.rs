@@ -39,6 +39,34 @@ egress-selector-mode: disabled
 disable: [coredns, servicelb, traefik, local-storage, metrics-server]
 ";
 
+/// The times of leases and Nodes that the hand-over gives K3s.
+const OUR_TIMES: &str = "\
+kube-controller-manager-arg: [node-monitor-grace-period=50s, leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
+kube-scheduler-arg: [leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
+";
+const OUR_VARIABLE: (&str, &str) = ("CATTLE_ELECTION_RENEW_DEADLINE", "35s");
+
+/// What K3s keeps its data in: a column of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Datastore {
+    Etcd,
+    /// With [`OUR_TIMES`], which matter only when writes wait.
+    EtcdWithOurLeases,
+    Ours,
+}
+
+impl Datastore {
+    pub const ALL: [Self; 3] = [Self::Etcd, Self::EtcdWithOurLeases, Self::Ours];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Etcd => "etcd",
+            Self::EtcdWithOurLeases => "etcd-leases",
+            Self::Ours => "k3s-server",
+        }
+    }
+}
+
 /// The programs.
 pub struct Programs {
     pub k3s: PathBuf,
@@ -157,7 +185,7 @@ pub struct Usage {
     pub rss_mib: f64,
 }
 
-/// See the module documentation.
+/// A cluster of K3s servers, and their cards.
 pub struct Servers {
     servers: Vec<Server>,
     pub cards: Vec<Medium>,
@@ -197,7 +225,7 @@ impl Servers {
     /// A new cluster that is ready and quiet. Its cards take no time until then.
     pub fn start(
         programs: &Programs,
-        is_ours: bool,
+        datastore: Datastore,
         profile: &str,
         count: usize,
     ) -> Result<Self, Box<dyn Error>> {
@@ -216,7 +244,7 @@ impl Servers {
         for number in 1..=count {
             let host = Host::new(number, hosts_directory().join(number.to_string()))?;
             let db = all.cards[number - 1].path().join("db");
-            all.servers.push(start_server(programs, is_ours, host, number, &db)?);
+            all.servers.push(start_server(programs, datastore, host, number, &db)?);
             all.until_ready()?;
         }
         // A new datastore fills its files ahead.
@@ -334,7 +362,7 @@ impl Drop for Servers {
 
 fn start_server(
     programs: &Programs,
-    is_ours: bool,
+    datastore: Datastore,
     host: Host,
     number: usize,
     db: &Path,
@@ -347,13 +375,15 @@ fn start_server(
     let mut command = host.command(&programs.k3s);
     command.arg("server");
     let mut store = None;
-    if is_ours {
+    if datastore == Datastore::Ours {
         fs::write(&file, format!("{settings}db-dir: {}\nstorage-medium: sd\n", text(db)))?;
         store = Some(start_store(&programs.ours, &host, &file)?);
         let variables = fs::read_to_string(host.dir.join("run/k3s-server-handover/k3s-lease.env"));
         command.envs(variables.unwrap_or_default().lines().filter_map(|line| line.split_once('=')));
     } else {
-        fs::write(&file, settings)?;
+        let has_our_leases = datastore == Datastore::EtcdWithOurLeases;
+        fs::write(&file, settings + if has_our_leases { OUR_TIMES } else { "" })?;
+        command.envs(has_our_leases.then_some(OUR_VARIABLE));
         host.shell(&format!("mount --bind {} {dir}/k3s/server/db", text(db)))?;
         command.arg("--config").arg(&file);
     }
