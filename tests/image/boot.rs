@@ -43,6 +43,9 @@ const PROMISES: &[Promise] = &[
     ("find /var/log/journal -type f 2>/dev/null; ls /run/log/journal/*/system.journal", |said| {
         said.lines().count() == 1
     }),
+    ("echo $(uname -m) $(getconf PAGESIZE)", |said| {
+        matches!(said, "aarch64 16384" | "x86_64 4096")
+    }),
     ("cat /proc/cmdline", |said| said.ends_with(" cgroup_enable=memory")),
     ("systemctl is-enabled fstrim.timer ssh.socket systemd-networkd", |said| {
         said == "enabled\ndisabled\ndisabled"

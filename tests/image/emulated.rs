@@ -125,7 +125,8 @@ impl Board {
         self.mcopy("::kernel8.img", "kernel");
         self.mcopy("::initramfs8", "initramfs");
         let (qemu, machine, console) = if self.is_arm {
-            ("qemu-system-aarch64", "-M virt -cpu cortex-a72", "ttyAMA0")
+            // A Pi 5's processor: that of a Pi 4 has no pages of 16 KiB.
+            ("qemu-system-aarch64", "-M virt -cpu cortex-a76", "ttyAMA0")
         } else {
             ("qemu-system-x86_64", "-M q35", "ttyS0")
         };
