@@ -50,7 +50,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     }
     if let Some(end) = file.certificate_end() {
         let end = end.strftime("%Y-%m-%d");
-        let said = format!("The certificate in this kubeconfig ends on {end}.");
+        let said = format!("The certificate in this kubeconfig expires on {end}.");
         // Once for the terminal, and once for the day when the file stops working.
         writeln!(io::stderr(), "{said}")?;
         writeln!(out, "# {said}")?;

@@ -92,8 +92,11 @@ pub(super) fn parser() -> clap::Command {
         .subcommand_required(true)
         .disable_help_subcommand(true)
         .subcommands([
-            command("status", "Show the last rollout, the boards, and when K3s' certificates end")
-                .args([formats(&["table", "json"]), watch]),
+            command(
+                "status",
+                "Show the last rollout, the boards, and when K3s' certificates expire",
+            )
+            .args([formats(&["table", "json"]), watch]),
             command("pause", "Give no further board its turn until the rollout is resumed"),
             command("resume", "Go on after a pause or a stop; a failed step is tried again")
                 .args([no_wait(), ignore_budgets()]),

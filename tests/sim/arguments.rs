@@ -29,7 +29,7 @@ pub(crate) enum Task {
     One(Life),
 }
 
-/// See the module documentation.
+/// What the command line asks the simulator for.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) task: Task,

@@ -28,7 +28,7 @@ use crate::log_model::{Held, LogModel, rank};
 /// meanwhile, so it must not be asked anything.
 pub(crate) type OnDurable = Arc<dyn Fn(&[Record], &LogModel) + Send + Sync>;
 
-/// See the module documentation. Clones share the card.
+/// A simulated card. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Card {
     disk: FaultDisk,

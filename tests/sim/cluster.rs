@@ -23,7 +23,7 @@ const LOOK: Duration = Duration::from_millis(100);
 /// How long one change of members may take.
 const CHANGE: Duration = Duration::from_secs(5);
 
-/// See the module documentation. Clones share the machines.
+/// The simulated machines. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) around: Surroundings,

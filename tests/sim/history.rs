@@ -66,7 +66,7 @@ impl Saw {
     }
 }
 
-/// See the module documentation. Clones share the history.
+/// What the clients have asked and were told. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct History(Arc<Mutex<State>>);
 

@@ -83,7 +83,7 @@ pub(crate) fn raft_options() -> Options {
     }
 }
 
-/// See the module documentation. Clones share the machine.
+/// One simulated server with its card. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Machine {
     pub(crate) id: NodeId,

@@ -101,7 +101,7 @@ impl Plan {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Done(pub(crate) std::collections::BTreeMap<Trouble, u64>);
 
-/// Does it.
+/// Brings the faults of a plan upon the cluster.
 pub(crate) struct Nemesis {
     pub(crate) plan: Plan,
     pub(crate) cluster: Cluster,

@@ -71,7 +71,7 @@ impl Default for Weather {
     }
 }
 
-/// See the module documentation. Clones share the network.
+/// The links between the machines. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Network {
     world: World,

@@ -30,7 +30,7 @@ use crate::log_model::{LogModel, hash_of, rank};
 use crate::membership::Voters;
 use crate::world::{World, trace};
 
-/// See the module documentation. Clones share what was seen.
+/// Checks what the machines do against the invariants. Clones share what was seen.
 #[derive(Clone)]
 pub(crate) struct Oracle {
     world: World,

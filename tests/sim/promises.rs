@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::oracle::Oracle;
 
-/// See the module documentation.
+/// Checks that a node keeps what it has promised its peers.
 #[derive(Clone)]
 pub(crate) struct Promises {
     oracle: Oracle,

@@ -10,7 +10,7 @@ use super::lan::Lan;
 use super::machine::{Machine, until};
 use super::street::Street;
 
-/// See the module documentation.
+/// Servers that form one cluster.
 #[derive(Debug)]
 pub struct Cluster {
     pub machines: Vec<Machine>,

@@ -20,7 +20,7 @@ pub struct Place {
     pub router: u32,
 }
 
-/// See the module documentation.
+/// A network of hosts in namespaces of their own.
 pub struct Lan {
     router: Process,
     nodes: Vec<Process>,

@@ -50,7 +50,7 @@ pub fn program() -> Command {
     command
 }
 
-/// See the module documentation.
+/// One server's process, with its address and its directory.
 ///
 /// The kernel kills the process when the thread that started it ends.
 #[derive(Debug)]

@@ -89,7 +89,7 @@ fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
 fn shared(page: &mut Page<'_>, Overview { boards, shared, .. }: &Overview) -> fmt::Result {
     page.gauges_by(
         "k3s_server_board_certificates_end_timestamp_seconds",
-        "When K3s' first certificate on the server or worker ends, in seconds since 1970",
+        "When K3s' first certificate on the server or worker expires, in seconds since 1970",
         &rows(shared.certificates.clone().into_iter()),
     )?;
     let holds = |board: &BoardOverview| u64::from(shared.holder() == Some(&board.name));

@@ -95,7 +95,7 @@ impl Work for Renewal {
 
     fn check(&self, context: &Context<'_>) -> Result<(), String> {
         let Some(end) = due_end(context) else { return Ok(()) };
-        Err(format!("K3s has restarted, and its certificates still end on {}", day(end)))
+        Err(format!("K3s has restarted, and its certificates still expire on {}", day(end)))
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
                     span { "counted from the third minute on" }
                 } @else {
                     span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
-                    @if has_rest { span.key.light { "the rest " b { (size(all.rest_a_day())) } } }
+                    @if has_rest { span.key.light { "other writes " b { (size(all.rest_a_day())) } } }
                 }
             }
             (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(Usage::datastore_a_day)))

@@ -73,5 +73,5 @@ fn the_largest_page_has_a_day_of_each_card_in_less_than_100_kb() {
     assert!(page.len() < 100_000, "{} bytes", page.len());
     assert_eq!(page.matches("24 h ago").count(), 7 * 2);
     assert_eq!(page.matches("datastore <b>337.5 MiB</b>").count(), 7);
-    assert_eq!(page.matches("the rest <b>82.4 MiB</b>").count(), 7);
+    assert_eq!(page.matches("other writes <b>82.4 MiB</b>").count(), 7);
 }

@@ -23,7 +23,7 @@ use tracing::Level;
 /// Declares the catalog: name, number, level, remedy for those that have one.
 macro_rules! events {
     ($($(#[$doc:meta])* $name:ident = $id:literal, $level:ident $(, $remedy:literal)?;)+) => {
-        /// The stable name of a log event. See the module documentation.
+        /// The stable name of a log event.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum EventId {
             $($(#[$doc])* $name,)+

@@ -52,7 +52,7 @@ use process::Process;
 /// Media type of [`Metrics::text`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Every handle of the process, and the page. See the module documentation.
+/// Every handle of the process, and the page.
 pub struct Metrics {
     /// Bytes to and from clients.
     pub network: Network,

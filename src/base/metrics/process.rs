@@ -13,7 +13,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::page::Page;
 use crate::types::unix_seconds;
 
-/// The collector. See the module documentation.
+/// Collects the process' own use of memory, files and the processor.
 #[derive(Debug)]
 pub struct Process {
     started: SystemTime,

@@ -109,7 +109,7 @@ impl From<JoinRefused> for Status {
     }
 }
 
-/// The service. See the module documentation.
+/// Admits servers that prove the token.
 pub struct Door {
     env: Env,
     house: House,

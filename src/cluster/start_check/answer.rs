@@ -36,7 +36,7 @@ use k3s_server_store::wal::Wal;
 /// How long an old incarnation has to show that it is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers hellos. See the module documentation.
+/// Answers hellos.
 pub struct Answerer {
     cluster: ClusterId,
     node: NodeId,

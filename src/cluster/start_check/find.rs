@@ -19,7 +19,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 /// How long one other may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks for members that cannot be reached. See the module documentation.
+/// Asks for members that cannot be reached.
 #[derive(Clone)]
 pub struct Finder {
     /// The cluster.

@@ -59,7 +59,7 @@ const ALL_AGAIN: Duration = Duration::from_secs(30);
 /// within these bounds. Until they are called, a quorum of them takes writes.
 const CALLS_AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
 
-/// A running node's questions. See the module documentation.
+/// A running node's questions.
 pub struct Inquirer {
     /// The cluster.
     pub cluster: ClusterId,

@@ -41,7 +41,7 @@ struct Known {
     yields_to: Option<(u64, Instant)>,
 }
 
-/// See the module documentation.
+/// The other sides of a restore or reset that this server has heard of.
 #[derive(Debug, Default)]
 pub struct Splits(Mutex<Known>);
 

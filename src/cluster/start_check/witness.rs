@@ -27,7 +27,7 @@ use k3s_server_base::proto::node::append_reply::Result as Appended;
 use k3s_server_base::proto::node::{AppendReply, VoteReply};
 use k3s_server_base::types::NodeId;
 
-/// A transport that also remembers. See the module documentation.
+/// A transport that also remembers.
 pub struct Witness {
     transport: Arc<dyn Transport>,
     book: Arc<HelloBook>,

@@ -54,7 +54,7 @@ const VALUE_BYTES_MAX: usize = 16 * 1024;
 /// has just failed.
 pub const FLUSH_MAX: Duration = Duration::from_secs(2);
 
-/// The layer that speakers meet. See the module documentation.
+/// Passes log lines to the thread that writes them, without waiting for it.
 #[derive(Debug)]
 pub struct Forward {
     queue: Sender<Message>,

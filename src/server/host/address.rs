@@ -59,7 +59,7 @@ struct HostAddresses {
     keeps: bool,
 }
 
-/// The decision. See the module documentation.
+/// Decides when this server announces another address of its own.
 #[derive(Debug)]
 struct Follow {
     current: Option<IpAddr>,

@@ -230,7 +230,7 @@ fn dir_of(path: &Path) -> &Path {
     }
 }
 
-/// Watches the room on the card. See the module documentation.
+/// Watches the room on the card.
 #[derive(Debug)]
 pub struct SpaceGuard {
     env: Env,

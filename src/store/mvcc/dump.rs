@@ -168,7 +168,7 @@ fn walk_table(
     Ok(None)
 }
 
-/// A state on its way out. See the module documentation.
+/// A state on its way out.
 #[derive(Debug)]
 pub struct DumpStream {
     view: ReadTxn,

@@ -111,7 +111,7 @@ impl Durable {
     }
 }
 
-/// Gathers records into batches. See the module documentation.
+/// Gathers records into batches.
 #[derive(Debug)]
 pub struct Batcher {
     policy: Policy,

@@ -136,7 +136,7 @@ pub(super) enum Job {
     Stop,
 }
 
-/// Keeps a spare slot ready. See the module documentation.
+/// Keeps a spare slot ready.
 #[derive(Debug)]
 pub(super) struct Filler {
     pub(super) shared: Arc<Shared>,

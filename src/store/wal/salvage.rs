@@ -36,7 +36,7 @@ use k3s_server_base::types::{LogId, LogIndex, SegmentNo, Term};
 /// A log with more damage than this is given up.
 const ATTEMPTS_MAX: usize = 64;
 
-/// What is left of a damaged log. See the module documentation.
+/// What is left of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salvage {
     /// What is wrong, in the order of the log.

@@ -24,7 +24,7 @@ use super::{Damage, OpenError, Wal};
 use k3s_server_base::env::{BoxFuture, DiskFile, Open};
 use k3s_server_base::types::SegmentNo;
 
-/// A scrub that has begun. See the module documentation.
+/// A scrub that has begun.
 #[derive(Debug)]
 pub struct Scrub {
     wal: Wal,

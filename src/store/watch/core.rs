@@ -115,7 +115,7 @@ struct Stream {
     served: Option<WatcherKey>,
 }
 
-/// All watchers and streams. See the module documentation.
+/// All watchers and streams.
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,

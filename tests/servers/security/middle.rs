@@ -44,7 +44,7 @@ pub enum Ruse {
     RelayExchange,
 }
 
-/// See the module documentation. Dropped, it is gone.
+/// Sits between a server and a joiner until it is dropped.
 pub struct Middle {
     captured: Arc<Mutex<Vec<u8>>>,
     tasks: Vec<JoinHandle<()>>,

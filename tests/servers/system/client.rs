@@ -61,7 +61,7 @@ pub struct Answer {
     pub host: usize,
 }
 
-/// See the module documentation.
+/// Calls the cluster's address again and again, and keeps the answers.
 pub struct Client {
     answers: Arc<Mutex<Vec<Answer>>>,
     ends: Arc<AtomicBool>,

@@ -115,7 +115,7 @@ struct Position {
     members: Vec<Member>,
 }
 
-/// The task. See the module documentation.
+/// Confirms the read index for all reads that wait.
 pub(in crate::raft) struct Reader {
     pub(in crate::raft) raft: Raft,
     pub(in crate::raft) transport: Arc<dyn Transport>,

@@ -330,7 +330,7 @@ impl Shared {
     }
 }
 
-/// redb's view of the state file. See the module documentation.
+/// redb's view of the state file.
 #[derive(Clone)]
 pub struct Backend {
     shared: Arc<Shared>,

@@ -47,7 +47,7 @@ pub fn package(name: &str, version: u32, scripts: &[(&str, &str)]) -> Vec<u8> {
     fs::read(file).unwrap()
 }
 
-/// See the module documentation.
+/// An apt repository on the lab's network.
 pub struct Repository {
     pub url: String,
     files: TempDir,
