@@ -17,12 +17,13 @@ use crate::support::machine::{LONG, Machine, until};
 const KEYS: [&str; 4] = ["rollout", "workers", "cluster-address", "format-hold"];
 
 /// Tasks that only some configurations have, or only a daemon that systemd has started.
-const OPTIONAL: [&str; 6] = [
+const OPTIONAL: [&str; 7] = [
     "automatic upgrades",
     "compacting history",
     "sending messages",
     "calling the heartbeat",
     "labelling Nodes",
+    "watching K3s' address",
     "testing the watchdog",
 ];
 
