@@ -17,7 +17,9 @@ use crate::table;
 const IDLE_SECONDS: u64 = 300;
 
 /// Who writes a file, by a part of its path. The first that fits counts.
-const WRITERS: [(&str, &str); 8] = [
+const WRITERS: [(&str, &str); 9] = [
+    // One that falls into these minutes counts as if all minutes had one.
+    ("/k3s-server/backups/", "backups"),
     ("/var/lib/k3s-server/", "datastore"),
     ("/server/db/", "datastore"),
     ("/containerd/", "containerd"),
