@@ -379,7 +379,9 @@ fn start_server(
         fs::write(&file, format!("{settings}db-dir: {}\nstorage-medium: sd\n", text(db)))?;
         store = Some(start_store(&programs.ours, &host, &file)?);
         let variables = fs::read_to_string(host.dir.join("run/k3s-server-handover/k3s-lease.env"));
-        command.envs(variables.unwrap_or_default().lines().filter_map(|line| line.split_once('=')));
+        // The quotes are for systemd.
+        let variables = variables.unwrap_or_default().replace('"', "");
+        command.envs(variables.lines().filter_map(|line| line.split_once('=')));
     } else {
         let has_our_leases = datastore == Datastore::EtcdWithOurLeases;
         fs::write(&file, settings + if has_our_leases { OUR_TIMES } else { "" })?;
