@@ -58,6 +58,9 @@ impl<'a> Scene<'a> {
     pub fn begin(home: &'a mut Home) -> Self {
         apps::put_in_order(&home.api);
         answers(home);
+        // A home's pods are older than a moment. If containerd loses all trace of one that may not
+        // restart, the kubelet leaves it pending for ever.
+        home.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
         let (before, exits) = (apps::pods(&home.api), home.exits());
         let (may_delete, outcome) = Default::default();
         Self { home, began: Instant::now(), before, exits, may_delete, outcome }

@@ -55,8 +55,6 @@ fn memory(host: &Host) -> u64 {
 /// The only event without the client that writes.
 pub fn idle(scene: &mut Scene<'_>) {
     scene.clients.writes.pause(true);
-    // What the start has left in memory.
-    scene.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
     let cards = thread::scope(|scope| {
         let hosts = SERVERS.map(|at| scene.host(at));
         hosts.map(|host| scope.spawn(move || written(host))).map(|one| one.join().unwrap())
