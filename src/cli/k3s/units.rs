@@ -1,14 +1,15 @@
 //! `k3s locate`, `k3s alias` and `k3s unpack`: what the package's units and its generator ask.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::cli::call::Call;
 use crate::cli::failure::{Failure, failed};
 use crate::cli::options::directory_argument;
 use k3s_server_platform::k3s::existing::effective::Effective;
 use k3s_server_platform::k3s::installation::{self, Installation};
-use k3s_server_platform::k3s::{program, unpacked};
+use k3s_server_platform::k3s::{empty_keys, program, unpacked};
+use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{Settings, Variables, read_layer};
 
 pub(super) fn parsers() -> [clap::Command; 3] {
@@ -45,6 +46,10 @@ pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), Failure> {
     let told = told.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
     let data_dir = told.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
     let tell = &mut |line| drop(writeln!(call.out, "{line}"));
-    unpacked::make_whole(&program::path(), data_dir.as_deref(), tell)
-        .map_err(|error| failed(format!("K3s may not be unpacked whole: {error}")))
+    let whole = unpacked::make_whole(&program::path(), data_dir.as_deref(), tell);
+    if places.is_handed_over() {
+        empty_keys::delete(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR)), tell)
+            .map_err(|error| failed(format!("an empty key of K3s stays: {error}")))?;
+    }
+    whole.map_err(|error| failed(format!("K3s may not be unpacked whole: {error}")))
 }

@@ -20,6 +20,7 @@
 //!
 //! When K3s is started and stopped: the units in `systemd/`.
 
+pub mod empty_keys;
 pub mod existing;
 pub mod grant;
 pub mod handover;

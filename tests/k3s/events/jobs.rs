@@ -123,8 +123,9 @@ pub fn restore(scene: &mut Scene<'_>) {
     });
 }
 
-/// The power goes when K3s has just unpacked itself, which it does without an fsync.
+/// The power goes when K3s has just written its programs and keys, which it does without an fsync.
 pub fn new_card(scene: &mut Scene<'_>) {
+    const KEYS: &str = "agent/*.key server/tls/*.key server/tls/*.crt server/cred/passwd";
     let at = 1;
     scene.cut_power(at);
     // It may be off for longer than Kubernetes waits.
@@ -134,6 +135,8 @@ pub fn new_card(scene: &mut Scene<'_>) {
     home::configure(scene.host(at), at, false, &file);
     until("K3s runs", || scene.host(at).command(&["pgrep", "-x", "containerd"]).0 == 0);
     scene.look();
+    // What the cut does to these depends on the kernel's timing, so the worst is made certain.
+    scene.host(at).shell(&format!("cd /var/lib/rancher/k3s; truncate -cs 0 {KEYS}; sync {KEYS}"));
 
     scene.cut_power(at);
     scene.power_on(at);
