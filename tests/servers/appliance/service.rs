@@ -141,7 +141,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     let shown = Ran::of(server.program(&["status"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 0, "{page}{}", shown.err);
-    for part in ["pi-1 is leader in term", "fsyncs", "today, since", "| pi-1 | leader"] {
+    for part in ["pi-1 is leader in term", "fsyncs", "today, since", "| leader | yes "] {
         assert!(page.contains(part), "{part}: {page}");
     }
     // `| head` has seen enough.
