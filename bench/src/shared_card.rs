@@ -37,12 +37,13 @@ enum Row {
     Without(&'static str, &'static str),
 }
 
-const ROWS: [(&str, Row); 6] = [
+const ROWS: [(&str, Row); 7] = [
     ("stock", Row::Stock),
     ("all", Row::All),
     ("without-realtime", Row::WithoutClass),
     ("without-max_sectors_kb", Row::Without("max_sectors_kb", "512")),
     ("without-nr_requests", Row::Without("nr_requests", "128")),
+    ("without-prio_aging_expire", Row::Without("iosched/prio_aging_expire", "10000")),
     ("without-lazytime", Row::WithoutLazytime),
 ];
 

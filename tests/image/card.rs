@@ -7,8 +7,8 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use crate::files::Board;
 
 const CONFIG: &str = "etc/k3s/config.yaml";
-const STOCK: &str = "none 512 64";
-const MADE: &str = "mq-deadline 128 512";
+const STOCK: &str = "none 512 64 10000";
+const MADE: &str = "mq-deadline 128 512 600000";
 
 /// A board with these devices, each with one partition. `/` is on the first, `/usr` on the last.
 fn board(devices: &[&str]) -> Board {
@@ -22,6 +22,7 @@ fn board(devices: &[&str]) -> Board {
         put("queue/scheduler", "[none] mq-deadline kyber\n");
         put("queue/max_sectors_kb", "512\n");
         put("queue/nr_requests", "64\n");
+        put("queue/iosched/prio_aging_expire", "10000\n");
         put("part/partition", "2\n");
         let link = board.path(&format!("sys/class/block/{device}p2"));
         symlink(format!("../../devices/{device}/part"), link).unwrap();
@@ -43,7 +44,8 @@ fn board(devices: &[&str]) -> Board {
 
 fn queue(board: &Board, device: &str) -> String {
     let read = |name| board.read(&format!("sys/devices/{device}/queue/{name}"));
-    let values = ["scheduler", "max_sectors_kb", "nr_requests"].map(read);
+    let values =
+        ["scheduler", "max_sectors_kb", "nr_requests", "iosched/prio_aging_expire"].map(read);
     values.map(|text| text.split([']', '\n']).next().unwrap().replace('[', "")).join(" ")
 }
 

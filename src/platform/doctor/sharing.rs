@@ -22,6 +22,7 @@ pub(super) const SETTINGS: &str = "card queue";
 const SCHEDULER: &str = "mq-deadline";
 const REQUEST_KIB_MAX: u64 = 128;
 const REQUESTS_MIN: u64 = 512;
+const AGING_MS_MIN: u64 = 600_000;
 
 const MIB: u64 = 1 << 20;
 
@@ -53,6 +54,10 @@ pub(super) fn settings(root: &Path, board: &Board, is_realtime: bool) -> Option<
         (
             number("nr_requests").is_some_and(|count| REQUESTS_MIN <= count),
             format!("nr_requests {REQUESTS_MIN}"),
+        ),
+        (
+            number("iosched/prio_aging_expire").is_some_and(|ms| AGING_MS_MIN <= ms),
+            format!("prio_aging_expire {AGING_MS_MIN}"),
         ),
         (board.mount.as_ref().is_some_and(|mount| mount.has("lazytime")), "lazytime".to_owned()),
     ];
@@ -128,13 +133,14 @@ mod tests {
         assert_eq!(stock.verdict, Verdict::Warning);
         assert!(stock.found.ends_with(
             "missing: IOSchedulingClass=realtime, scheduler mq-deadline, max_sectors_kb 128, \
-             nr_requests 512, lazytime"
+             nr_requests 512, prio_aging_expire 600000, lazytime"
         ));
         assert_eq!(settings(tree.root(), &board(Medium::SolidState, "noatime"), false), None);
 
         set("scheduler", "none [mq-deadline]\n");
         set("max_sectors_kb", "128\n");
         set("nr_requests", "512\n");
+        set("iosched/prio_aging_expire", "600000\n");
         let made = settings(tree.root(), &board(Medium::SdCard, "lazytime"), true).unwrap();
         assert_eq!(made.verdict, Verdict::Ok);
     }
@@ -147,6 +153,7 @@ mod tests {
             format!("/scheduler\" {SCHEDULER}"),
             format!("/max_sectors_kb\" {REQUEST_KIB_MAX}"),
             format!("/nr_requests\" {REQUESTS_MIN}"),
+            format!("/prio_aging_expire\" {AGING_MS_MIN}"),
         ] {
             assert!(script.lines().any(|line| line.ends_with(&end)), "{end}");
         }
