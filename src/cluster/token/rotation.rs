@@ -20,8 +20,8 @@ use ring::{aead, hkdf};
 use super::former_tokens;
 use super::{AuthorityHash, ObtainError, Password, Token};
 use crate::pki::Pki;
-use crate::raft::Node;
 use crate::raft::storage::stored::{self, Content};
+use crate::raft::{Node, Status};
 use k3s_server_base::duty;
 use k3s_server_base::env::{Entropy, Env};
 use k3s_server_base::layout::FORMER_TOKENS;
@@ -185,14 +185,16 @@ pub struct Follower {
 impl Follower {
     /// Looks whenever something was written, for as long as the node runs.
     pub async fn follow(self, node: Node) {
-        let (mut status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
+        let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
         // The last checkpoint may have the token before the one in the log.
         let end = status.borrow().last_index;
-        drop(duty::idle(status.wait_for(|now| end.min(now.last_index) <= now.applied)).await);
+        // The log's progress does not wake a receiver of the status, so the loop looks at it.
+        let has_replayed = |now: &Status| end.min(now.last_index) <= now.applied;
         let (mut looked_at, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
             let applied = status.borrow().applied;
-            if looked_at.replace(applied) != Some(applied) {
+            let is_due = has_replayed(&status.borrow());
+            if is_due && looked_at.replace(applied) != Some(applied) {
                 match node.store().read().and_then(|view| values(&view)) {
                     Ok(found) if found != seen => {
                         self.take(node.env(), &found).await;

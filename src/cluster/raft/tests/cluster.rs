@@ -11,12 +11,14 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{CLUSTER, OPTIONS, put};
+use crate::pki::{Names, Owner, Pki};
 use crate::raft::runtime::seed_this_thread;
 use crate::raft::storage::promise::Promise;
 use crate::raft::test_network::Network;
 use crate::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 use crate::raft::types;
 use crate::raft::{Member, Node, Options, Parts, ProposeError, Role};
+use crate::token::{AuthorityHash, Token, rotation};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
 use k3s_server_base::proto::{etcdserverpb as pb, node as proto};
@@ -396,6 +398,38 @@ fn stall(disk: &FaultDisk, duration: Duration) {
     disk.set_sync_delay(Some(Arc::new(move |_: &Path| -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(duration))
     })));
+}
+
+/// Only the log moves here, which does not wake a receiver of the status.
+#[tokio::test(start_paused = true)]
+async fn a_server_that_starts_with_entries_to_apply_follows_a_rotation() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.leader().await;
+    let (env, disk) = (node.env().clone(), cluster.disk(node.status().node));
+    let owner = Owner { cluster: CLUSTER, node: node.status().node };
+    let tls = Path::new(DIR).join("tls");
+    let (pki, _) = Pki::establish(&env, &tls, owner, &Names::loopback()).await.unwrap();
+    let [old, new] = ["the-first-password", "the-second-password"]
+        .map(|text| Token::parse(text).unwrap().password);
+    let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
+    let key = pki.authority_key_pem().unwrap().unwrap();
+    let value = rotation::seal(&*env.entropy, &key, authority, &new).into();
+    let rotate = pb::PutRequest { key: rotation::KEY.into(), value, ..Default::default() };
+    let current = rotation::Current::new(old);
+    let follower = rotation::Follower { dir: DIR.into(), pki, current: current.clone() };
+
+    stall(disk, SECOND);
+    let starts = async {
+        tokio::time::sleep(SECOND / 2).await;
+        assert!(node.status().applied < node.status().last_index);
+        tokio::spawn(follower.follow(node.clone()))
+    };
+    let (written, _task) = tokio::join!(write(&node, "a", "1"), starts);
+    written.unwrap();
+    node.propose(Command::Put(rotate), deadline(10 * SECOND)).await.unwrap();
+
+    tokio::time::sleep(30 * SECOND).await;
+    assert!(current.password().equals(&new));
 }
 
 #[tokio::test(start_paused = true)]
