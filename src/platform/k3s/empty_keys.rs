@@ -7,27 +7,32 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Where K3s keeps them, in its data directory.
-const DIRECTORIES: [&str; 4] = ["agent", "server/cred", "server/tls", "server/tls/etcd"];
-
 /// Deletes them while K3s does not run. `tell` hears of each.
 pub fn delete(data_dir: &Path, tell: &mut dyn FnMut(String)) -> io::Result<()> {
-    for file in DIRECTORIES.iter().flat_map(|dir| empty_files(&data_dir.join(dir))) {
-        // `agent` holds more than keys.
-        let is_key = file.extension().is_some_and(|end| end == "key" || end == "crt");
-        if is_key || file.starts_with(data_dir.join("server")) {
-            tell(format!("deleting {}: it is empty, and K3s makes it again", file.display()));
-            fs::remove_file(file)?;
-        }
+    // `agent` holds more than keys, and whole images further down.
+    let is_key = |file: &PathBuf| file.extension().is_some_and(|end| end == "key" || end == "crt");
+    let of_agent = empty_files(&data_dir.join("agent"), 0).into_iter().filter(is_key);
+    let of_server = ["server/cred", "server/tls"].map(|dir| empty_files(&data_dir.join(dir), 1));
+    for file in of_agent.chain(of_server.into_iter().flatten()) {
+        tell(format!("deleting {}: it is empty, and K3s makes it again", file.display()));
+        fs::remove_file(file)?;
     }
     Ok(())
 }
 
-/// Links are not followed.
-fn empty_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let is_empty = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file() && it.len() == 0);
-    entries.filter(is_empty).map(|entry| entry.path()).collect()
+/// In `dir` and in `depth` levels below it. Links are not followed.
+fn empty_files(dir: &Path, depth: u32) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(it) if it.is_file() && it.len() == 0 => found.push(entry.path()),
+            Ok(it) if it.is_dir() && 0 < depth => {
+                found.extend(empty_files(&entry.path(), depth - 1));
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    found
 }
 
 #[cfg(test)]
@@ -44,6 +49,7 @@ mod tests {
             ("agent/images/empty.key", "", true),
             ("server/cred/passwd", "", false),
             ("server/tls/etcd/client.crt", "", false),
+            ("server/tls/temporary-certs/apiserver-loopback-client__.key", "", false),
             ("server/tls/server-ca.key", "key", true),
             ("server/manifests/traefik.yaml.skip", "", true),
         ];
@@ -56,7 +62,7 @@ mod tests {
         let mut told = Vec::new();
         delete(dir.path(), &mut |line| told.push(line)).unwrap();
 
-        assert_eq!(told.len(), 3, "{told:?}");
+        assert_eq!(told.len(), 4, "{told:?}");
         for (name, _, stays) in files {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
         }

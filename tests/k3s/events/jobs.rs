@@ -125,7 +125,7 @@ pub fn restore(scene: &mut Scene<'_>) {
 
 /// The power goes when K3s has just written its programs and keys, which it does without an fsync.
 pub fn new_card(scene: &mut Scene<'_>) {
-    const KEYS: &str = "agent/*.key server/tls/*.key server/tls/*.crt server/cred/passwd";
+    const KEYS: &str = "agent/*.key $(find server/tls server/cred -type f)";
     let at = 1;
     scene.cut_power(at);
     // It may be off for longer than Kubernetes waits.
