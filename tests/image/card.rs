@@ -108,8 +108,8 @@ fn what_the_owner_had_set_stays_after_the_removal() {
     board.put("sys/devices/mmcblk0/queue/max_sectors_kb", "64\n");
     board.put("mounts", "rw,lazytime /\n");
     board.run("card", &["apply"]);
-    assert_eq!(queue(&board, "mmcblk0"), "mq-deadline 64 512");
+    assert_eq!(queue(&board, "mmcblk0"), "mq-deadline 64 512 600000");
     board.run("card", &["revert"]);
-    assert_eq!(queue(&board, "mmcblk0"), "none 64 64");
+    assert_eq!(queue(&board, "mmcblk0"), "none 64 64 10000");
     assert_eq!(board.read("mounts"), "rw,lazytime /\n");
 }
