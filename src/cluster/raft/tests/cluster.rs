@@ -422,9 +422,9 @@ async fn a_server_that_starts_with_entries_to_apply_follows_a_rotation() {
     let starts = async {
         tokio::time::sleep(SECOND / 2).await;
         assert!(node.status().applied < node.status().last_index);
-        tokio::spawn(follower.follow(node.clone()))
+        tokio::spawn(follower.follow(node.clone()));
     };
-    let (written, _task) = tokio::join!(write(&node, "a", "1"), starts);
+    let (written, ()) = tokio::join!(write(&node, "a", "1"), starts);
     written.unwrap();
     node.propose(Command::Put(rotate), deadline(10 * SECOND)).await.unwrap();
 
