@@ -3,6 +3,9 @@
 
 EMULATED=/proc/sys/fs/binfmt_misc/k3s-image-arm64
 
+# A Pi 5's processor. qemu's own has pointer authentication, which makes Debian 13's programs five times slower.
+export QEMU_CPU=cortex-a76
+
 stop_emulating() {
     [ -z "${emulating:-}" ] || echo -1 >"$EMULATED"
     emulating=
