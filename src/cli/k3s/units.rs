@@ -18,7 +18,7 @@ pub(super) fn parsers() -> [clap::Command; 3] {
         clap::Command::new("alias")
             .about("Give K3s' unit its usual name")
             .arg(directory_argument()),
-        clap::Command::new("unpack").about("See that K3s has unpacked itself whole"),
+        clap::Command::new("unpack").about("See that K3s is unpacked whole and has no empty key"),
     ]
     .map(|command| command.hide(true))
 }

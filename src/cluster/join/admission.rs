@@ -66,7 +66,9 @@ fn decide(
     if limits::LEARNERS_MAX <= members.iter().filter(|member| member.learner).count() {
         return Decision::Later;
     }
-    let replaces = former.or_else(|| namesake.map(|namesake| namesake.id));
+    // After a restore its former id is no member. That id tells the servers of the old side who has
+    // gone over: see `sides`.
+    let replaces = former.or_else(|| namesake.map(|namesake| namesake.id)).or(replaces);
     Decision::Add(Member { learner: true, replaces, ..wanted })
 }
 
@@ -290,6 +292,13 @@ mod tests {
             matches!(&back, Decision::Add(one) if one.replaces == Some(NodeId::new(2))),
             "{back:?}"
         );
+    }
+
+    #[test]
+    fn a_server_that_follows_a_restore_is_known_by_its_former_id() {
+        let former = Some(NodeId::new(2));
+        let added = decide(&three()[..1], |_| true, member(9, "pi-2"), former);
+        assert!(matches!(&added, Decision::Add(one) if one.replaces == former), "{added:?}");
     }
 
     #[test]

@@ -113,7 +113,7 @@ pub struct Member {
     /// No vote yet.
     pub learner: bool,
     /// The member whose vote it takes over when it has caught up: its own former self, whose
-    /// promises are lost.
+    /// promises are lost. After a restore or reset that one is no member any more.
     pub replaces: Option<NodeId>,
 }
 

@@ -106,6 +106,11 @@ struct Across {
     served: Instant,
 }
 
+/// Raft names the last leader until there is another, and a node that is left alone never gets one.
+fn has_quorum(node: &Node) -> bool {
+    crate::status::status(node).leader.is_some()
+}
+
 impl Inquirer {
     /// Completes when another node shows that this one's data is of the past.
     pub async fn run(mut self, node: &Node) -> Finding {
@@ -120,11 +125,12 @@ impl Inquirer {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
             let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
+            let serves = votes && has_quorum(node);
             // Also when it has served until a moment ago.
-            if self.book.serves() || votes && now.leader.is_some() {
+            if self.book.serves() || serves {
                 (across.served, self.own.served) = (clock.now(), Some(clock.wall()));
             }
-            self.book.note_serves(votes && now.leader.is_some());
+            self.book.note_serves(serves);
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
                 self.refresh_past(node);
@@ -279,7 +285,7 @@ impl Inquirer {
                 return None;
             }
             Side::Joined(cause) => return follow(cause, reply),
-            Side::Called { on, .. } if is_stranded && node.status().leader.is_none() => {
+            Side::Called { on, .. } if is_stranded && !has_quorum(node) => {
                 return follow(Cause::Called(on), reply);
             }
             // It may not know where this side is. It does not prompt back, because it does not

@@ -82,6 +82,23 @@ fn second_restore_at_the_same_time_is_refused() {
 }
 
 #[test]
+fn running_server_follows_when_its_quorum_has_gone_over() {
+    let (mut cluster, backup) = three();
+    cluster.machines[..2].iter_mut().for_each(Machine::stop);
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    // pi-2 has agreed to nothing, and knows a leader.
+    cluster.machines[1].up();
+    cluster.machines[1].put("kept", "on the old side");
+
+    cluster.machines[0].up();
+
+    cluster.machines[1].says("a backup was restored on pi-1, and this server has no quorum");
+    cluster.machines.iter().for_each(|machine| comes_to_have(machine, "kept", "then"));
+    cluster.settled(3);
+    assert_eq!(aside(&cluster.machines[1]).len(), 1);
+}
+
+#[test]
 fn restore_is_taken_back_from_what_any_server_has_set_aside() {
     let (mut cluster, backup) = three();
     cluster.machines[2].kill();
