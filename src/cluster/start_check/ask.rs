@@ -402,7 +402,10 @@ impl Hello {
     }
 
     fn take(&mut self, other: &Member, reply: &HelloReply) -> Said {
-        let incarnation = Incarnation { number: reply.incarnation, member: other.clone() };
+        // One that was called by its id alone may have greeted meanwhile, and must keep its name.
+        let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
+        let member = named.map_or_else(|| other.clone(), |own| wire::member(own, false));
+        let incarnation = Incarnation { number: reply.incarnation, member };
         self.book.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);
         let here = self.store.size().map_or(0, |size| size.total);

@@ -266,14 +266,10 @@ async fn majority_that_forgot_is_not_waited_for_in_silence() {
     let mut hello = a.hello(&wires, &url(1), 5, 0x101);
     b.answer(&wires, &url(2), 0x102);
     a.answer(&wires, &url(1), 0x101);
-    let called = |id: u64, name: u64| {
-        let place = Member { id: NodeId::new(id), ..member(name, url(id)) };
-        let incarnation = Incarnation { number: id, member: place };
-        a.book.note_incarnation(NodeId::new(id), 1, incarnation);
-    };
     let [second, third] = [Card::new(12).await, Card::new(13).await];
     third.answer(&wires, &url(13), 0x10d);
-    called(13, 3);
+    let place = Member { id: NodeId::new(13), ..member(3, url(13)) };
+    a.book.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
     assert_eq!(hello.round().await, Verdict::Welcome);
     assert_eq!(hello.stranded(), None, "two of three are there");
 
@@ -281,8 +277,11 @@ async fn majority_that_forgot_is_not_waited_for_in_silence() {
     assert!(matches!(hello.round().await, Verdict::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("without what it had promised: pi-3; switched off"), "{text}");
+    // Only its answer has its name.
+    let place = Member { id: NodeId::new(12), ..member(2, url(12)) };
+    second.book.note_own(&place);
     second.answer(&wires, &url(12), 0x10c);
-    called(12, 2);
+    a.book.note_place(Member { name: String::new(), ..place });
     assert!(matches!(hello.round().await, Verdict::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("promised: pi-2, pi-3; there as it was: pi-1"), "{text}");
