@@ -38,6 +38,8 @@ fn what_one_member_acknowledged_every_member_reads_at_once() {
 
 #[test]
 fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
+    /// These leases are not kept alive before the new leader is there.
+    const TTL: i64 = 600;
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let followers = cluster.followers();
@@ -49,14 +51,14 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
             let mut client = connect(&cluster.machines[*at]).await;
             let options = WatchOptions::new().with_prefix();
             watches.push(client.watch("seen/", Some(options)).await.unwrap());
-            let lease = client.lease_grant(8, None).await.unwrap().id();
+            let lease = client.lease_grant(TTL, None).await.unwrap().id();
             let options = PutOptions::new().with_lease(lease);
             client.put(format!("leased/{at}"), "alive", Some(options)).await.unwrap();
             let (keeper, replies) = client.lease_keep_alive(lease).await.unwrap();
             keepers.push((client, lease, keeper, replies));
         }
     });
-    let lapsing = cluster.machines[leader].json(&["lease", "grant", "3"])["ID"].as_i64().unwrap();
+    let lapsing = cluster.machines[leader].json(&["lease", "grant", "20"])["ID"].as_i64().unwrap();
     let lease = format!("--lease={lapsing:x}");
     cluster.machines[leader].ctl(&["put", "seen/lapsing", "soon gone", &lease]);
     cluster.machines[leader].put("seen/before", "1");
@@ -76,9 +78,9 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
             // Kept alive through the new leader, whichever that is.
             keeper.keep_alive().await.unwrap();
             let reply = tokio::time::timeout(LONG, replies.message()).await.unwrap().unwrap();
-            assert_eq!(reply.unwrap().ttl(), 8);
+            assert_eq!(reply.unwrap().ttl(), TTL);
             let left = client.lease_time_to_live(*lease, None).await.unwrap();
-            assert!((1..=8).contains(&left.ttl()), "{left:?}");
+            assert!((1..=TTL).contains(&left.ttl()), "{left:?}");
         }
         for stream in &mut watches {
             let mut events = Vec::new();
