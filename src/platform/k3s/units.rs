@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::systemctl::{self, DATASTORE, HANDOVER, K3S, property};
 use k3s_server_base::env::small_file;
 
-/// How often the store is looked at while it starts: for a minute, which its unit's own timeout
-/// exceeds.
-const STORE_POLLS: u32 = 240;
-const STORE_POLL: Duration = Duration::from_millis(250);
+/// How often a unit is looked at while it starts or stops: for a minute, which the handover's own
+/// timeout exceeds.
+const POLLS: u32 = 240;
+const POLL: Duration = Duration::from_millis(250);
 
 /// Makes the next start of the store start K3s, too. Left by a stop that ended both, and by
 /// [`start_next`].
@@ -52,7 +52,8 @@ pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     if unit == K3S && !is_store_up()? {
         return Ok(());
     }
-    if starts_too(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists()) {
+    let is_due = starts_too(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists());
+    if is_due && needs_start(unit)? {
         systemctl::run(&["--no-block", "start", unit])?;
     }
     cancel_start(runtime_dir)
@@ -66,14 +67,26 @@ pub fn hand_over_again() -> std::io::Result<()> {
 /// A store answers some moments before systemd counts it as started, and one that has failed is
 /// tried again.
 fn is_store_up() -> std::io::Result<bool> {
-    for _ in 0..STORE_POLLS {
-        match property("ActiveState", DATASTORE)?.as_str() {
-            "active" | "reloading" => return Ok(true),
-            "activating" => std::thread::sleep(STORE_POLL),
-            _ => return Ok(false),
+    Ok(matches!(state_after("activating", DATASTORE)?.as_str(), "active" | "reloading"))
+}
+
+/// A start cancels a stop that is under way, and the command that waits for that stop fails. So a
+/// K3s that runs is not started again, and one that stops may finish.
+fn needs_start(unit: &str) -> std::io::Result<bool> {
+    let state = state_after("deactivating", unit)?;
+    Ok(!matches!(state.as_str(), "active" | "activating" | "reloading"))
+}
+
+/// The state that a unit has after a passing one, or that one if it lasts.
+fn state_after(passing: &str, unit: &str) -> std::io::Result<String> {
+    for _ in 0..POLLS {
+        let state = property("ActiveState", unit)?;
+        if state != passing {
+            return Ok(state);
         }
+        std::thread::sleep(POLL);
     }
-    Ok(false)
+    Ok(passing.to_owned())
 }
 
 /// The unit of K3s on a server, or on a worker.

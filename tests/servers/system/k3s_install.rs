@@ -10,11 +10,12 @@ use std::thread;
 use nix::sched::{CloneFlags, setns};
 use sha2::{Digest as _, Sha256};
 
-use super::host::Host;
+use super::host::{Host, until};
 use super::k3s::{K3S, TOKEN, property};
 use super::lab::Lab;
 use super::story::CONFIG;
 use k3s_server::installer::release::{Architecture, PINNED};
+use k3s_server::systemctl::HANDOVER;
 
 const NEXT: &str = "v1.37.1+k3s1";
 
@@ -163,6 +164,32 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
     assert!(install(host, &["--file", "/root/next"]).contains("K3s runs"));
     assert_ne!(property(host, K3S, "MainPID"), first);
     assert!(install(host, &["--file", "/root/old", "--replace"]).contains("K3s runs"));
+}
+
+/// A handover that starts K3s would cancel the stop that the installation waits for.
+#[test]
+fn program_is_replaced_while_a_handover_is_under_way() {
+    let Some(lab) = Lab::boot(1) else { return };
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.write("/root/now", k3s("v1.36.3+k3s1"));
+    host.write("/root/next", k3s(NEXT));
+    assert!(install(host, &["--file", "/root/now"]).contains("K3s runs"));
+
+    // The next handover goes on when K3s begins to stop, and that takes a while.
+    let held = "ExecStartPre=+/bin/sh -c 'until [ -e /run/stopping ]; do sleep 0.1; done'";
+    let slow = "ExecStop=/bin/sh -c 'touch /run/stopping; sleep 5'";
+    for (unit, line) in [(HANDOVER, held), (K3S, slow)] {
+        host.write(&format!("/etc/systemd/system/{unit}.d/t.conf"), format!("[Service]\n{line}\n"));
+    }
+    host.shell("systemctl daemon-reload");
+    until("a handover waits", || {
+        assert!(install(host, &["--file", "/root/now"]).contains("K3s runs"));
+        property(host, HANDOVER, "SubState") == "start-pre"
+    });
+    let first = property(host, K3S, "MainPID");
+    assert!(install(host, &["--file", "/root/next"]).contains("K3s runs"));
+    assert_ne!(property(host, K3S, "MainPID"), first);
 }
 
 #[test]
