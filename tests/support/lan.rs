@@ -4,10 +4,13 @@
 //! What is cut is lost without a word, as by a broken switch: neither end gets an error. Needs root
 //! and `ip`; the namespaces end with the processes that hold them.
 
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
+use nix::sched::{CloneFlags, setns};
 use tempfile::TempDir;
 
 use super::machine::until;
@@ -57,15 +60,15 @@ impl Lan {
         let dir = tempfile::tempdir().unwrap();
         let router = hold(&dir);
         let nodes: Vec<Process> = (0..count).map(|_| hold(&dir)).collect();
-        let own = std::fs::read_link("/proc/self/ns/net").map_err(|error| error.to_string())?;
+        let own = fs::read_link("/proc/self/ns/net").map_err(|error| error.to_string())?;
         for holder in nodes.iter().chain([&router]) {
             let path = format!("/proc/{}/ns/net", holder.pid());
             let mut tries = 0;
             until("a namespace of its own", || {
                 tries += 1;
-                std::fs::read_link(&path).is_ok_and(|found| found != own) || tries > 200
+                fs::read_link(&path).is_ok_and(|found| found != own) || tries > 200
             });
-            if std::fs::read_link(&path).is_ok_and(|found| found == own) {
+            if fs::read_link(&path).is_ok_and(|found| found == own) {
                 return Err(format!("unshare --net: {}", holder.printed()));
             }
         }
@@ -177,11 +180,19 @@ impl Lan {
         }
     }
 
-    /// No link works for so long. One shell does it all, so that a busy machine adds little.
-    pub fn interrupt(&self, time: Duration) {
-        let (forward, seconds) = ("/proc/sys/net/ipv4/ip_forward", time.as_secs_f32());
-        let line = format!("echo 0 >{forward} && sleep {seconds} && echo 1 >{forward}");
-        run(self.router.pid(), &line).unwrap();
+    /// No link works for so long. Returns the most that it has lasted: a busy machine adds to it.
+    pub fn interrupt(&self, time: Duration) -> Duration {
+        let network = File::open(format!("/proc/{}/ns/net", self.router.pid())).unwrap();
+        let interrupt = move || {
+            setns(network, CloneFlags::CLONE_NEWNET).unwrap();
+            let forward = |on: &str| fs::write("/proc/sys/net/ipv4/ip_forward", on).unwrap();
+            let began = Instant::now();
+            forward("0");
+            thread::sleep(time);
+            forward("1");
+            began.elapsed()
+        };
+        thread::spawn(interrupt).join().unwrap()
     }
 
     /// Everything gets through again.

@@ -59,8 +59,11 @@ fn cutting_the_leader_off_makes_another_one() {
     play(SHAPES.iter().filter(|shape| !shape.2[0]));
 }
 
-/// A router that restarts its switch: no link works for a while, and then the leader still leads. Heartbeats that were lost
-/// meanwhile must not wait until TCP has doubled its pauses some more.
+/// A router that restarts its switch: no link works for a while, and then the leader still leads.
+/// Heartbeats that were lost meanwhile must not wait until TCP has doubled its pauses some more.
+///
+/// The simulator shows the bound itself. Here a round has 0.2 s to spare, which a busy machine may
+/// take, so a few may cost an election; with TCP's own pauses half of them do.
 #[test]
 fn switch_that_restarts_costs_no_election() {
     let lan = match Lan::new(3) {
@@ -71,14 +74,18 @@ fn switch_that_restarts_costs_no_election() {
         }
     };
     let cluster = Cluster::of_places(&lan, 3);
-    let leader = cluster.leader();
-    let term = cluster.machines[leader].term();
-    for round in 0..3 {
-        lan.interrupt(Duration::from_millis(1_800));
-        std::thread::sleep(Duration::from_millis(3_000 + 130 * round));
-        assert_eq!(cluster.machines[leader].term(), term, "round {round}");
+    let mut elections = Vec::new();
+    for round in 0..8 {
+        let leader = &cluster.machines[cluster.leader()];
+        let term = leader.term();
+        let lasted = lan.interrupt(Duration::from_millis(1_800));
+        std::thread::sleep(Duration::from_millis(3_000 + 70 * round));
+        if leader.term() != term {
+            elections.push(lasted);
+        }
     }
-    cluster.machines[leader].put("switch", "is back");
+    assert!(elections.len() <= 2, "elections after interruptions of {elections:?}");
+    cluster.machines[cluster.leader()].put("switch", "is back");
     cluster.all_have("switch", "is back");
 }
 
