@@ -1,0 +1,78 @@
+//! A founding and a join, with a power cut at every write.
+
+use std::time::Duration;
+
+use k3s_server::testkit::disk::Fault;
+
+use super::WRITES_MAX;
+use crate::cluster::Cluster;
+use crate::machine::{Machine, raft_options};
+use crate::world::World;
+
+/// The power goes at the first, the second, … write of a first server; every time the next start
+/// finishes the job.
+pub(super) async fn founding(world: &World) -> Result<(), String> {
+    for nth in 1..WRITES_MAX {
+        let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
+        let machine = cluster.add_machine();
+        if !cut_at(&cluster, &machine, nth, Duration::from_secs(20)).await? {
+            return if nth < 10 { Err(format!("founding took only {nth} writes")) } else { Ok(()) };
+        }
+        machine.retire();
+    }
+    Err("a founding that never ends".to_owned())
+}
+
+/// The same for a second server that joins: its id is a member's, or is not, but never half.
+pub(super) async fn joining(world: &World) -> Result<(), String> {
+    for nth in 1..WRITES_MAX {
+        let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
+        if !cluster.form(1).await {
+            return Err("no cluster".to_owned());
+        }
+        let joiner = cluster.add_machine();
+        let admitted = {
+            let (cluster, joiner) = (cluster.clone(), joiner.clone());
+            tokio::spawn(async move { cluster.admit(&joiner, Duration::from_secs(60)).await })
+        };
+        let struck = cut_at(&cluster, &joiner, nth, Duration::from_secs(20)).await?;
+        if !admitted.await.unwrap_or(false) {
+            return Err(format!(
+                "power cut at write {nth}: not admitted, {:?}",
+                cluster.statuses()
+            ));
+        }
+        cluster.machines().iter().for_each(Machine::retire);
+        if !struck {
+            return if nth < 10 { Err(format!("joining took only {nth} writes")) } else { Ok(()) };
+        }
+    }
+    Err("a join that never ends".to_owned())
+}
+
+/// Starts a machine whose power goes at its `nth` write, and once more. False if it had no such write.
+async fn cut_at(
+    cluster: &Cluster,
+    machine: &Machine,
+    nth: u64,
+    most: Duration,
+) -> Result<bool, String> {
+    machine.excuse();
+    machine.card.disk().fail(Fault::power_loss(nth));
+    machine.start();
+    let leads = || cluster.leader().filter(|_| machine.live().is_some());
+    let settled = || {
+        let struck = machine.card.disk().has_failed();
+        let done =
+            leads().is_some() && cluster.statuses().iter().all(|s| s.applied == s.last_index);
+        (struck || done).then_some(struck)
+    };
+    let struck = cluster.wait(most, settled).await.ok_or("neither done nor struck")?;
+    machine.power_cut();
+    machine.trust();
+    machine.start();
+    match cluster.wait(most, leads).await {
+        Some(_) => Ok(struck),
+        None => Err(format!("power cut at write {nth}: no leader within {most:?}")),
+    }
+}

@@ -1,0 +1,311 @@
+//! Situations in which openraft has gone wrong.
+//!
+//! # Bugs of openraft that were published, and what would see them
+//!
+//! | bug | scenario |
+//! |---|---|
+//! | a restarted leader leads on in its term (`enable_leader_restore`) and gives an entry's id away twice | `a_restarted_leader_is_elected_anew` |
+//! | #1796: with pre-vote, those of a lower term never learn of a higher one, and no node can be elected | `openraft_1796_…` |
+//! | #1802: the commit index rises without a quorum, when a voter that is ahead already gets further ahead | `openraft_1802_…` |
+//! | #1805: leadership is taken by a node that lacks entries, its own vote among them | `openraft_1805_…` |
+//! | #1808: a snapshot leaves a stale membership in force, and two majorities that do not meet | `openraft_1808_…` |
+//! | #1810: a follower that does not answer holds its leader up whenever members change | `openraft_1810_…` |
+//! | #1892: a snapshot is installed beneath a longer log of an earlier term, which cannot be replicated afterwards | `openraft_1892_…` |
+//! | #2080: a follower between two halves stays loyal to the old leader, and a connected majority elects no leader | `bridge_of_…`, `chain_of_…`, `mute_leader_of_…` |
+//! | #2091: a leader that is half removed has the longest log and may not stand; the others may not be elected | `openraft_2091_…` |
+//! | leadership is offered to a node that cannot take it, and no node takes writes | `leadership_offered_to_a_dead_node_comes_back` |
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use k3s_server::raft::{Member, Role};
+use k3s_server::types::NodeId;
+use tokio::time::sleep;
+
+use super::{ELECTED_WITHIN, Scene};
+use crate::client::write_once;
+use crate::history::Saw;
+
+impl Scene {
+    /// A leader's entry is committed by the others before its own card has it; then its power goes. With openraft's default it
+    /// leads on in the same term, and gives the entry's name to another one.
+    pub(super) async fn restarted_leader(&mut self) -> Result<(), String> {
+        let leader = self.form(3).await?;
+        let id = leader.node.status().node;
+        let machine = self.machine(id);
+        self.write(&leader).await?;
+        machine.card.stall(Duration::from_secs(8));
+        if !self.write(&leader).await? {
+            return Err("the others did not commit while the leader's card stalled".to_owned());
+        }
+        machine.power_cut_losing_everything();
+        machine.start();
+        self.write_within(Duration::from_secs(20)).await?;
+        self.end().await
+    }
+
+    /// Of the two that are left, one has the log and the other the later term.
+    pub(super) async fn later_term_shorter_log(&mut self) -> Result<(), String> {
+        let leader = self.form(3).await?;
+        self.write(&leader).await?;
+        let id = leader.node.status().node;
+        let behind = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
+        let behind = self.machine(behind);
+        behind.kill();
+        self.write_bulk(&leader, 4).await?;
+        // The other follower has them.
+        sleep(Duration::from_secs(2)).await;
+        behind.stood_in_vain(5).await?;
+        self.machine(id).kill();
+        behind.start();
+        let took = self.write_within(ELECTED_WITHIN).await?;
+        crate::world::trace!(self.world, "writes again after {took:?}");
+        self.end().await
+    }
+
+    /// Two of five, the leader among them, run ahead together entry by entry; the other three reach
+    /// no other node.
+    pub(super) async fn ahead_without_majority(&mut self) -> Result<(), String> {
+        const WRITES: usize = 8;
+        let leader = self.form(5).await?;
+        self.write(&leader).await?;
+        let ids = self.cluster.ids();
+        let id = leader.node.status().node;
+        let with = ids.iter().copied().find(|other| *other != id).unwrap_or(id);
+        let together = |node: NodeId| node == id || node == with;
+        for from in &ids {
+            for to in ids.iter().filter(|to| *to != from) {
+                if !(together(*from) && together(*to)) {
+                    self.cluster.around.network.cut(*from, *to);
+                }
+            }
+        }
+        let before = leader.node.status().committed;
+        let writes = (0..WRITES).map(|number| {
+            write_once(&leader, &self.history, Bytes::from(format!("ahead{number}")))
+        });
+        for saw in futures_util::future::join_all(writes).await {
+            if matches!(saw?, Saw::Wrote { .. }) {
+                return Err("a write was acknowledged by two of five".to_owned());
+            }
+        }
+        let status = leader.node.status();
+        if before < status.committed || status.last_index <= before {
+            return Err(format!("committed {before}, then {status:?}"));
+        }
+        self.end().await
+    }
+
+    /// A leader that is cut off appends a change of members that is never committed; the others purge what it would need, so that it
+    /// comes back by a snapshot. What it believed of the members must end with that.
+    pub(super) async fn stale_membership(&mut self) -> Result<(), String> {
+        const WRITES: usize = 300;
+        let leader = self.form(3).await?;
+        let id = leader.node.status().node;
+        let ids = self.cluster.ids();
+        for other in ids.iter().copied().filter(|other| *other != id) {
+            self.cluster.around.network.cut(id, other);
+            self.cluster.around.network.cut(other, id);
+        }
+        let by = tokio::time::Instant::now() + Duration::from_secs(2);
+        let phantom = Member { id: NodeId::new(99), learner: true, ..Member::default() };
+        if leader.node.add_learner(&phantom, by.into_std()).await.is_ok() {
+            return Err("a member was added by one of three".to_owned());
+        }
+        let believed = leader.node.status().members.len();
+        self.write_within(ELECTED_WITHIN).await?;
+        for _ in 0..WRITES {
+            let live = self.cluster.leader().filter(|live| live.node.status().node != id);
+            let others = self.cluster.machines().into_iter().filter(|machine| machine.id != id);
+            let live = live.or_else(|| others.clone().find_map(|one| one.live()));
+            let Some(live) = live else { continue };
+            self.write_bulk(&live, 1).await?;
+        }
+        sleep(Duration::from_secs(60)).await;
+        self.end().await?;
+        let machine = self.machine(id);
+        let live = machine.live().ok_or("the old leader does not run")?;
+        if live.node.stats().snapshots_received == 0 {
+            return Err("it came back without a snapshot: the test shows nothing".to_owned());
+        }
+        let members = live.node.status().members;
+        if members.len() != 3 || believed != 4 {
+            return Err(format!("{believed} members believed, then {members:?}"));
+        }
+        Ok(())
+    }
+
+    /// Leadership is offered to a voter whose card has not taken the last entries, and to a
+    /// learner.
+    pub(super) async fn offer_to_the_slow(&mut self) -> Result<(), String> {
+        let leader = self.form(3).await?;
+        let id = leader.node.status().node;
+        let slow = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
+        let by = || (tokio::time::Instant::now() + Duration::from_secs(3)).into_std();
+        let phantom = Member { id: NodeId::new(99), learner: true, ..Member::default() };
+        leader.node.add_learner(&phantom, by()).await.map_err(|error| error.to_string())?;
+        if leader.node.transfer_leader(phantom.id, by()).await.is_ok() {
+            return Err("somebody without a vote leads".to_owned());
+        }
+        leader.node.remove_member(phantom.id, by()).await.map_err(|error| error.to_string())?;
+        self.machine(slow).card.stall(Duration::from_secs(6));
+        for _ in 0..4 {
+            self.write_within(Duration::from_secs(5)).await?;
+        }
+        // Whether it leads in the end is not the point.
+        let _answer = leader.node.transfer_leader(slow, by()).await;
+        self.write_within(ELECTED_WITHIN).await?;
+        self.end().await
+    }
+
+    /// A follower takes every call and answers none, while members come and go.
+    pub(super) async fn hanging_follower(&mut self) -> Result<(), String> {
+        const HELD_UP: Duration = Duration::from_millis(500);
+        let leader = self.form(3).await?;
+        let id = leader.node.status().node;
+        let hangs = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
+        // What it is asked arrives; nothing comes back.
+        for other in self.cluster.ids().into_iter().filter(|other| *other != hangs) {
+            self.cluster.around.network.cut(hangs, other);
+        }
+        for number in 90..95 {
+            let by = || (tokio::time::Instant::now() + Duration::from_secs(10)).into_std();
+            let phantom = Member { id: NodeId::new(number), learner: true, ..Member::default() };
+            for comes in [true, false] {
+                let change = async {
+                    if comes {
+                        leader.node.add_learner(&phantom, by()).await
+                    } else {
+                        leader.node.remove_member(phantom.id, by()).await
+                    }
+                };
+                let writes = async {
+                    let mut longest = Duration::ZERO;
+                    for write in 0..20 {
+                        let began = self.world.elapsed();
+                        let tag = Bytes::from(format!("m{number}-{comes}-{write}"));
+                        write_once(&leader, &self.history, tag).await?;
+                        longest = longest.max(self.world.elapsed() - began);
+                    }
+                    Ok::<_, String>(longest)
+                };
+                let (changed, longest) = tokio::join!(change, writes);
+                changed.map_err(|error| format!("{phantom:?} {comes}: {error}"))?;
+                let longest = longest?;
+                if HELD_UP < longest {
+                    return Err(format!("a write waited {longest:?} while members changed"));
+                }
+            }
+        }
+        self.end().await
+    }
+
+    /// A leader that is cut off has entries that no other node has, more than the others write
+    /// meanwhile. They are so far ahead that it gets a snapshot, and its power goes as soon as that
+    /// is in use. Then it has to lead and to send one to a newcomer.
+    pub(super) async fn snapshot_beneath_a_longer_log(&mut self) -> Result<(), String> {
+        const ALONE: usize = 500;
+        const WRITES: usize = 300;
+        let old = self.form(3).await?;
+        let id = old.node.status().node;
+        self.cut_off(id);
+        let writes = (0..ALONE)
+            .map(|number| write_once(&old, &self.history, Bytes::from(format!("alone{number}"))));
+        for saw in futures_util::future::join_all(writes).await {
+            saw?;
+        }
+        let end = old.node.status().last_index;
+        self.write_within(ELECTED_WITHIN).await?;
+        let leads = || self.cluster.leader().filter(|live| live.node.status().node != id);
+        let new = self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("nobody was elected")?;
+        self.write_bulk(&new, WRITES).await?;
+        new.node.checkpoint().await.map_err(|error| error.to_string())?;
+        // What the log forgets after that is written down with what comes next.
+        self.write_bulk(&new, 4).await?;
+        let machine = self.machine(id);
+        let before = old.node.store().read().map_err(|error| error.to_string())?.applied();
+        self.cluster.around.network.heal();
+        let healed = self.world.elapsed();
+        let filled = async {
+            while old.node.stats().snapshots_received == 0
+                || old.node.store().read().is_ok_and(|view| view.applied() == before)
+            {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let most = Duration::from_secs(60);
+        tokio::time::timeout(most, filled)
+            .await
+            .map_err(|_elapsed| "no snapshot: shows nothing")?;
+        machine.power_cut_losing_everything();
+        let snapshot = new.node.status().last_index;
+        if end <= snapshot {
+            return Err(format!(
+                "its log ended at {end}, the snapshot at {snapshot}: shows nothing"
+            ));
+        }
+        machine.start();
+        let caught_up = || machine.live().filter(|live| snapshot <= live.node.status().applied);
+        let live = self.cluster.wait(most, caught_up).await.ok_or("it does not come back")?;
+        // Refused until the leader has heard that it has everything.
+        while live.node.status().role != Role::Leader {
+            if most < self.world.elapsed() - healed {
+                return Err("it does not lead".to_owned());
+            }
+            let by = tokio::time::Instant::now() + Duration::from_secs(5);
+            let _answer = live.node.transfer_leader(id, by.into_std()).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+        let newcomer = self.cluster.add_machine();
+        newcomer.start();
+        if !self.cluster.admit(&newcomer, most).await {
+            return Err("it leads, and fills nobody".to_owned());
+        }
+        self.end().await
+    }
+
+    /// The leader of two is removed, and cut off at every moment of it.
+    pub(super) async fn half_removed_leader(&mut self) -> Result<(), String> {
+        self.form(2).await?;
+        for after in [0, 1, 2, 4, 6, 8, 10, 15, 20, 30, 50, 100, 500] {
+            let leader = self.cluster.wait(ELECTED_WITHIN, || self.cluster.leader()).await;
+            let leader = leader.ok_or("nobody leads")?;
+            let id = leader.node.status().node;
+            let by = tokio::time::Instant::now() + Duration::from_secs(3);
+            let removal = leader.node.remove_member(id, by.into_std());
+            let cut = async {
+                sleep(Duration::from_millis(after)).await;
+                self.cut_off(id);
+            };
+            let (removed, ()) = tokio::join!(removal, cut);
+            crate::world::trace!(self.world, "cut off after {after} ms: {removed:?}");
+            sleep(Duration::from_secs(5)).await;
+            self.cluster.around.network.heal();
+            self.write_within(ELECTED_WITHIN).await?;
+            let settled = self.cluster.wait(ELECTED_WITHIN, || self.cluster.settled()).await;
+            settled.ok_or("the removal is neither committed nor undone")?;
+            if self.cluster.discard_unless_member(id) {
+                let machine = self.cluster.add_machine();
+                machine.start();
+                if !self.cluster.admit(&machine, Duration::from_secs(60)).await {
+                    return Err("nobody takes its place".to_owned());
+                }
+            }
+        }
+        self.end().await
+    }
+
+    /// Leadership is offered to a node that is switched off: writes go on, if not at once.
+    pub(super) async fn offer_to_the_dead(&mut self) -> Result<(), String> {
+        let leader = self.form(3).await?;
+        let id = leader.node.status().node;
+        let dead = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
+        self.machine(dead).kill();
+        let by = tokio::time::Instant::now() + Duration::from_secs(3);
+        // What it answers is not the point.
+        let _answer = leader.node.transfer_leader(dead, by.into_std()).await;
+        let took = self.write_within(Duration::from_secs(20)).await?;
+        crate::world::trace!(self.world, "writes again after {took:?}");
+        self.end().await
+    }
+}
