@@ -10,6 +10,7 @@ use super::damage_tests::{MIB, options, put, state};
 use super::*;
 use k3s_server_base::env::Disk;
 use k3s_server_base::testkit::FaultDisk;
+use k3s_server_base::testkit::disk::Operation;
 
 /// The old engine still has writes to do after its name was given to another file.
 #[test]
@@ -72,6 +73,40 @@ async fn write_that_overtakes_a_replacement_is_not_lost() {
     put(&store, "c", b"3");
     store.restore(&mut stream.as_slice()).await.unwrap();
     assert!(store.read().unwrap().get(b"c", None).unwrap().is_none());
+}
+
+/// A lazy write is dropped for a snapshot that has it. The reader comes when the snapshot has the
+/// file's name, and the store has yet to open it.
+#[tokio::test]
+async fn reader_during_a_replacement_misses_no_write() {
+    let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
+    let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
+    let peers_disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
+    let peer = Store::open(&peers_disk.env(), &state(), &options(DrainOn::Task)).unwrap();
+    for key in ["a", "b", "c", "d", "e"] {
+        put(&peer, key, b"1");
+        let mut stream = Vec::new();
+        peer.dump(&mut stream).unwrap();
+        // The first lazy write after a read is committed at once.
+        store.write_lazily(|_| Ok(())).unwrap();
+        let write = store.write_lazily(|txn| {
+            txn.put(&key.into(), &"1".into(), 0)?;
+            txn.end_revision();
+            Ok(())
+        });
+        write.unwrap();
+
+        let renames = |disk: &FaultDisk| disk.operations(|it| it == Operation::Rename);
+        let (before, seen, reading) = (renames(&disk), disk.clone(), store.clone());
+        let reader = std::thread::spawn(move || {
+            while renames(&seen) == before {
+                std::thread::yield_now();
+            }
+            reading.read().unwrap().get(key.as_bytes(), None).unwrap()
+        });
+        store.restore(&mut stream.as_slice()).await.unwrap();
+        assert!(reader.join().unwrap().is_some(), "{key}");
+    }
 }
 
 #[tokio::test]
