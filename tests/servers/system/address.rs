@@ -3,6 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
+use serde_json::Value;
+
 use crate::support::lan::inside;
 use crate::system::client::{ADDRESS, Client, DROP_ALL, SIGNAL_UNIT, cluster, has, serves};
 use crate::system::host::{Host, UNIT, until};
@@ -16,6 +18,14 @@ fn is_in_certificates(host: &Host, address: &str) -> bool {
     let ours = "openssl x509 -noout -ext subjectAltName -in /var/lib/k3s-server/tls/server.crt";
     let told = "grep ^tls-san /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
     host.shell(ours).contains(address) && host.shell(told).contains(address)
+}
+
+/// As the host's own daemon sees it.
+fn k3s_is_ready(host: &Host) -> bool {
+    let (_, said) = host.command(&["k3s-server", "status", "-o", "json"]);
+    let status: Value = serde_json::from_str(&said).unwrap_or_default();
+    let mut boards = status["cluster"]["boards"].as_array().into_iter().flatten();
+    boards.any(|board| board["name"] == host.name() && board["k3s"] == "ready")
 }
 
 /// The files of k3s-server with their times, and the number of its lines in the journal.
@@ -75,6 +85,10 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
     let mute = |at, verb| on(at, &format!("tc qdisc {verb} dev eth0 {DROP_ALL}"));
     moves(&lab, &client, "a link that only receives", |at| mute(at, "add"), |at| mute(at, "del"));
 
+    // Only a ready K3s takes the address from one that hangs.
+    for host in &lab.hosts {
+        until(&format!("K3s of {} is ready after the faults", host.name()), || k3s_is_ready(host));
+    }
     let k3s_is_down = |at| on(at, "systemctl kill -s STOP k3s");
     moves(&lab, &client, "a hang of K3s", k3s_is_down, |at| on(at, "systemctl kill -s CONT k3s"));
 }
