@@ -10,6 +10,7 @@ pub use k3s_server_base::*;
 pub use k3s_server_cluster::*;
 pub use k3s_server_data::*;
 pub use k3s_server_platform::*;
+pub use k3s_server_raft as raft;
 pub use k3s_server_settings::*;
 pub use k3s_server_store::*;
 

@@ -11,7 +11,8 @@ use super::failure::{Failure, failed};
 use super::options::{AFTER_HELP, with_keys};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
-use k3s_server_cluster::{join, recovery};
+use k3s_server_cluster::join;
+use k3s_server_cluster::recovery;
 
 pub(super) fn parser() -> clap::Command {
     with_keys(clap::Command::new("join"), false)

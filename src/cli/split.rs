@@ -13,9 +13,9 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_base::proto::node::OtherSide;
 use k3s_server_cluster::client::{Connection, block_on};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::start_check::splits::YIELD_MAX;
 use k3s_server_data::restore::yielding;
+use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
 pub(super) fn parser() -> clap::Command {

@@ -1,4 +1,4 @@
-//! What makes servers a cluster: Raft, the connections between them, certificates, and joining.
+//! What makes servers a cluster: the connections between them, certificates, and joining.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
@@ -7,8 +7,6 @@ pub mod pki;
 
 pub mod client;
 pub mod listen;
-
-pub mod raft;
 
 pub mod peers;
 pub mod status;

@@ -15,8 +15,6 @@
 use std::collections::BTreeSet;
 use std::time::{Instant, SystemTime};
 
-use crate::raft::majority;
-use crate::raft::{self, Member, Node, Role};
 use k3s_server_base::env::{Clock, host};
 use k3s_server_base::events::trouble::{self, Trouble};
 use k3s_server_base::metrics::MICROS;
@@ -24,6 +22,8 @@ use k3s_server_base::metrics::backups;
 use k3s_server_base::metrics::today::{TODAY, Written};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::types::{LogIndex, NodeId, Revision};
+use k3s_server_raft::majority;
+use k3s_server_raft::{self as raft, Member, Node, Role};
 use k3s_server_settings::critical_flags::date;
 use k3s_server_store::mvcc::{Counts, Store, StoreError, StoreSize};
 use k3s_server_store::wal;

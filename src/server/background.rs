@@ -20,7 +20,6 @@ use k3s_server_appliance::upgrade::{self, Installed};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::flags;
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::start_check::Finder;
 use k3s_server_cluster::token::rotation;
 use k3s_server_data::backup;
@@ -28,6 +27,7 @@ use k3s_server_data::data_dir::scrub::{self, Scrubber};
 use k3s_server_data::healing::ending::stopped;
 use k3s_server_data::healing::{named_server, split};
 use k3s_server_platform::nodes;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 
 /// What the tasks are made of.

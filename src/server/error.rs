@@ -12,8 +12,6 @@ use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_of_removal};
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::pki::{NamesError, PkiError};
-use k3s_server_cluster::raft::reset::ResetError;
-use k3s_server_cluster::raft::{StartError, StopError};
 use k3s_server_cluster::recovery::reset_flag::ResetRefused;
 use k3s_server_cluster::token::{EstablishError, FoundingToken, ObtainError};
 use k3s_server_data::data_dir::DataDirError;
@@ -22,6 +20,8 @@ use k3s_server_data::import::ImportError;
 use k3s_server_data::import::offer::Refusal;
 use k3s_server_data::restore::RestoreError;
 use k3s_server_platform::telemetry::logging::{self, Logging, LoggingError, Output};
+use k3s_server_raft::reset::ResetError;
+use k3s_server_raft::{StartError, StopError};
 use k3s_server_settings::critical_flags::FlagsError;
 use k3s_server_store::mvcc::StoreError;
 

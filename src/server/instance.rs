@@ -27,7 +27,6 @@ use k3s_server_base::systemd::{Latch, Notifier, Phase, Readiness, Shutdown, Stop
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::listen::{Caps, Incoming};
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::start_check::Inquirer;
 use k3s_server_data::data_dir::Lock;
 use k3s_server_data::data_dir::scrub::{self, ScrubMetrics};
@@ -36,6 +35,7 @@ use k3s_server_data::healing::rejoin::Rejoin;
 use k3s_server_data::healing::resync::{self, Resync};
 use k3s_server_data::healing::{removal, stale_image};
 use k3s_server_platform::telemetry::grpc;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
 use k3s_server_store::watch::Hub;
 

@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// Handles whose methods and workers stand in files of their own: what these take of them closes no circle.
 const HANDLES: &[(&str, &[&str])] =
-    &[("raft/node.rs", &["Node", "Shared"]), ("wal/handle.rs", &["Shared", "Batch", "Next"])];
+    &[("node.rs", &["Node", "Shared"]), ("wal/handle.rs", &["Shared", "Batch", "Next"])];
 
 /// A path as it is written, in segments; and the name by which the file knows what it leads to.
 struct Import {

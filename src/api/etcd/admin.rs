@@ -33,8 +33,8 @@ use k3s_server_base::proto::node::{
 use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
-use k3s_server_cluster::raft;
 use k3s_server_cluster::status::NodeStatus;
+use k3s_server_raft as raft;
 use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, change, line};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;

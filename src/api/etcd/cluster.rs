@@ -13,7 +13,7 @@ use super::error::EtcdError;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_server::Cluster;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 
 /// Answers etcd's RPCs on members.
 #[derive(Debug)]

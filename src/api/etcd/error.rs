@@ -12,7 +12,7 @@
 
 use tonic::{Code, Status};
 
-use k3s_server_cluster::raft::{ProposeError, ReadError};
+use k3s_server_raft::{ProposeError, ReadError};
 use k3s_server_store::apply::Refusal;
 use k3s_server_store::mvcc::{RevisionError, StoreError};
 

@@ -44,7 +44,7 @@ use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::{LeaseId, Term};
-use k3s_server_cluster::raft::{Node, ProposeError, Role, Status};
+use k3s_server_raft::{Node, ProposeError, Role, Status};
 use k3s_server_store::apply::{LeaseChange, Outcome, Refusal};
 use k3s_server_store::command::{Class, Command};
 use k3s_server_store::lease::{self, Lease, Lessor, RenewError};

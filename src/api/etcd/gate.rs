@@ -29,7 +29,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::REMOVED;
 use k3s_server_cluster::pki::Caller;
-use k3s_server_cluster::raft::Role;
+use k3s_server_raft::Role;
 use k3s_server_store::apply;
 
 /// Metadata by which a client says that it wants no answer from a member without a leader.

@@ -16,8 +16,8 @@ use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
 use k3s_server_base::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use k3s_server_base::proto::etcdserverpb::maintenance_server::Maintenance;
 use k3s_server_base::types::{NodeId, Revision};
-use k3s_server_cluster::raft::Role;
 use k3s_server_cluster::status::{self, Outage};
+use k3s_server_raft::Role;
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
 

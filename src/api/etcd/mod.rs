@@ -15,7 +15,7 @@
 //!
 //! - A reply to a write is sent only for an outcome that the node returned: durable on a quorum and
 //!   applied.
-//! - A linearizable read is served only with a [`k3s_server_cluster::raft::ReadBarrier`] in hand.
+//! - A linearizable read is served only with a [`k3s_server_raft::ReadBarrier`] in hand.
 //! - An answer of more than a few bytes is not made before there is room for it.
 //! - Nothing is logged per request above DEBUG.
 //!
@@ -63,7 +63,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node;
 use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_base::types::{LeaseId, NodeId};
-use k3s_server_cluster::raft::{Member, Node};
+use k3s_server_raft::{Member, Node};
 use k3s_server_settings::critical_flags::CriticalFlags;
 use k3s_server_store::watch::Hub;
 

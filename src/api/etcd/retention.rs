@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::api::Api;
 use k3s_server_base::duty;
 use k3s_server_base::proto::etcdserverpb as pb;
-use k3s_server_cluster::raft::Role;
+use k3s_server_raft::Role;
 
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

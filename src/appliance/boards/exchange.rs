@@ -18,8 +18,8 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::transport::{CallError, Method, Refused, Transport};
-use k3s_server_cluster::raft::{Member, member_from_wire, wire_member};
+use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_raft::{Member, member_from_wire, wire_member};
 
 /// Between two calls to a server while nothing changes.
 const INTERVAL: Duration = Duration::from_secs(1);

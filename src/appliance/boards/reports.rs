@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::{Member, Status};
+use k3s_server_raft::{Member, Status};
 
 /// A part of a server's report. Other releases read it, so a new field needs a default.
 pub trait Section: Serialize + DeserializeOwned {

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::protocol::{LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want};
 use crate::boards::Section;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::majority;
+use k3s_server_raft::majority;
 
 /// Reports and announcements come each second. After this long without one their sender is gone.
 pub const SILENCE: Duration = Duration::from_millis(2500);

@@ -24,7 +24,7 @@ use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::run_dir;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 
 /// In the runtime directory.
 const HANDOVER_SOCKET: &str = "hand-over-address";

@@ -49,7 +49,7 @@ impl fmt::Display for Overview {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use k3s_server_cluster::raft::Member;
+    use k3s_server_raft::Member;
 
     #[test]
     fn holder_is_no_server_that_is_silent_or_holds_a_former_address() {

@@ -14,7 +14,7 @@ use k3s_server_base::announce;
 use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 use k3s_server_store::mvcc::Store;
 

@@ -12,7 +12,7 @@ use super::overview::Overview;
 use super::servers::{BoardOverview, RESET_REMEDY, away, has_quorum};
 use super::tracker::Finding;
 use super::words::span;
-use k3s_server_cluster::raft::majority;
+use k3s_server_raft::majority;
 
 /// The schedule has waited for so long when a backup is old.
 const BACKUP_LATE: Duration = Duration::from_hours(2);

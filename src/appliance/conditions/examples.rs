@@ -2,7 +2,7 @@
 
 use k3s_server_base::metrics::{Histogram, MICROS};
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 
 use super::condition::{Condition, Kind, Severity};
 use super::history::{History, Usage};

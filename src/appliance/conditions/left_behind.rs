@@ -7,7 +7,7 @@ use super::sections::LeftBehind;
 use k3s_server_base::proto::node::{NodeRecord, Reset};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::Leaving;
+use k3s_server_raft::Leaving;
 use serde::{Deserialize, Serialize};
 
 use super::overview::Overview;
@@ -69,7 +69,7 @@ mod tests {
                 NodeRecord { name, retired, retired_reason: reason, ..NodeRecord::default() },
             )
         };
-        let by_reset = k3s_server_cluster::raft::reset::reason(&reset);
+        let by_reset = k3s_server_raft::reset::reason(&reset);
         let nodes = [
             node(2, "pi-2", by_reset),
             node(13, "pi-3", String::new()),

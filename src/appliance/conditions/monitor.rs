@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::status::Outage;
+use k3s_server_raft::Member;
 
 use super::history::{Graph, History, Usage};
 use super::overview::Overview;

@@ -12,7 +12,7 @@ use super::shared::ClusterOverview;
 use super::tracker::Finding;
 use crate::boards::Board;
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::raft::majority;
+use k3s_server_raft::majority;
 
 /// What a board's turn in a rollout explains.
 const EXPECTED_IN_A_TURN: [Kind; 7] = [

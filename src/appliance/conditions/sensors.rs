@@ -7,7 +7,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::hardware::{self, Card};
 use k3s_server_base::metrics::backups;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use nix::sys::statvfs::statvfs;
 
 use super::sections::{Backup, Counters, Vitals};

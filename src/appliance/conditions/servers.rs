@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::majority;
+use k3s_server_raft::majority;
 
 use super::condition::{Kind, Severity};
 use super::sections::Vitals;

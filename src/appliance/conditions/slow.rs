@@ -21,9 +21,9 @@ use super::sections::LeftBehind;
 use crate::boards::Boards;
 use crate::boards::{api_address, record};
 use crate::cluster_address;
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::start_check::HelloBook;
 use k3s_server_data::data_dir::scrub::Progress;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
 const LOOK: Duration = Duration::from_secs(10);

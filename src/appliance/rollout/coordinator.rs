@@ -22,8 +22,8 @@ use k3s_server_base::duty;
 use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, trouble};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::raft::{Node, Role};
 use k3s_server_cluster::status;
+use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
 
 /// Between two looks at the record. A changed report wakes the server at once.

@@ -168,7 +168,7 @@ impl View {
 mod tests {
     use super::*;
     use crate::boards::K3sState;
-    use k3s_server_cluster::raft::Member;
+    use k3s_server_raft::Member;
 
     fn server(name: &str) -> Board {
         Board::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")

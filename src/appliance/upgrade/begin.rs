@@ -152,7 +152,7 @@ async fn backups(
 mod tests {
     use super::*;
     use crate::rollout::upgrade::KeyPair;
-    use k3s_server_cluster::raft::Member;
+    use k3s_server_raft::Member;
 
     fn version(text: &str) -> Option<Version> {
         format!("{text}+k3s1").parse().ok()

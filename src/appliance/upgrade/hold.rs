@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::{Node, Role};
+use k3s_server_raft::{Node, Role};
 
 use crate::boards::Changes;
 use crate::boards::record::{self, Record, RecordError, Revised};

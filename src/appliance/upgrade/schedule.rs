@@ -14,7 +14,7 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::pki::clock_is_unset;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Window};
 
 use super::begin::{self, BeginError};

@@ -34,7 +34,7 @@ use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::client::block_on;
-use k3s_server_cluster::raft;
+use k3s_server_raft as raft;
 
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);

@@ -13,15 +13,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::raft;
-use crate::raft::transport::{CallError, Method, Refused, Transport};
-use crate::raft::{ChangeError, Member, Node, Role, Status};
 use crate::start_check::lost_quorum::stranded;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::admit_reply::Result as Answer;
 use k3s_server_base::proto::node::{AdmitReply, AdmitRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_base::{announce, limits, versions};
+use k3s_server_raft as raft;
+use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_raft::{ChangeError, Member, Node, Role, Status};
 use k3s_server_settings::critical_flags::matching::{self, NotAdmitted};
 use k3s_server_store::apply;
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use crate::join::Grant;
 use crate::pki::Pki;
-use crate::raft::storage::stored;
 use crate::start_check::HelloBook;
 use crate::start_check::seeker::Former;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
+use k3s_server_raft::storage::stored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 

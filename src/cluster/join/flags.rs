@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use thiserror::Error;
 
-use crate::raft::{Node, ProposeError};
 use k3s_server_base::announce;
 use k3s_server_base::duty;
 use k3s_server_base::env::Env;
@@ -30,6 +29,7 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster};
 use k3s_server_base::timings::Timings;
+use k3s_server_raft::{Node, ProposeError};
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, matching};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;

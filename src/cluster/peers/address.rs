@@ -17,7 +17,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::raft::Member;
+use k3s_server_raft::Member;
 use k3s_server_settings::config::PEER_PORT;
 
 /// Places tried in one attempt.

@@ -9,10 +9,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 
-use crate::raft::transport::Refused;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
+use k3s_server_raft::transport::Refused;
 
 const CLUSTER: &str = "k3s-cluster";
 const WIRE: &str = "k3s-wire";

@@ -35,9 +35,9 @@ use super::envelope::{self, ENVELOPE_BYTES_MAX};
 use super::tracked::{Leash, Tracked};
 use super::traffic::{Connected, Traffic};
 use crate::pki::WrongIdentity;
-use crate::raft::transport::{CallError, Refused};
 use k3s_server_base::proto::node::peers_client::PeersClient;
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::transport::{CallError, Refused};
 
 /// A connection is dead when sent data stays unacknowledged for this long: a peer that lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::raft::transport::{CallError, MESSAGE_BYTES_MAX, Refused};
 use k3s_server_base::proto::node::refusal::Reason;
 use k3s_server_base::proto::node::{Envelope, Refusal};
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::transport::{CallError, MESSAGE_BYTES_MAX, Refused};
 
 /// [`MESSAGE_BYTES_MAX`] with what the envelope adds.
 pub(super) const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 1_024;

@@ -22,9 +22,9 @@ use super::dial::{self, Link, Miss, Own};
 use super::names;
 use super::traffic::Traffic;
 use crate::pki::Pki;
-use crate::raft::transport::CallError;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::transport::CallError;
 
 /// A place has this long to answer before the next one is tried beside it.
 const HEAD_START: Duration = Duration::from_millis(250);

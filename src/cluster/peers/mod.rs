@@ -3,7 +3,7 @@
 //!
 //! # Shape
 //!
-//! [`Peers`] is the calling side, a [`Transport`](crate::raft::transport::Transport). It keeps two
+//! [`Peers`] is the calling side, a [`Transport`](k3s_server_raft::transport::Transport). It keeps two
 //! gRPC connections to each node: one for calls and one for snapshots, so that no heartbeat waits
 //! behind bulk. A leader's entries take a third, a `raw_stream`. `lane` makes and keeps the first
 //! two, `dial` opens one, [`address`] decides where to look, `gone` notices that a process has
@@ -11,7 +11,7 @@
 //!
 //! [`serve`] is the answering side: it knows the caller by its certificate, asks a [`Standings`]
 //! what the cluster knows of it, and passes messages to a
-//! [`raft::transport::Answer`](crate::raft::transport::Answer). [`join`] is the door for nodes that
+//! [`raft::transport::Answer`](k3s_server_raft::transport::Answer). [`join`] is the door for nodes that
 //! have no certificate yet.
 //!
 //! A connection is used only after a greeting went to and fro. So a certificate that is refused,
@@ -47,8 +47,8 @@ mod tracked;
 mod traffic;
 mod transport;
 
-pub use crate::raft::transport::MESSAGE_BYTES_MAX;
 pub use call_metadata::CallMetadata;
+pub use k3s_server_raft::transport::MESSAGE_BYTES_MAX;
 pub use serve::{serve, serve_join};
 pub use service::{Standing, Standings, Visitor};
 pub use transport::Peers;

@@ -27,8 +27,8 @@ use super::service::{Service, Standings};
 use super::tracked::Tracked;
 use super::transport::Peers;
 use crate::pki::Caller;
-use crate::raft::transport::Answer;
 use k3s_server_base::proto::node::peers_server::PeersServer;
+use k3s_server_raft::transport::Answer;
 
 /// Calls and streams that one connection may have open.
 const STREAMS_MAX: u32 = 256;

@@ -18,12 +18,12 @@ use super::traffic::Traffic;
 use super::transport::Shared;
 use super::{dial, envelope};
 use crate::pki::{Caller, Role};
-use crate::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Envelope;
 use k3s_server_base::proto::node::peers_server::Peers as PeersService;
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 
 /// The opener of a stream says at once which.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -28,14 +28,14 @@ use super::lane::{Dialer, Peer, Use, lock};
 use super::raw_stream;
 use super::traffic;
 use crate::pki::{Pki, Role};
-use crate::raft::Member;
-use crate::raft::transport::{
-    BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Opening, Refused, StreamMethod, Transport,
-};
 use k3s_server_base::env::{BoxFuture, Entropy};
 use k3s_server_base::metrics::Page;
 use k3s_server_base::proto::node::{self as wire, Envelope};
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::Member;
+use k3s_server_raft::transport::{
+    BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Opening, Refused, StreamMethod, Transport,
+};
 
 /// Names looked up at a time, for all nodes together.
 const LOOKUPS_MAX: usize = 8;

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::join::enrol::{Dial, Enrolment};
-use crate::raft::Member;
 use crate::start_check::HelloBook;
 use crate::start_check::seeker::{Former, Seeker};
 use crate::token::{Password, Token};
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::timings::Timings;
+use k3s_server_raft::Member;
 use k3s_server_settings::config::ServerUrl;
 
 /// How long a first server listens: members call every [`CALL_EVERY`].

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::raft::Member;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::Member;
 
 /// Name of the flag in the data directory; K3s' own.
 pub const FILE: &str = "reset-flag";

@@ -17,9 +17,6 @@ use prost::Message;
 
 use super::book::{HelloBook, Incarnation, Known};
 use super::wire;
-use crate::raft::storage::stored;
-use crate::raft::transport::{Method, Refused, Transport};
-use crate::raft::{self, Member};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, fields};
@@ -29,6 +26,9 @@ use k3s_server_base::proto::node::{
 };
 use k3s_server_base::types::{ClusterId, NodeId, Vote, unix_millis};
 use k3s_server_base::versions;
+use k3s_server_raft::storage::stored;
+use k3s_server_raft::transport::{Method, Refused, Transport};
+use k3s_server_raft::{self as raft, Member};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;

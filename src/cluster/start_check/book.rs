@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use super::splits::Splits;
 use super::verdict::later;
 use super::wire;
-use crate::raft::Member;
 use crate::start_check::seeker::Former;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::types::{LogId, NodeId, Vote};
+use k3s_server_raft::Member;
 
 /// One run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]

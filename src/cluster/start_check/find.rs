@@ -11,10 +11,10 @@ use std::time::Duration;
 use prost::Message;
 
 use super::wire;
-use crate::raft::Member;
-use crate::raft::transport::{Method, Transport};
 use k3s_server_base::proto::node::{HelloReply, HelloRequest, OtherSide};
 use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_raft::Member;
+use k3s_server_raft::transport::{Method, Transport};
 
 /// How long one other may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

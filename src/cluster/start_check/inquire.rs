@@ -34,13 +34,13 @@ use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
 use super::verdict::{Forgotten, Own, Restored};
 use super::wire;
-use crate::raft::storage::stored;
-use crate::raft::transport::{Method, Transport};
-use crate::raft::{self, Member, Node, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_raft::storage::stored;
+use k3s_server_raft::transport::{Method, Transport};
+use k3s_server_raft::{self as raft, Member, Node, Status};
 use k3s_server_store::apply;
 
 /// How long one other may take.

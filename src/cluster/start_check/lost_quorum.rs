@@ -11,9 +11,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::raft::Member;
-use crate::raft::majority;
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::Member;
+use k3s_server_raft::majority;
 
 /// What to tell the operator, if no leader can come of it. `forgot` are voters that surely do not
 /// come back under their old ids, `there` those that answer under theirs.

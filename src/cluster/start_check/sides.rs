@@ -35,7 +35,7 @@ use k3s_server_base::proto::node::{NodeRecord, Reset};
 use k3s_server_base::types::{LogId, NodeId};
 
 use super::history::Voters;
-use crate::raft::{Leaving, reset};
+use k3s_server_raft::{Leaving, reset};
 
 /// A restored server starts within minutes. What its cluster has written while it lay in a drawer,
 /// the owner has not agreed to lose.

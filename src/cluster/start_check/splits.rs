@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use k3s_server_base::proto::node::OtherSide;
 use k3s_server_base::types::NodeId;
 
-use crate::raft::Member;
+use k3s_server_raft::Member;
 
 /// A node of another side that has not answered for so long is taken to be off.
 const SILENT_MAX: Duration = Duration::from_secs(45);

@@ -5,10 +5,10 @@ use super::sides::{self, Cause, Here, Side, There};
 use super::splits::Split;
 use super::verdict::{Own, Restored};
 use super::wire::{member, members};
-use crate::raft::Member;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, OtherSide};
 use k3s_server_base::types::{NodeId, unix_millis};
+use k3s_server_raft::Member;
 
 /// A node that compares itself with others.
 pub(super) struct Standpoint<'a> {

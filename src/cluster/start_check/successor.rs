@@ -9,7 +9,7 @@ use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::types::NodeId;
 
 use super::wire;
-use crate::raft::{Leaving, Member};
+use k3s_server_raft::{Leaving, Member};
 
 /// The member that has this server's place, by what another server replies.
 #[derive(Clone, Debug, PartialEq)]

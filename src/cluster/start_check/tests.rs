@@ -13,8 +13,6 @@ use super::ask::{Asked, Hello};
 use super::book::{HelloBook, Incarnation};
 use super::{Answerer, Forgotten, Verdict, Witness, answer};
 use crate::identity::{Identity, Phase};
-use crate::raft::transport::{BoxStream, CallError, Method, Refused, StreamMethod, Transport};
-use crate::raft::{self, Member};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node::cluster_change::Change;
@@ -22,6 +20,8 @@ use k3s_server_base::proto::node::{
     self as wire, AppendReply, Boot, ClusterChange, HelloReply, Retire, StoredMembership, VoteReply,
 };
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
+use k3s_server_raft::transport::{BoxStream, CallError, Method, Refused, StreamMethod, Transport};
+use k3s_server_raft::{self as raft, Member};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{self, DrainOn, Store};

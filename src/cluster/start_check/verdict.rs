@@ -34,12 +34,12 @@ use std::time::SystemTime;
 
 use super::history::{self, Shown, Voters};
 use super::sides::{Cause, Past};
-use crate::raft::Leaving;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::{Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_base::versions;
+use k3s_server_raft::Leaving;
 
 /// What this node has.
 #[derive(Clone, Debug, PartialEq)]

@@ -7,10 +7,10 @@ use prost::Message;
 
 use super::history::Voters;
 use super::verdict::Said;
-use crate::raft::{self, Member};
 use k3s_server_base::proto::node::{self as wire, HelloReply, HelloRequest};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_base::versions;
+use k3s_server_raft::{self as raft, Member};
 
 pub(super) fn vote(vote: &wire::Vote) -> Vote {
     let (term, node) = (Term::new(vote.term), NodeId::new(vote.node));

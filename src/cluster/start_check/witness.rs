@@ -18,14 +18,14 @@ use prost::Message;
 
 use super::book::HelloBook;
 use super::wire;
-use crate::raft::transport::{
-    BoxStream, CallError, Method, Opening, Refused, StreamMethod, Transport,
-};
-use crate::raft::{Leaving, Member};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::node::append_reply::Result as Appended;
 use k3s_server_base::proto::node::{AppendReply, VoteReply};
 use k3s_server_base::types::NodeId;
+use k3s_server_raft::transport::{
+    BoxStream, CallError, Method, Opening, Refused, StreamMethod, Transport,
+};
+use k3s_server_raft::{Leaving, Member};
 
 /// A transport that also remembers.
 pub struct Witness {

@@ -533,5 +533,7 @@ impl EstablishError {
 }
 
 #[cfg(test)]
+mod follower_tests;
+#[cfg(test)]
 #[path = "token_tests.rs"]
 mod tests;

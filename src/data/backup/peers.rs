@@ -9,7 +9,7 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupFile, BackupsReply, BackupsRequest, Nothing, ReadBackup};
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 use tonic::transport::Channel;
 
 use super::copies::Inventory;

@@ -16,7 +16,7 @@ use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupFile, SaveBackup};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
-use k3s_server_cluster::raft::Role;
+use k3s_server_raft::Role;
 use k3s_server_settings::config::Schedule;
 
 use super::copies::{self, Inventory};

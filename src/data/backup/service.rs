@@ -12,7 +12,7 @@ use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::metrics::backups::{self, Newest};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{self, Config, is_file_name};
 
 use super::catalog::{Catalog, Entry};

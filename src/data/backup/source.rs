@@ -18,9 +18,9 @@ use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::{ClusterId, LogId, Revision};
 use k3s_server_cluster::pki::Pki;
-use k3s_server_cluster::raft::{Member, Node};
 use k3s_server_cluster::token::rotation::{self, Current};
 use k3s_server_cluster::token::{Password, sealed};
+use k3s_server_raft::{Member, Node};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// History read from the store at a time. A write may wait for the processor meanwhile.

@@ -16,7 +16,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::backups;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
 
 use super::catalog::{self, Catalog, Done, Entry, Place};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use k3s_server_api::etcd::Backup;
 use k3s_server_base::env::{DiskFile, Env, Open};
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 use sha2::{Digest as _, Sha256};
 
 use super::archive::Archive;

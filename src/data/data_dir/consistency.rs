@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - The log is durable before the state is ([`k3s_server_cluster::raft`] flushes it before a
+//! - The log is durable before the state is ([`k3s_server_raft`] flushes it before a
 //!   checkpoint), so it never ends earlier.
 //! - The log forgets only what the state has durably, so the state never ends before the log
 //!   begins.
@@ -22,7 +22,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::types::{ClusterId, LogId};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::raft;
+use k3s_server_raft as raft;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
 use k3s_server_store::wal::{self, HardState, inspect};
 

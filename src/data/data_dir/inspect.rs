@@ -20,7 +20,7 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_base::layout::{STATE, log_dir};
 use k3s_server_base::limits;
 use k3s_server_base::types::{LogId, Revision};
-use k3s_server_cluster::raft::storage::stored::{Content, content};
+use k3s_server_raft::storage::stored::{Content, content};
 use k3s_server_store::apply;
 use k3s_server_store::command::Encoded;
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
@@ -252,7 +252,7 @@ impl Replay {
         let store = Store::open(env, &dir.join(STATE), &options)?;
         let view = store.read()?;
         let base = view.applied();
-        let voters = k3s_server_cluster::raft::storage::stored::voters(&view)
+        let voters = k3s_server_raft::storage::stored::voters(&view)
             .map_err(|what| ToolError::Entry { id: base.unwrap_or_default(), what })?;
         Ok(Self { store, base, voters, dir })
     }

@@ -30,7 +30,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::types::{LogId, Term, Vote};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::raft::storage::stored::{Content, content};
+use k3s_server_raft::storage::stored::{Content, content};
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::{self, Beginning, Entry, Lost, Old, Salvage};
 

@@ -17,7 +17,7 @@ use nix::sys::stat::{major, minor};
 
 use k3s_server_base::limits;
 use k3s_server_base::types::ByteCount;
-use k3s_server_cluster::raft::storage::checkpoint::Policy;
+use k3s_server_raft::storage::checkpoint::Policy;
 use k3s_server_settings::config::StorageMedium;
 
 /// What a block device is made of, as far as that can be known.

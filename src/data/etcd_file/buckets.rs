@@ -25,7 +25,7 @@ use super::bolt::{FileWriter, Plan, WriteError};
 use super::origin;
 use k3s_server_base::proto::etcdserverpb::AlarmMember;
 use k3s_server_base::types::{LogIndex, NodeId, Revision, Term};
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 use k3s_server_store::mvcc::LeaseRecord;
 
 /// One write of one key, as bucket `key` stores it.

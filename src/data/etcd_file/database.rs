@@ -26,7 +26,7 @@ use k3s_server_base::env::DiskFile;
 use k3s_server_base::proto::etcdserverpb::AlarmMember;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Term};
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 use k3s_server_store::mvcc::{Change, LeaseRecord, Written};
 
 /// Changes are handed over in pages of about so many bytes, whatever the file's size.

@@ -222,7 +222,7 @@ mod tests {
     use std::cell::Cell;
 
     use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Revision, Term};
-    use k3s_server_cluster::raft::Member;
+    use k3s_server_raft::Member;
     use k3s_server_store::mvcc::LeaseRecord;
 
     use super::*;

@@ -15,9 +15,9 @@ use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::Network;
 use k3s_server_cluster::pki::Owner;
-use k3s_server_cluster::raft::{Node, Status};
 use k3s_server_cluster::recovery::configured_server::{Named, Question};
 use k3s_server_cluster::recovery::depart;
+use k3s_server_raft::{Node, Status};
 use k3s_server_settings::config::Config;
 use k3s_server_store::apply;
 

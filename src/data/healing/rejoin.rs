@@ -12,9 +12,9 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join;
-use k3s_server_cluster::raft::Leaving;
-use k3s_server_cluster::raft::storage::stored;
 use k3s_server_cluster::recovery::quarantine;
+use k3s_server_raft::Leaving;
+use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 

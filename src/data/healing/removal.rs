@@ -13,9 +13,9 @@ use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::raft::transport::{Method, Transport};
-use k3s_server_cluster::raft::{self, Leaving, Node, Role};
 use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_raft::transport::{Method, Transport};
+use k3s_server_raft::{self as raft, Leaving, Node, Role};
 
 /// How long a question to another member may take.
 const ANSWER: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ use k3s_server_base::env::{Env, Open};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::raft::{ChangeError, Leaving, Node};
+use k3s_server_raft::{ChangeError, Leaving, Node};
 use k3s_server_store::mvcc::{Failure, Fault};
 
 /// How long the leader may take.

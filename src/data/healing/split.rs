@@ -8,9 +8,9 @@ use std::time::Duration;
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{announce, duty};
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::start_check::HelloBook;
 use k3s_server_cluster::start_check::splits::Split;
+use k3s_server_raft::Node;
 
 const LOOK: Duration = Duration::from_secs(5);
 

@@ -16,9 +16,9 @@ use super::restored;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::raft::Node;
 use k3s_server_cluster::recovery::diverged_writes;
 use k3s_server_cluster::start_check::{Finding, Inquirer, Outdated};
+use k3s_server_raft::Node;
 use k3s_server_store::mvcc::Store;
 
 /// Keys that a message names.

@@ -6,10 +6,10 @@ use std::path::Path;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::recovery::known_resets;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_cluster::{join, start_check};
+use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
 use super::error::RestoreError;

@@ -9,8 +9,8 @@ use k3s_server_base::proto::node::{Credentials, HelloReply};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{Names, Owner, Pki, PkiError};
-use k3s_server_cluster::raft::{self, Member};
 use k3s_server_cluster::start_check::Finder;
+use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
 use super::former::Former;

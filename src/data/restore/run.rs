@@ -11,11 +11,11 @@ use k3s_server_base::proto::node::{Credentials, Reset};
 use k3s_server_base::types::{ClusterId, NodeId, unix_millis};
 use k3s_server_cluster::identity::{self, Identity, Phase};
 use k3s_server_cluster::pki::{Names, Owner, Pki};
-use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::recovery::depart::{self, Successor};
 use k3s_server_cluster::recovery::reset_flag;
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
 use k3s_server_cluster::{join, start_check};
+use k3s_server_raft::Member;
 use k3s_server_settings::config::{Config, Start};
 use k3s_server_store::command::Command;
 

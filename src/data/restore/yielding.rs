@@ -5,8 +5,8 @@ use std::path::Path;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::{HelloReply, OtherSide};
 use k3s_server_cluster::identity::{self, Identity};
-use k3s_server_cluster::raft::Member;
 use k3s_server_cluster::start_check::sides;
+use k3s_server_raft::Member;
 
 use super::backup::apart;
 use super::error::RestoreError;

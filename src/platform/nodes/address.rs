@@ -16,7 +16,7 @@ use crate::k3s::own_address::is_gone;
 use crate::k3s::token::store::StoreError;
 use k3s_server_base::env::threads;
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft;
+use k3s_server_raft as raft;
 use k3s_server_store::command::Command;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

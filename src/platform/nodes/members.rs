@@ -23,7 +23,7 @@ use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_cluster::raft::{Leaving, Node};
+use k3s_server_raft::{Leaving, Node};
 use k3s_server_store::apply;
 
 /// The label whose value is the member's id.

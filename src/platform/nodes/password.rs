@@ -14,7 +14,7 @@ use crate::k3s::token::store::StoreError;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::raft::{Node, ProposeError};
+use k3s_server_raft::{Node, ProposeError};
 use k3s_server_store::command::Command;
 
 /// Where K3s keeps the password.

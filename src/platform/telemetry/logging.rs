@@ -44,7 +44,10 @@ const FILTER_DEBUG: &str = "warn,openraft=error,openraft::raft=off,k3s_server=de
 
 /// The packages below the program's own.
 const LAYERS: [&str; 8] =
-    ["base", "store", "settings", "cluster", "api", "platform", "data", "appliance"];
+    ["base", "store", "settings", "cluster", "api", "host", "data", "appliance"];
+
+/// The packages that a filter names as if each were a module: `k3s_server::raft`.
+const PACKAGES_AS_MODULES: [&str; 2] = ["raft", "k3s"];
 
 /// What the user asked for.
 #[derive(Clone, Debug, Default)]
@@ -178,12 +181,15 @@ fn filter(logging: &Logging) -> Result<EnvFilter, LoggingError> {
         .map_err(|source| LoggingError::Filter { filter: text, source })
 }
 
-/// Adds `k3s_server_cluster::raft` and so on to `k3s_server::raft`. A line's target begins with its
-/// package, and a user need not know in which one a module is.
+/// Adds `k3s_server_cluster::peers` and so on to `k3s_server::peers`. The target of a log line
+/// begins with its package, and a user need not know which package holds a module.
 fn in_every_layer(filter: &str) -> String {
     let mut all = filter.to_owned();
     for module in filter.split(',').filter_map(|part| part.trim().strip_prefix("k3s_server::")) {
         all.extend(LAYERS.map(|layer| format!(",k3s_server_{layer}::{module}")));
+        if PACKAGES_AS_MODULES.iter().any(|package| module.starts_with(package)) {
+            all.push_str(&format!(",k3s_server_{module}"));
+        }
     }
     all
 }
@@ -365,7 +371,7 @@ mod tests {
         let filter = filter(&Logging { debug: true, filter: None }).unwrap();
         let subscriber = tracing_subscriber::registry().with(filter).with(text);
         tracing::subscriber::with_default(subscriber, || {
-            tracing::debug!(target: "k3s_server_cluster::raft", "a step of ours");
+            tracing::debug!(target: "k3s_server_raft", "a step of ours");
             tracing::debug!(target: "openraft::core::raft_core", "a step of openraft");
             tracing::info!(target: "zbus::connection", "a step of another library");
             tracing::warn!(target: "zbus::connection", "something is wrong");
@@ -385,7 +391,7 @@ mod tests {
         let filter = filter(&Logging { debug: false, filter: Some(asked) }).unwrap();
         let subscriber = tracing_subscriber::registry().with(filter).with(text);
         tracing::subscriber::with_default(subscriber, || {
-            tracing::debug!(target: "k3s_server_cluster::raft::node", "a step of Raft");
+            tracing::debug!(target: "k3s_server_raft::node", "a step of Raft");
             tracing::debug!(target: "k3s_server_cluster::peers", "a step of another module");
             tracing::debug!("a step of this module");
         });

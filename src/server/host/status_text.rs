@@ -11,9 +11,9 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::{Node, Status};
 use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today};
 use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_raft::{Node, Status};
 
 /// How often numbers in the sentence are renewed.
 const RENEW: Duration = Duration::from_secs(10);
@@ -174,7 +174,7 @@ mod tests {
     use k3s_server_base::metrics::{Histogram, MICROS};
     use k3s_server_base::testkit::ManualClock;
     use k3s_server_base::types::{LogIndex, Term};
-    use k3s_server_cluster::raft::{Member, Role};
+    use k3s_server_raft::{Member, Role};
     use k3s_server_store::wal;
 
     fn member(id: u64, name: &str) -> Member {

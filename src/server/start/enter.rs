@@ -55,9 +55,6 @@ use k3s_server_cluster::listen::{InboundPeers, Listeners, PeersIncoming, Presenc
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{self, CallMetadata, Peers};
 use k3s_server_cluster::pki::{Names, Owner, Pki, Port};
-use k3s_server_cluster::raft::storage::stored;
-use k3s_server_cluster::raft::transport::Transport;
-use k3s_server_cluster::raft::{Member, reset};
 use k3s_server_cluster::recovery::{depart, former_cluster, quarantine};
 use k3s_server_cluster::start_check::verdict::Own;
 use k3s_server_cluster::start_check::{
@@ -73,6 +70,9 @@ use k3s_server_data::healing::named_server::{self, Placed};
 use k3s_server_data::healing::rejoin::Rejoin;
 use k3s_server_data::healing::restored::follow;
 use k3s_server_data::{import, restore};
+use k3s_server_raft::storage::stored;
+use k3s_server_raft::transport::Transport;
+use k3s_server_raft::{Member, reset};
 use k3s_server_settings::config::{Config, Listen, ServerUrl, Start, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::raft::Member;
+use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
 /// What the cluster records of this node, given where it listens.

@@ -18,11 +18,11 @@ use k3s_server_base::systemd::Phase;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::raft::Member;
-use k3s_server_cluster::raft::storage::stored;
 use k3s_server_cluster::start_check::{self, HelloBook, LackOfRoom};
 use k3s_server_cluster::status::Outage;
 use k3s_server_data::data_dir::DataDir;
+use k3s_server_raft::Member;
+use k3s_server_raft::storage::stored;
 
 /// Servers that boot together find each other within this.
 const PATIENCE: Duration = Duration::from_secs(10);

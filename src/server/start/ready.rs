@@ -3,7 +3,7 @@
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::{Notifier, Phase, Phases, Readiness};
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 
 /// READY=1 once every part has reported in and there is a leader.
 pub(crate) async fn announce_ready(

@@ -9,9 +9,9 @@ use std::time::Duration;
 use k3s_server_base::duty;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::join;
-use k3s_server_cluster::raft::storage::stored;
-use k3s_server_cluster::raft::{Member, Node};
 use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_raft::storage::stored;
+use k3s_server_raft::{Member, Node};
 
 /// How often is looked where the others are. It costs a look at a few addresses in memory.
 const LOOK: Duration = Duration::from_secs(1);

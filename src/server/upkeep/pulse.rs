@@ -19,7 +19,7 @@ use crate::server::context::ProcessContext;
 use crate::server::host::dbus::DbusState;
 use k3s_server_base::systemd::{Pulse, Watchdog};
 use k3s_server_cluster::client;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 
 /// Between two looks.
 const TICK: Duration = Duration::from_secs(1);

@@ -25,7 +25,7 @@ use k3s_server_base::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
-use k3s_server_cluster::raft::{Node, Role};
+use k3s_server_raft::{Node, Role};
 use k3s_server_store::command::Command;
 
 /// How long changing an alarm may take.

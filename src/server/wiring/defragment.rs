@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use k3s_server_api::etcd::Defragment;
-use k3s_server_cluster::raft::Node;
+use k3s_server_raft::Node;
 
 /// `etcdctl defrag`.
 pub(crate) fn defragment(node: Node) -> Defragment {

@@ -15,11 +15,9 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::admission;
 use k3s_server_cluster::peers::{Standing, Standings, Visitor};
-use k3s_server_cluster::raft::transport::{
-    Answer, BoxStream, CallError, Method, Refused, StreamMethod,
-};
-use k3s_server_cluster::raft::{Leaving, Node};
 use k3s_server_cluster::start_check::{Answerer, HelloBook};
+use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use k3s_server_raft::{Leaving, Node};
 use k3s_server_store::apply::KnownNodes;
 use k3s_server_store::mvcc::Store;
 

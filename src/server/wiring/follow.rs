@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k3s_server_api::etcd::{COMPACTION_STEP, Leases};
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::Revision;
-use k3s_server_cluster::raft::{AppliedBatch, Follow};
+use k3s_server_raft::{AppliedBatch, Follow};
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::watch::Hub;
 

@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::phase::Report;
-use k3s_server_cluster::raft::{Node, Role};
 use k3s_server_cluster::status::{self, Outage};
 use k3s_server_platform::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
+use k3s_server_raft::{Node, Role};
 
 /// Answers the health endpoints.
 pub(crate) struct Health {

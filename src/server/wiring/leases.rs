@@ -16,8 +16,8 @@ use k3s_server_base::proto::node::lease_reply::Reply;
 use k3s_server_base::proto::node::lease_request::Request;
 use k3s_server_base::proto::node::{LeaseReply, LeaseRequest, RpcError};
 use k3s_server_base::types::{LeaseId, NodeId};
-use k3s_server_cluster::raft::Node;
-use k3s_server_cluster::raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_raft::Node;
+use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 
 /// How long the leader may take for an answer, whatever the client is ready to wait: clients ask
 /// again.

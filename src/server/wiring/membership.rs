@@ -5,7 +5,7 @@ use std::time::Instant;
 use k3s_server_api::etcd::{Membership, MembershipError};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::raft::{ChangeError, Member, Node};
+use k3s_server_raft::{ChangeError, Member, Node};
 
 /// Changes the members for clients of the etcd API.
 pub(crate) struct NodeMembership(pub(crate) Node);

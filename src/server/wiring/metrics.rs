@@ -22,8 +22,8 @@ use k3s_server_base::metrics::Page;
 use k3s_server_base::metrics::backups::BackupsSeen;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::types::Revision;
-use k3s_server_cluster::raft::{self, Node, Role};
 use k3s_server_cluster::status::{NodeStatus, Stored};
+use k3s_server_raft::{self as raft, Node, Role};
 use k3s_server_store::wal;
 use k3s_server_store::watch::{self, Hub};
 

@@ -16,8 +16,8 @@ use crate::peers::envelope;
 use crate::peers::lane::Peer;
 use crate::peers::traffic::Traffic;
 use crate::pki::ALPN_RAW_STREAM;
-use crate::raft::transport::{BoxStream, CallError, StreamMethod};
 use k3s_server_base::proto::node::Envelope;
+use k3s_server_raft::transport::{BoxStream, CallError, StreamMethod};
 
 /// Connects, and returns the callee's first answer. The caller limits the time.
 pub(in crate::peers) async fn open(

@@ -1,0 +1,258 @@
+//! The leader's side of a change: checks the plan against the members that answer, and proposes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+use openraft::{ChangeMembers, ServerState};
+use prost::Message;
+
+use super::plan::{Change, ChangeError, Plan, Roster, leaving, plan};
+use super::wire::{reply, wanted};
+use crate::Node;
+use crate::quorum::QuorumNumbers;
+use crate::replication::wire::{LeaderNews, decode_following_reply, encode_following};
+use crate::requests::forward::asked_timeout;
+use crate::storage::room::Health;
+use crate::transport::{Method, Refused};
+use crate::types::{self, Contact, TypeConfig};
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::node as wire;
+use k3s_server_base::proto::node::cluster_change;
+use k3s_server_base::types::{LogIndex, NodeId};
+use k3s_server_store::command::Command;
+
+/// How many entries a learner may lack and still get its vote: they arrive while the vote is being
+/// granted.
+pub(crate) const LAG_MAX: u64 = 256;
+
+/// How long a member may take to show that it is alive.
+pub(crate) const PROBE: Duration = Duration::from_secs(1);
+
+/// Rest before a change that met another one, or no leader, is tried again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// How long writing down that a node has left may take; the leader's duties repeat it.
+const RETIRE: Duration = Duration::from_secs(10);
+
+type Changed<T> = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
+
+fn outcome<T>(result: Changed<T>) -> Result<(), ChangeError> {
+    match result {
+        Ok(_) => Ok(()),
+        Err(RaftError::Fatal(_)) => Err(ChangeError::Stopped),
+        Err(RaftError::APIError(error)) => Err(match error {
+            ClientWriteError::ForwardToLeader(_) => ChangeError::NoLeader,
+            ClientWriteError::LogEntryDiscarded(_) => ChangeError::TimedOut,
+            ClientWriteError::PreconditionFailed(_) => ChangeError::Busy,
+            ClientWriteError::ChangeMembershipError(change) => match change {
+                ChangeMembershipError::EmptyMembership(_) => {
+                    ChangeError::QuorumLost(QuorumNumbers::default())
+                }
+                ChangeMembershipError::LearnerNotFound(_) => ChangeError::NotFound,
+                ChangeMembershipError::InProgress(_)
+                | ChangeMembershipError::UnsupportedMembershipTransition(_)
+                | ChangeMembershipError::UncommittedLeaderLog(_)
+                | ChangeMembershipError::NodeMetadataChanged(_) => ChangeError::Busy,
+            },
+        }),
+    }
+}
+
+impl Node {
+    /// Answers [`Method::ChangeMembers`].
+    pub(crate) async fn answer_change_members(&self, request: Bytes) -> Result<Bytes, Refused> {
+        let request = wire::ChangeMembersRequest::decode(request)
+            .map_err(|error| Refused::Malformed(error.to_string()))?;
+        let change = request.change.map(wanted);
+        let change = change.ok_or_else(|| Refused::Malformed("no change".to_owned()))?;
+        let timeout = asked_timeout(request.timeout_millis);
+        let done = async {
+            loop {
+                match self.change_to_its_end(change.clone()).await {
+                    Err(ChangeError::Busy) => tokio::time::sleep(PAUSE).await,
+                    result => return result,
+                }
+            }
+        };
+        let result =
+            tokio::time::timeout(timeout, done).await.unwrap_or(Err(ChangeError::TimedOut));
+        if result == Err(ChangeError::NoLeader) {
+            return Err(Refused::NotLeader(self.status().leader));
+        }
+        Ok(reply(result).encode_to_vec().into())
+    }
+
+    /// Goes on when the caller goes away: another leader would have to finish half a change.
+    pub(crate) async fn change_to_its_end(&self, change: Change) -> Result<(), ChangeError> {
+        let node = self.clone();
+        let made = tokio::spawn(async move { node.change_here(&change).await });
+        made.await.unwrap_or(Err(ChangeError::Stopped))
+    }
+
+    /// Makes a change as the leader.
+    async fn change_here(&self, change: &Change) -> Result<(), ChangeError> {
+        let roster = self.roster().await?;
+        if let Change::TransferLeader(to) = change {
+            return self.hand_over(*to, &roster).await;
+        }
+        if !roster.settled {
+            return Err(ChangeError::Busy);
+        }
+        if roster.joint {
+            self.finish_change(&roster).await?;
+            return Err(ChangeError::Busy);
+        }
+        let Some(plan) = plan(change, &roster)? else { return Ok(()) };
+        self.check(&plan, &roster).await?;
+        let leaves = plan.retires.as_ref().is_some_and(|(leaving, _)| *leaving == self.id());
+        // Better if another leader removes this one: it stays to write it down.
+        if leaves && self.step_aside(&roster).await.is_ok() {
+            return Err(ChangeError::NoLeader);
+        }
+        let (first, then) = plan.retires.into_iter().partition(|_| plan.retires_first);
+        self.retire_all(first).await?;
+        self.propose_members(plan.change, &roster).await?;
+        announce!(EventId::MembersChanged, "members changed: {}", plan.words);
+        // If that fails now, the leader's duties do it.
+        drop(self.retire_all(then).await);
+        Ok(())
+    }
+
+    /// Checks a plan against replication progress and reachability.
+    async fn check(&self, plan: &Plan, roster: &Roster) -> Result<(), ChangeError> {
+        if let Some(id) = plan.ready {
+            let matched = self.matched().get(&id).copied();
+            if matched.is_none_or(|matched| matched.get() + LAG_MAX < roster.last_index.get()) {
+                return Err(ChangeError::NotReady);
+            }
+        }
+        let Some(after) = &plan.voters else { return Ok(()) };
+        let alive: BTreeSet<NodeId> = self.probe(roster).await.into_keys().collect();
+        if plan.ready.is_some_and(|id| !alive.contains(&id)) {
+            return Err(ChangeError::NotReady);
+        }
+        let numbers = QuorumNumbers::of(plan.words.clone(), &roster.voters(), after, &alive);
+        if !numbers.keeps_quorum() {
+            announce!(
+                EventId::ChangeRefused,
+                { fields::REASON } = %numbers,
+                "members stay as they are: {numbers}"
+            );
+            return Err(ChangeError::QuorumLost(numbers));
+        }
+        Ok(())
+    }
+
+    async fn propose_members(
+        &self,
+        change: ChangeMembers<u64, Contact>,
+        roster: &Roster,
+    ) -> Result<(), ChangeError> {
+        let preconditions = [
+            Precondition::LastMembershipLogId { last_membership_log_id: roster.log_id },
+            Precondition::CommittedLeaderId {
+                committed_leader_id: types::leadership(roster.vote.term, roster.vote.node),
+            },
+        ];
+        outcome(self.raft().change_membership_if(change, false, preconditions).await)
+    }
+
+    /// Takes the second step of a change whose first step is committed, and records the nodes that
+    /// leave with it.
+    pub(crate) async fn finish_change(&self, roster: &Roster) -> Result<(), ChangeError> {
+        self.propose_members(ChangeMembers::AddVoterIds(BTreeSet::new()), roster).await?;
+        for id in &roster.leaving {
+            // If that fails now, the leader's duties do it.
+            drop(self.retire(*id, roster.why_left(*id)).await);
+        }
+        Ok(())
+    }
+
+    /// Writes down that nodes have left, or leave now.
+    async fn retire_all(&self, leaving: Vec<(NodeId, String)>) -> Result<(), ChangeError> {
+        for (id, reason) in leaving {
+            self.retire(id, reason).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn retire(&self, id: NodeId, reason: String) -> Result<(), ChangeError> {
+        let retire = cluster_change::Change::Retire(wire::Retire { node: id.get(), reason });
+        let command = Command::Cluster(wire::ClusterChange { change: Some(retire) });
+        let written = self.propose(command, self.env().clock.now() + RETIRE).await;
+        written.map(drop).map_err(|error| {
+            tracing::warn!(node = %id, %error, "the end of a member is not written down yet");
+            ChangeError::TimedOut
+        })
+    }
+
+    /// The members now, if this node leads.
+    pub(crate) async fn roster(&self) -> Result<Roster, ChangeError> {
+        let id = self.id();
+        let look = self.raft().with_raft_state(move |state| {
+            let vote = types::vote(state.vote_ref());
+            if state.server_state != ServerState::Leader || vote.node != id {
+                return None;
+            }
+            let committed = state.cluster_committed().map(types::log_id);
+            let membership = state.membership_state.effective();
+            let configs = membership.membership().get_joint_config();
+            Some(Roster {
+                vote,
+                settled: committed
+                    .is_some_and(|last| (last.term, last.leader) == (vote.term, vote.node)),
+                joint: 1 < configs.len(),
+                leaving: leaving(configs),
+                members: types::members(membership.membership()),
+                last_index: LogIndex::new(state.log_ids.last().map_or(0, openraft::LogId::index)),
+                log_id: *membership.log_id(),
+            })
+        });
+        look.await.map_err(|_fatal| ChangeError::Stopped)?.ok_or(ChangeError::NoLeader)
+    }
+
+    /// What each other member is known to have durably; as leader.
+    pub(crate) fn matched(&self) -> BTreeMap<NodeId, LogIndex> {
+        let metrics = self.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let known = metrics.replication.iter().flatten();
+        known
+            .filter_map(|(id, matched)| {
+                Some((NodeId::new(*id), LogIndex::new(matched.as_ref()?.index())))
+            })
+            .collect()
+    }
+
+    /// The members that answer now, this node included, and for how long each one's card has kept
+    /// an fsync waiting. As leader.
+    pub(crate) async fn probe(&self, roster: &Roster) -> BTreeMap<NodeId, Health> {
+        self.probe_telling(roster, false).await
+    }
+
+    /// Tells the followers to elect another leader.
+    pub(crate) async fn tell_resignation(&self, roster: &Roster) {
+        self.probe_telling(roster, true).await;
+    }
+
+    async fn probe_telling(&self, roster: &Roster, resigns: bool) -> BTreeMap<NodeId, Health> {
+        let news = LeaderNews { room: self.room().has_majority(self.env().clock.now()), resigns };
+        let request = encode_following(roster.vote, roster.find(self.id()).ok(), news);
+        let others = roster.members.iter().filter(|member| member.id != self.id());
+        let answers = others.map(|member| {
+            let call = self.transport().call(member, Method::Following, request.clone(), PROBE);
+            async move {
+                let answer = tokio::time::timeout(PROBE, call).await.ok()?.ok()?;
+                let (_follows, health) = decode_following_reply(answer).ok()?;
+                Some((member.id, health))
+            }
+        });
+        let own = (self.id(), self.health());
+        join_all(answers).await.into_iter().flatten().chain([own]).collect()
+    }
+}

@@ -1,0 +1,396 @@
+//! Decides from the members, and nothing else, what to propose for a change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::ChangeMembers;
+use thiserror::Error;
+
+use crate::Member;
+use crate::quorum::QuorumNumbers;
+use crate::types::{Contact, RaftLogId};
+use k3s_server_base::limits;
+use k3s_server_base::types::{LogIndex, NodeId, Vote};
+
+/// Why the members stay as they are, or may do so.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum ChangeError {
+    /// There is no such member.
+    #[error("no such member")]
+    NotFound,
+    /// It has a vote already.
+    #[error("not a learner")]
+    NotLearner,
+    /// It does not have the leader's log yet, or does not answer.
+    #[error("the learner has not caught up")]
+    NotReady,
+    /// As many learners as may be at a time.
+    #[error("as many nodes are being added as may be at a time: {}", limits::LEARNERS_MAX)]
+    TooManyLearners,
+    /// Too few voters would remain.
+    #[error("the cluster would lose its majority: {0}")]
+    QuorumLost(QuorumNumbers),
+    /// Another change is under way.
+    #[error("another change of members is under way")]
+    Busy,
+    /// No leader within the deadline; nothing was changed.
+    #[error("no leader")]
+    NoLeader,
+    /// The outcome is unknown.
+    #[error("request timed out")]
+    TimedOut,
+    /// This node is stopping.
+    #[error("stopped")]
+    Stopped,
+}
+
+/// Why a node was retired. The words stand in its record, on every server, and are what tells it
+/// later whether it may come back by itself, under a new id; they never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leaving {
+    /// An operator removed it. It stays out.
+    Removed,
+    /// A learner that made no progress. It comes back.
+    GivenUp,
+    /// Its card is damaged, and it asked for it. It comes back, empty.
+    SetAside,
+}
+
+impl Leaving {
+    /// As it stands in the record.
+    pub const fn words(self) -> &'static str {
+        match self {
+            Self::Removed => "removed from the cluster",
+            Self::GivenUp => "given up while it was joining",
+            Self::SetAside => "set aside to be filled again",
+        }
+    }
+
+    /// The words for nodes that a reset leaves behind. They begin alike for ever, so that both
+    /// sides of a reset recognise them.
+    pub(crate) fn by_reset(to: &Member) -> String {
+        format!("{RESET_TO}{} ({}) alone", to.name, to.id)
+    }
+
+    /// Whether one that is retired in these words was left behind by a reset: an operator decided
+    /// that, not a quorum.
+    pub fn was_reset(words: &str) -> bool {
+        words.starts_with(RESET_TO)
+    }
+
+    /// Whether a node that is retired in these words has lost its place to a new node of its name.
+    pub fn was_replaced(words: &str) -> bool {
+        words.starts_with(REPLACED_BY)
+    }
+
+    /// Whether one that is retired in these words may join again by itself.
+    pub fn may_join_again(words: &str) -> bool {
+        words == Self::GivenUp.words() || words == Self::SetAside.words()
+    }
+}
+
+const RESET_TO: &str = "the cluster was reset to ";
+const REPLACED_BY: &str = "replaced by ";
+
+/// What is wanted.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Change {
+    AddLearner(Member),
+    /// A node that leaves to come back is recorded as leaving first: after a crash between the two,
+    /// the next leader would take it for removed by an operator. The next leader removes every node
+    /// that is recorded.
+    Remove(NodeId, Leaving),
+    Promote(NodeId),
+    Update(Member),
+    Replace {
+        old: NodeId,
+        new: NodeId,
+    },
+    TransferLeader(NodeId),
+}
+
+/// The members, as a leader sees them at one moment.
+#[derive(Clone, Debug)]
+pub(crate) struct Roster {
+    pub(crate) vote: Vote,
+    /// It has committed in its term.
+    pub(crate) settled: bool,
+    /// A change is half done.
+    pub(crate) joint: bool,
+    /// Whose vote ends with its second step.
+    pub(super) leaving: BTreeSet<NodeId>,
+    pub(crate) members: Vec<Member>,
+    pub(crate) last_index: LogIndex,
+    pub(super) log_id: Option<RaftLogId>,
+}
+
+impl Roster {
+    pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|member| !member.learner).map(|member| member.id).collect()
+    }
+
+    pub(super) fn find(&self, id: NodeId) -> Result<&Member, ChangeError> {
+        self.members.iter().find(|member| member.id == id).ok_or(ChangeError::NotFound)
+    }
+
+    /// Why a node has left, for a leader that finishes a change which another one began.
+    pub(crate) fn why_left(&self, id: NodeId) -> String {
+        match self.members.iter().find(|member| member.replaces == Some(id) && !member.learner) {
+            Some(successor) => format!("{REPLACED_BY}{}", successor.id),
+            None => Leaving::Removed.words().to_owned(),
+        }
+    }
+
+    /// What people call it.
+    pub(crate) fn name(&self, id: NodeId) -> String {
+        match self.find(id) {
+            Ok(member) if !member.name.is_empty() => member.name.clone(),
+            Ok(_) | Err(_) => id.to_string(),
+        }
+    }
+}
+
+/// Voters of an earlier set that are not in the last.
+pub(super) fn leaving(sets: &[BTreeSet<u64>]) -> BTreeSet<NodeId> {
+    let Some((last, earlier)) = sets.split_last() else { return BTreeSet::new() };
+    let leaving = earlier.iter().flatten().filter(|id| !last.contains(id));
+    leaving.copied().map(NodeId::new).collect()
+}
+
+/// What to propose.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Plan {
+    pub(super) change: ChangeMembers<u64, Contact>,
+    /// In words, for people.
+    pub(super) words: String,
+    /// The voters it leaves, if they become others.
+    pub(super) voters: Option<BTreeSet<NodeId>>,
+    /// Nodes that must have the leader's log, and answer.
+    pub(super) ready: Option<NodeId>,
+    /// Nodes that leave, and why.
+    pub(super) retires: Option<(NodeId, String)>,
+    /// Before the change, not after it.
+    pub(super) retires_first: bool,
+}
+
+impl Plan {
+    const fn new(change: ChangeMembers<u64, Contact>, words: String) -> Self {
+        Self { change, words, voters: None, ready: None, retires: None, retires_first: false }
+    }
+}
+
+fn one(id: NodeId) -> BTreeSet<u64> {
+    BTreeSet::from([id.get()])
+}
+
+/// What has to be proposed for a change, `None` if there is nothing left to do.
+pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, ChangeError> {
+    match change {
+        Change::AddLearner(member) => plan_learner(member, roster),
+        Change::Update(member) => {
+            if Contact::of(roster.find(member.id)?) == Contact::of(member) {
+                return Ok(None);
+            }
+            let nodes = BTreeMap::from([(member.id.get(), Contact::of(member))]);
+            let words = format!("updating {}", roster.name(member.id));
+            Ok(Some(Plan::new(ChangeMembers::SetNodes(nodes), words)))
+        }
+        Change::Remove(id, why) => plan_removal(*id, *why, roster).map(Some),
+        Change::Promote(id) => {
+            if !roster.find(*id)?.learner {
+                return Err(ChangeError::NotLearner);
+            }
+            let mut voters = roster.voters();
+            voters.insert(*id);
+            let words = format!("giving {} a vote", roster.name(*id));
+            let plan = Plan::new(ChangeMembers::AddVoterIds(one(*id)), words);
+            Ok(Some(Plan { voters: Some(voters), ready: Some(*id), ..plan }))
+        }
+        Change::Replace { old, new } => plan_replacement(*old, *new, roster),
+        // Not a change of the membership.
+        Change::TransferLeader(_) => Ok(None),
+    }
+}
+
+fn plan_learner(member: &Member, roster: &Roster) -> Result<Option<Plan>, ChangeError> {
+    if roster.find(member.id).is_ok() {
+        return Ok(None);
+    }
+    if limits::LEARNERS_MAX <= roster.members.iter().filter(|member| member.learner).count() {
+        return Err(ChangeError::TooManyLearners);
+    }
+    let nodes = BTreeMap::from([(member.id.get(), Contact::of(member))]);
+    let words = format!("adding {}", member.name);
+    Ok(Some(Plan::new(ChangeMembers::AddNodes(nodes), words)))
+}
+
+fn plan_removal(id: NodeId, why: Leaving, roster: &Roster) -> Result<Plan, ChangeError> {
+    let leaving = roster.find(id)?;
+    let words = format!("removing {}", roster.name(id));
+    let retires = Some((id, why.words().to_owned()));
+    let retires_first = why != Leaving::Removed;
+    if leaving.learner {
+        let plan = Plan::new(ChangeMembers::RemoveNodes(one(id)), words);
+        return Ok(Plan { retires, retires_first, ..plan });
+    }
+    let mut voters = roster.voters();
+    voters.remove(&id);
+    let plan = Plan::new(ChangeMembers::RemoveVoters(one(id)), words);
+    Ok(Plan { retires, retires_first, voters: Some(voters), ..plan })
+}
+
+/// The new one's vote and the end of the old one's are one change, so that the number of voters
+/// never moves.
+fn plan_replacement(
+    old: NodeId,
+    new: NodeId,
+    roster: &Roster,
+) -> Result<Option<Plan>, ChangeError> {
+    let (leaving, coming) = (roster.find(old).ok(), roster.find(new)?);
+    let retires = Some((old, format!("{REPLACED_BY}{new}")));
+    match leaving {
+        None if coming.learner => plan(&Change::Promote(new), roster),
+        None => Ok(None),
+        Some(_) if !coming.learner => {
+            let plan = plan_removal(old, Leaving::Removed, roster)?;
+            Ok(Some(Plan { retires, ..plan }))
+        }
+        Some(leaving) => {
+            let mut voters = roster.voters();
+            voters.remove(&old);
+            voters.insert(new);
+            let drop_old = if leaving.learner {
+                ChangeMembers::RemoveNodes(one(old))
+            } else {
+                ChangeMembers::RemoveVoters(one(old))
+            };
+            let change = ChangeMembers::Batch(vec![ChangeMembers::AddVoterIds(one(new)), drop_old]);
+            let words = format!("replacing {} by {new}", roster.name(old));
+            let plan = Plan::new(change, words);
+            Ok(Some(Plan { voters: Some(voters), ready: Some(new), retires, ..plan }))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(id: u64) -> NodeId {
+        NodeId::new(id)
+    }
+
+    fn member(number: u64, learner: bool) -> Member {
+        Member { id: id(number), name: format!("pi-{number}"), learner, ..Member::default() }
+    }
+
+    /// Voters and learners.
+    fn roster(voters: &[u64], learners: &[u64]) -> Roster {
+        let all = voters.iter().map(|id| (*id, false)).chain(learners.iter().map(|id| (*id, true)));
+        Roster {
+            vote: Vote::default(),
+            settled: true,
+            joint: false,
+            leaving: BTreeSet::new(),
+            members: all.map(|(id, learner)| member(id, learner)).collect(),
+            last_index: LogIndex::new(100),
+            log_id: None,
+        }
+    }
+
+    fn ids(ids: &[u64]) -> Option<BTreeSet<NodeId>> {
+        Some(ids.iter().copied().map(id).collect())
+    }
+
+    fn planned(change: &Change, roster: &Roster) -> Plan {
+        plan(change, roster).unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_removal_retires_and_tells_which_voters_remain() {
+        let three = roster(&[1, 2, 3], &[4]);
+        let voter = planned(&Change::Remove(id(2), Leaving::Removed), &three);
+        assert_eq!(voter.change, ChangeMembers::RemoveVoters([2].into()));
+        assert_eq!((voter.voters, voter.words.as_str()), (ids(&[1, 3]), "removing pi-2"));
+        assert_eq!(voter.retires.unwrap().0, id(2));
+        let learner = planned(&Change::Remove(id(4), Leaving::Removed), &three);
+        assert_eq!(learner.change, ChangeMembers::RemoveNodes([4].into()));
+        assert_eq!(learner.voters, None, "nobody's majority changes");
+        assert_eq!(
+            plan(&Change::Remove(id(9), Leaving::Removed), &three),
+            Err(ChangeError::NotFound)
+        );
+        let last = planned(&Change::Remove(id(1), Leaving::Removed), &roster(&[1], &[]));
+        assert_eq!(last.voters, ids(&[]));
+    }
+
+    #[test]
+    fn who_comes_back_is_written_down_before_it_goes_and_in_words_it_knows() {
+        let three = roster(&[1, 2, 3], &[4]);
+        for (who, why, first) in [
+            (2, Leaving::Removed, false),
+            (2, Leaving::SetAside, true),
+            (4, Leaving::Removed, false),
+            (4, Leaving::GivenUp, true),
+        ] {
+            let plan = planned(&Change::Remove(id(who), why), &three);
+            let (leaving, words) = plan.retires.unwrap();
+            assert_eq!((leaving, plan.retires_first), (id(who), first), "{why:?}");
+            assert_eq!(Leaving::may_join_again(&words), first, "{words}");
+        }
+    }
+
+    #[test]
+    fn a_vote_is_for_a_learner_that_is_ready() {
+        let three = roster(&[1, 2], &[3]);
+        let plan_of = planned(&Change::Promote(id(3)), &three);
+        assert_eq!((plan_of.voters, plan_of.ready), (ids(&[1, 2, 3]), Some(id(3))));
+        assert_eq!(plan(&Change::Promote(id(2)), &three), Err(ChangeError::NotLearner));
+        assert_eq!(plan(&Change::Promote(id(9)), &three), Err(ChangeError::NotFound));
+    }
+
+    #[test]
+    fn adding_is_repeatable_and_bounded() {
+        let again = Change::AddLearner(member(2, true));
+        assert_eq!(plan(&again, &roster(&[1], &[2])), Ok(None));
+        let full: Vec<u64> = (10..).take(limits::LEARNERS_MAX).collect();
+        assert_eq!(plan(&again, &roster(&[1], &full)), Err(ChangeError::TooManyLearners));
+        assert_eq!(plan(&again, &roster(&[1, 2], &full)), Ok(None), "it is in already");
+        assert!(plan(&again, &roster(&[1], &full[1..])).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_replacement_is_one_change_and_can_be_repeated_at_every_step() {
+        let replace = Change::Replace { old: id(2), new: id(4) };
+        let at_once = planned(&replace, &roster(&[1, 2, 3], &[4]));
+        assert_eq!((at_once.voters, at_once.ready), (ids(&[1, 3, 4]), Some(id(4))));
+        assert_eq!(at_once.retires.unwrap().0, id(2));
+        let old_gone = planned(&replace, &roster(&[1, 3], &[4]));
+        assert_eq!(old_gone.voters, ids(&[1, 3, 4]));
+        let both_vote = planned(&replace, &roster(&[1, 2, 3, 4], &[]));
+        assert_eq!(both_vote.voters, ids(&[1, 3, 4]));
+        assert_eq!(plan(&replace, &roster(&[1, 3, 4], &[])), Ok(None), "done");
+        assert_eq!(plan(&replace, &roster(&[1, 2, 3], &[])), Err(ChangeError::NotFound));
+        let old_learner = planned(&replace, &roster(&[1], &[2, 4]));
+        assert_eq!(old_learner.voters, ids(&[1, 4]));
+    }
+
+    #[test]
+    fn an_address_that_did_not_change_is_not_written() {
+        let same = Change::Update(member(2, false));
+        assert_eq!(plan(&same, &roster(&[1, 2], &[])), Ok(None));
+        let moved = Member { peer_urls: vec!["https://pi-2:2380".to_owned()], ..member(2, false) };
+        assert!(plan(&Change::Update(moved.clone()), &roster(&[1, 2], &[])).unwrap().is_some());
+        assert_eq!(plan(&Change::Update(moved), &roster(&[1], &[])), Err(ChangeError::NotFound));
+    }
+
+    #[test]
+    fn node_has_left_by_replacement_if_a_voter_has_taken_its_place() {
+        let mut roster = roster(&[1, 2], &[3]);
+        for member in &mut roster.members {
+            member.replaces = Some(id(member.id.get() + 10));
+        }
+        assert!(Leaving::was_replaced(&roster.why_left(id(12))));
+        assert_eq!(roster.why_left(id(13)), Leaving::Removed.words(), "a learner has not yet");
+        assert_eq!(roster.why_left(id(9)), Leaving::Removed.words());
+    }
+}

@@ -1,0 +1,76 @@
+//! Silences a leader that no quorum answers: a quorum that can talk to each other then gets another
+//! one, even if the old one still reaches some of it.
+//!
+//! openraft has the same, but begins when its lease is over, after 1.7 s. A switch that restarts
+//! within two seconds would always cost an election: the network is back, and the leader is silent.
+//! So this begins when followers, too, would have given up the leader.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::metrics::RaftDataMetrics;
+use openraft::type_config::alias::{InstantOf, WatchReceiverOf};
+
+use crate::storage::state_machine::Raft;
+use crate::types::TypeConfig;
+
+type Now = InstantOf<TypeConfig>;
+
+/// When a quorum answered this node last. Clones share it.
+#[derive(Clone)]
+pub(crate) struct CheckQuorum {
+    raft: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>>>,
+    /// How long followers trust a silent leader.
+    silent_max: Duration,
+}
+
+impl CheckQuorum {
+    pub(crate) fn new(silent_max: Duration) -> Self {
+        Self { raft: Arc::default(), silent_max }
+    }
+
+    /// From now on, `raft` tells.
+    pub(crate) fn follow(&self, raft: &Raft) {
+        let _first = self.raft.set(raft.data_metrics());
+    }
+
+    /// Whether a leader that has led since then may send heartbeats.
+    pub(crate) fn may_speak(&self, since: Now) -> bool {
+        let answered = self.raft.get().and_then(|raft| raft.borrow_watched().last_quorum_acked);
+        let answered = answered.map_or(since, |answered| since.max(*answered));
+        speaks(answered.elapsed(), self.silent_max)
+    }
+}
+
+/// Silence and heartbeats take turns: when the others are there again, and have not agreed on
+/// another leader, they may keep this one.
+fn speaks(unanswered: Duration, silent_max: Duration) -> bool {
+    let turn = (silent_max * 3 / 2).as_millis().max(1);
+    match unanswered.checked_sub(silent_max) {
+        None => true,
+        Some(more) => (more.as_millis() / turn) % 2 == 1,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_that_nobody_answers_is_silent_and_tries_again_later() {
+        let silent_max = Duration::from_millis(3_400);
+        for (unanswered, expected) in [
+            (0, true),
+            (3_399, true),
+            (3_400, false),
+            (8_499, false),
+            (8_500, true),
+            (13_600, false),
+        ] {
+            let unanswered = Duration::from_millis(unanswered);
+            assert_eq!(speaks(unanswered, silent_max), expected, "{unanswered:?}");
+        }
+    }
+}

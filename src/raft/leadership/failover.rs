@@ -1,0 +1,372 @@
+//! Starts an election as soon as the leader's process has ended or its host is off, without waiting
+//! for the election timeout.
+//!
+//! # Shape
+//!
+//! One task on every node waits until the leader is lost: [`Transport::gone`] says that its process
+//! has ended, or nothing was heard of it for a while and [`Transport::is_off`] says that its host
+//! answers nothing either. Then the node asks the other voters whether they would elect it now: a
+//! pre-vote that is marked as a transfer of leadership. A voter that has lost the same leader says
+//! yes to the node with the longest log ([`elects`]). With a majority of them the node stands, as
+//! if the leader had handed over to it: then no voter waits for the lease of the dead leader.
+//!
+//! # Invariants
+//!
+//! - No follower stands for election for what it alone has noticed.
+//! - Safety does not hang on it: what follows is an election like any other, in a new term, with
+//!   votes that look at the log.
+//! - When nothing comes of it, the silence decides as ever. So do releases that know nothing of
+//!   this: they refuse such a pre-vote while they trust their leader.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+
+use crate::node::Shared;
+use crate::quorum::{Tally, Verdict};
+use crate::replication::wire::{self, AskVote, Transfer, Voted};
+use crate::transport::{Method, Refused, Transport};
+use crate::types;
+use crate::{Member, Node, Role, Status};
+use k3s_server_base::env::Clock;
+use k3s_server_base::types::{LogId, NodeId, Term, Vote};
+
+/// Pauses before each round of questions: others may notice a moment later, or not at all.
+const PAUSES: [Duration; 8] = [
+    Duration::ZERO,
+    Duration::from_millis(10),
+    Duration::from_millis(20),
+    Duration::from_millis(40),
+    Duration::from_millis(80),
+    Duration::from_millis(150),
+    Duration::from_millis(300),
+    Duration::from_millis(600),
+];
+
+/// Longest round. Answers come from memory.
+const ROUND: Duration = Duration::from_millis(500);
+
+/// How long an election may take before the others are asked again.
+const ELECTION: Duration = Duration::from_secs(1);
+
+/// How long after a silent leader's host has answered it is asked again.
+const HOST_ANSWERED: Duration = Duration::from_millis(250);
+
+/// How long the peers are not asked again after nothing came of it.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// The leader that this node has lost, as far as it knows.
+#[derive(Debug, Default)]
+pub(crate) struct Failover {
+    lost: Mutex<Option<Vote>>,
+    /// Wakes each time that a leader resigns.
+    resigned: watch::Sender<Option<Vote>>,
+}
+
+impl Failover {
+    /// This leader asks its followers to elect another one.
+    pub(crate) fn leader_resigns(&self, leader: Vote) {
+        self.resigned.send_replace(Some(leader));
+    }
+
+    pub(crate) fn resigned(&self) -> watch::Receiver<Option<Vote>> {
+        self.resigned.subscribe()
+    }
+
+    fn note(&self, lost: Option<Vote>) {
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
+    }
+
+    fn lost(&self) -> Option<Vote> {
+        *self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What one node knows when it asks or is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Voter {
+    id: NodeId,
+    /// Its last promise.
+    vote: Vote,
+    /// The end of its log.
+    last: Option<LogId>,
+    /// It may lead.
+    stands: bool,
+}
+
+/// Whether `voter`, which has lost this leader, would elect a candidate that wants the term after
+/// it. One of several equals is preferred, so that they do not compete.
+fn elects(voter: &Voter, lost: Option<Vote>, wants: Vote, last: Option<LogId>) -> bool {
+    let same = lost == Some(voter.vote) && wants.term == next(voter.vote.term);
+    let better =
+        if voter.stands { (voter.last, voter.id) < (last, wants.node) } else { voter.last <= last };
+    same && better
+}
+
+const fn next(term: Term) -> Term {
+    Term::new(term.get() + 1)
+}
+
+/// The leader that a node with this state follows.
+fn followed(status: &Status) -> Option<Vote> {
+    let node = status.leader.filter(|leader| *leader != status.node)?;
+    (status.role == Role::Follower).then_some(Vote { term: status.term, node, committed: true })
+}
+
+/// What of the leader is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    Process,
+    Host,
+    /// Its links: it has resigned (`link_check`).
+    Links,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Process => "process is gone",
+            Self::Host => "host is gone",
+            Self::Links => "links are broken",
+        })
+    }
+}
+
+/// What a node needs to notice that its leader is lost.
+pub(crate) struct LeaderMonitor {
+    pub(crate) node: Weak<Shared>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) transport: Arc<dyn Transport>,
+    /// After so long without a word from the leader its host is asked: [`limits::host_silent`].
+    ///
+    /// [`limits::host_silent`]: k3s_server_base::limits::host_silent
+    pub(crate) host_silent: Duration,
+    pub(crate) resigned: watch::Receiver<Option<Vote>>,
+}
+
+impl LeaderMonitor {
+    /// Looks after the leader until the node is gone.
+    pub(crate) async fn run(self, mut status: watch::Receiver<Status>) {
+        let mut rest = Duration::ZERO;
+        loop {
+            let leader = followed(&status.borrow_and_update());
+            tokio::select! {
+                biased;
+                changed = status.changed() => {
+                    rest = Duration::ZERO;
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                (lost, how) = self.loses(leader, rest) => {
+                    let Some(shared) = self.node.upgrade() else { return };
+                    let node = Node::of(shared);
+                    node.failover().note(Some(lost));
+                    let filled = node.fill(lost, &*self.clock, &mut status).await;
+                    node.failover().note(None);
+                    rest = if filled { Duration::ZERO } else { RETRY_PAUSE };
+                    if how == Loss::Host {
+                        // Its connections would be waited on for seconds.
+                        self.transport.hang_up(lost.node);
+                    }
+                    if filled {
+                        tracing::info!(leader = %lost.node, "the leader's {how}");
+                    } else {
+                        // A lone survivor finds that again and again; `quorum_loss` says it once.
+                        tracing::debug!(leader = %lost.node, "the leader's {how}; no successor was elected");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Completes when this leader is lost, and says how.
+    async fn loses(&self, leader: Option<Vote>, rest: Duration) -> (Vote, Loss) {
+        let Some(leader) = leader else { return std::future::pending().await };
+        tokio::select! {
+            () = self.transport.gone(leader.node) => (leader, Loss::Process),
+            () = self.is_off(leader.node, rest) => (leader, Loss::Host),
+            () = self.resigns(leader) => (leader, Loss::Links),
+        }
+    }
+
+    /// Completes when this leader resigns from now on: it takes writes again if no election
+    /// follows.
+    async fn resigns(&self, leader: Vote) {
+        let mut resigned = self.resigned.clone();
+        resigned.mark_unchanged();
+        while resigned.changed().await.is_ok() {
+            if *resigned.borrow() == Some(leader) {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Completes when nothing was heard of the leader, and its host answers nothing either: a busy
+    /// leader is silent, but its host is not. Not before `rest` is over.
+    async fn is_off(&self, leader: NodeId, mut rest: Duration) {
+        loop {
+            self.clock.sleep(rest).await;
+            let Some(silence) = self.silence().await else { return std::future::pending().await };
+            rest = self.host_silent.saturating_sub(silence);
+            if rest.is_zero() {
+                let is_off = self.transport.is_off(leader).await;
+                if is_off && self.silence().await.is_some_and(|now| silence <= now) {
+                    return;
+                }
+                rest = HOST_ANSWERED;
+            }
+        }
+    }
+
+    /// How long ago the leader was heard; `None` if this node is stopping.
+    async fn silence(&self) -> Option<Duration> {
+        Node::of(self.node.upgrade()?).leader_silent_for().await
+    }
+}
+
+impl Node {
+    /// Asks until another node leads, or for so long that the silence will tell.
+    async fn fill(
+        &self,
+        lost: Vote,
+        clock: &dyn Clock,
+        status: &mut watch::Receiver<Status>,
+    ) -> bool {
+        for pause in PAUSES {
+            clock.sleep(pause).await;
+            if followed(&status.borrow()) != Some(lost) {
+                return true;
+            }
+            if !self.would_be_elected(lost).await {
+                continue;
+            }
+            let transfer = Transfer::new(types::raft_vote(lost), self.id().get(), None);
+            if self.raft().handle_transfer_leader(transfer).await.is_err() {
+                return false;
+            }
+            let other = status.wait_for(|now| now.leader.is_some_and(|leader| leader != lost.node));
+            tokio::select! {
+                _other = other => {}
+                () = clock.sleep(ELECTION) => {}
+            }
+        }
+        false
+    }
+
+    /// Whether a quorum has lost the same leader and would elect this node.
+    async fn would_be_elected(&self, lost: Vote) -> bool {
+        let Ok((own, members, sets)) = self.voter().await else { return false };
+        if own.vote != lost || !own.stands {
+            return false;
+        }
+        let mut tally = Tally::new(sets);
+        tally.heard(own.id, true);
+        tally.heard(lost.node, false);
+        let wants = Vote { term: next(lost.term), node: own.id, committed: false };
+        let mut ask = AskVote::new(types::raft_vote(wants), own.last.map(types::raft_log_id));
+        ask.leadership_transfer = true;
+        let request = wire::encode_vote(&ask);
+        let others = members.iter().filter(|one| one.id != own.id && one.id != lost.node);
+        let mut answers: FuturesUnordered<_> = others
+            .map(|member| {
+                let call = self.transport().call(member, Method::PreVote, request.clone(), ROUND);
+                async move {
+                    let answer = call.await.ok().and_then(|it| wire::decode_vote_reply(it).ok());
+                    (member.id, answer.is_some_and(|answer| answer.vote_granted))
+                }
+            })
+            .collect();
+        while tally.verdict() == Verdict::Open
+            && let Some((voter, granted)) = answers.next().await
+        {
+            tally.heard(voter, granted);
+        }
+        tally.verdict() == Verdict::Won
+    }
+
+    /// Answers a pre-vote that is marked as a transfer of leadership.
+    pub(crate) async fn answer_successor(&self, request: &AskVote) -> Result<Bytes, Refused> {
+        let (own, _members, _sets) = self.voter().await?;
+        let (wants, last) = (types::vote(&request.vote), request.last_log_id.as_ref());
+        let granted = elects(&own, self.failover().lost(), wants, last.map(types::log_id));
+        let (vote, end) = (types::raft_vote(own.vote), own.last.map(types::raft_log_id));
+        Ok(wire::encode_vote_reply(&Voted::new(vote, end, granted)))
+    }
+
+    /// What this node knows now, the voting members, and the sets in which they vote.
+    async fn voter(&self) -> Result<(Voter, Vec<Member>, Vec<BTreeSet<NodeId>>), Refused> {
+        let (id, stands) = (self.id(), self.vote_guard().is_over());
+        let look = self.raft().with_raft_state(move |state| {
+            let membership = state.membership_state.effective();
+            let sets = membership.membership().get_joint_config().iter();
+            let sets: Vec<BTreeSet<NodeId>> =
+                sets.map(|set| set.iter().copied().map(NodeId::new).collect()).collect();
+            let votes = |id: NodeId| sets.iter().any(|set| set.contains(&id));
+            let mut members = types::members(membership.membership());
+            members.retain(|member| votes(member.id));
+            let stands = stands && votes(id);
+            let last = state.log_ids.last().map(types::log_id);
+            (Voter { id, vote: types::vote(state.vote_ref()), last, stands }, members, sets)
+        });
+        look.await.map_err(|_fatal| Refused::NotReady("stopping".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::types::LogIndex;
+
+    fn vote(term: u64, node: u64, committed: bool) -> Vote {
+        Vote { term: Term::new(term), node: NodeId::new(node), committed }
+    }
+
+    fn end(index: u64) -> Option<LogId> {
+        Some(LogId { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(index) })
+    }
+
+    /// Columns: what the voter has lost, which node asks, the end of the candidate's log, whether
+    /// it is elected. The voter is node 2, follows node 1 in term 3, and its log ends at 7.
+    #[test]
+    fn only_who_lost_the_same_leader_elects_and_only_the_best() {
+        let leader = vote(3, 1, true);
+        let voter = Voter { id: NodeId::new(2), vote: leader, last: end(7), stands: true };
+        for (lost, wants, last, expected) in [
+            (Some(leader), vote(4, 3, false), end(7), true),
+            (Some(leader), vote(4, 3, false), end(8), true),
+            (Some(leader), vote(4, 3, false), end(6), false),
+            (None, vote(4, 3, false), end(8), false),
+            (Some(vote(2, 3, true)), vote(4, 3, false), end(8), false),
+            (Some(leader), vote(5, 3, false), end(8), false),
+        ] {
+            assert_eq!(elects(&voter, lost, wants, last), expected, "{lost:?} {wants} {last:?}");
+        }
+        let equal = Voter { id: NodeId::new(4), ..voter };
+        assert!(!elects(&equal, Some(leader), vote(4, 3, false), end(7)), "it stands itself");
+        let cautious = Voter { stands: false, ..equal };
+        assert!(elects(&cautious, Some(leader), vote(4, 3, false), end(7)));
+    }
+
+    #[test]
+    fn only_a_follower_has_a_leader_to_lose() {
+        let status = |role, leader: u64| Status {
+            node: NodeId::new(2),
+            term: Term::new(3),
+            role,
+            leader: (leader != 0).then(|| NodeId::new(leader)),
+            ..Status::default()
+        };
+        assert_eq!(followed(&status(Role::Follower, 1)), Some(vote(3, 1, true)));
+        for (role, leader) in [(Role::Leader, 2), (Role::Follower, 0), (Role::Learner, 1)] {
+            assert_eq!(followed(&status(role, leader)), None, "{role:?}");
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! Carries out what a leader does by itself: looks at the members once a second, asks
+//! [`super::duties`], acts.
+//!
+//! # Shape
+//!
+//! One task on every node. It acts only while the node leads; on every node it warns of an even
+//! number of voters, and notices when no quorum answers ([`super::quorum_loss`]). It holds the node
+//! weakly and ends with it.
+//!
+//! # Not here
+//!
+//! What to do: `duties`. How members are changed: `change`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::duties::{Duties, Duty, Peer, View, is_backed, successor};
+use crate::change::{Change, ChangeError, Leaving, Roster};
+use crate::node::Shared;
+use crate::quorum::majority;
+use crate::storage::room::Health;
+use crate::{Node, ProposeError, Role, Status};
+use k3s_server_base::env::Clock;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::proto::node::{ClusterChange, NodeRecord, RaiseFormat, cluster_change};
+use k3s_server_base::types::{NodeId, Term};
+use k3s_server_base::{announce, versions};
+use k3s_server_store::command::Command;
+
+/// How often the leader looks.
+const TICK: Duration = Duration::from_secs(1);
+
+/// How long one duty may take before the next look.
+const DUTY: Duration = Duration::from_secs(10);
+
+/// How long a leader that stops waits for its successor.
+const STEP_ASIDE: Duration = Duration::from_secs(2);
+
+/// How long a named successor may take.
+const HAND_OVER: Duration = Duration::from_secs(5);
+
+/// How long what a leader has taken in may take before it hands over.
+const LAST_OFFERS: Duration = Duration::from_millis(500);
+
+/// Looks and acts until the node is gone.
+pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>, learner_silent_max: Duration) {
+    let mut duties = (Term::default(), Duties::new(learner_silent_max));
+    let mut warned = None;
+    loop {
+        clock.sleep(TICK).await;
+        let Some(shared) = node.upgrade() else { return };
+        let node = Node::of(shared);
+        let status = node.status();
+        warn_of_even_voters(&status, &mut warned);
+        if status.role != Role::Leader {
+            node.wal().set_backed(false);
+            node.look_for_a_leader(&status).await;
+            continue;
+        }
+        if duties.0 != status.term {
+            duties = (status.term, Duties::new(learner_silent_max));
+        }
+        node.look_and_act(&mut duties.1).await;
+    }
+}
+
+/// Two of two are as many as two of three, and two of three bear a failure: an even number only
+/// adds a card that can fail.
+fn warn_of_even_voters(status: &Status, warned: &mut Option<usize>) {
+    let voters = status.voters();
+    if !status.has_even_voters() {
+        *warned = None;
+        return;
+    }
+    if warned.replace(voters) != Some(voters) {
+        let bears = voters.div_ceil(2) - 1;
+        announce!(
+            EventId::EvenVoters,
+            { fields::COUNT } = voters,
+            "{voters} servers vote: the cluster bears the loss of {bears}, no more than with {}",
+            voters - 1
+        );
+    }
+}
+
+/// The format that the cluster could have, if it has an older one. A member that has not started
+/// yet has announced nothing.
+fn format_due(now: u32, members: &BTreeSet<NodeId>, known: &[(NodeId, NodeRecord)]) -> Option<u32> {
+    let reads = |id: &NodeId| {
+        let record = known.iter().find(|(known, _)| known == id);
+        record.map_or(versions::FORMAT_FIRST, |(_, record)| versions::announced(record.format))
+    };
+    // This leader may know less than all others.
+    let newest = members.iter().map(reads).min()?.min(versions::own().format);
+    Some(newest).filter(|newest| now < *newest)
+}
+
+impl Node {
+    /// Members that answer now, this one included. The leader asks; on others it is empty.
+    pub async fn alive(&self) -> BTreeSet<NodeId> {
+        let Ok(roster) = self.roster().await else { return BTreeSet::new() };
+        let mut alive: BTreeSet<NodeId> = self.probe(&roster).await.into_keys().collect();
+        alive.insert(self.id());
+        alive
+    }
+
+    async fn look_and_act(&self, duties: &mut Duties) {
+        let Ok(roster) = self.roster().await else { return };
+        let alive = self.probe(&roster).await;
+        self.check_links_of_leader(&roster, &alive);
+        if self.resign_if_cut_off(&roster, &alive).await {
+            return;
+        }
+        if !roster.settled {
+            self.wal().set_backed(false);
+            self.hear_of(&roster, &alive);
+            return;
+        }
+        let view = match self.view_of(&roster, &alive) {
+            Ok(view) => view,
+            Err(error) => {
+                tracing::warn!(%error, "the leader cannot read who was started");
+                return;
+            }
+        };
+        self.take_notice(&roster, &view);
+        self.hear_of(&roster, &alive);
+        self.wal().set_backed(is_backed(&view));
+        for duty in duties.decide(self.env().clock.now(), &view) {
+            match tokio::time::timeout(DUTY, self.carry_out(duty, &roster)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(?duty, %error, "not now"),
+                Err(_elapsed) => tracing::debug!(?duty, "not within {} s", DUTY.as_secs()),
+            }
+        }
+    }
+
+    /// Whether a quorum is there, and has room on its cards.
+    fn take_notice(&self, roster: &Roster, view: &View) {
+        let there = view.peers.iter().filter(|peer| peer.stalled.is_some());
+        let has_room = there.filter(|peer| !peer.full).map(|peer| peer.id);
+        let others: BTreeSet<NodeId> = has_room.collect();
+
+        let voters = roster.voters();
+        let others = voters.intersection(&others).count();
+        let all = others + usize::from(!view.full && voters.contains(&self.id()));
+        let needed = majority(voters.len());
+        if needed <= all {
+            self.room().note(self.env().clock.now(), needed <= others);
+        }
+    }
+
+    /// Writes wait as long for a voter that gets no entries as for one that is off.
+    fn hear_of(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
+        let there = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
+        self.hear(&roster.voters(), &there, true);
+    }
+
+    /// What the duties are decided on.
+    async fn view(&self, roster: &Roster) -> Result<View, k3s_server_store::mvcc::StoreError> {
+        self.view_of(roster, &self.probe(roster).await)
+    }
+
+    fn view_of(
+        &self,
+        roster: &Roster,
+        alive: &BTreeMap<NodeId, Health>,
+    ) -> Result<View, k3s_server_store::mvcc::StoreError> {
+        let matched = self.matched();
+        let others = roster.members.iter().filter(|member| member.id != self.id());
+        let peers = others.map(|member| Peer {
+            id: member.id,
+            learner: member.learner,
+            replaces: member.replaces,
+            matched: matched.get(&member.id).copied(),
+            stalled: alive.get(&member.id).map(|health| health.stalled),
+            full: alive.get(&member.id).is_some_and(|health| health.full),
+            stopping: alive.get(&member.id).is_some_and(|health| health.stopping),
+        });
+        let members: BTreeSet<NodeId> = roster.members.iter().map(|member| member.id).collect();
+        // Not from the state: a leader whose card hangs must get as far as to hand over.
+        let known = self.known().all()?;
+        let is_member = |id: &NodeId| members.contains(id);
+        let ids = |wanted: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
+            let found = known.iter().filter(|(id, record)| wanted(is_member(id), record.retired));
+            found.map(|(id, _)| *id).collect()
+        };
+        Ok(View {
+            last_index: roster.last_index,
+            stalled: self.wal().stalled_for().unwrap_or_default(),
+            waiting_bytes: self.wal().waiting_bytes(),
+            full: self.is_full(),
+            joint: roster.joint,
+            peers: peers.collect(),
+            strangers: ids(|member, retired| !member && !retired),
+            ghosts: ids(|member, retired| member && retired),
+            format_due: format_due(self.format(), &members, &known),
+        })
+    }
+
+    pub(crate) async fn carry_out(&self, duty: Duty, roster: &Roster) -> Result<(), ChangeError> {
+        match duty {
+            Duty::FinishChange => self.finish_change(roster).await,
+            Duty::HandOver(to) => {
+                self.hand_over(to, roster).await?;
+                let stalled = self.wal().stalled_for().unwrap_or_default();
+                let millis = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
+                announce!(
+                    EventId::LeaderHandedOver,
+                    { fields::PEER } = %roster.name(to),
+                    { fields::MILLIS } = millis,
+                    "handed leadership to {}: this card has kept a write waiting for {} s",
+                    roster.name(to),
+                    stalled.as_secs()
+                );
+                Ok(())
+            }
+            Duty::Promote(id) => self.change_to_its_end(Change::Promote(id)).await,
+            Duty::Replace { old, new } => {
+                self.change_to_its_end(Change::Replace { old, new }).await
+            }
+            Duty::GiveUp(id, idle) => {
+                self.change_to_its_end(Change::Remove(id, Leaving::GivenUp)).await?;
+                announce!(
+                    EventId::LearnerGivenUp,
+                    { fields::PEER } = %roster.name(id),
+                    "gave {} up: it has not moved for {} s while joining",
+                    roster.name(id),
+                    idle.as_secs()
+                );
+                Ok(())
+            }
+            Duty::Retire(id) => self.retire(id, roster.why_left(id)).await,
+            Duty::Evict(id) => self.change_to_its_end(Change::Remove(id, Leaving::Removed)).await,
+            Duty::RaiseFormat(format) => self.raise_format(format).await,
+        }
+    }
+
+    /// Has the cluster write in this format; whether every member reads it is looked at once more
+    /// where the entry is applied.
+    async fn raise_format(&self, format: u32) -> Result<(), ChangeError> {
+        // The hold was written before the last member announced the format, so a state that has the
+        // announcement has the hold. It is not part of the view, which must not wait for the card.
+        let key = versions::FORMAT_HOLD_KEY.as_bytes();
+        let hold = self.store().read().and_then(|view| view.get(key, None));
+        if hold.map_err(|_store| ChangeError::Stopped)?.is_some() {
+            return Ok(());
+        }
+        let release = versions::own().name.to_owned();
+        let raise = cluster_change::Change::RaiseFormat(RaiseFormat { format, release });
+        let command = Command::Cluster(ClusterChange { change: Some(raise) });
+        let deadline = self.env().clock.now() + DUTY;
+        let proposed = self.propose(command, deadline).await;
+        proposed.map(drop).map_err(|error| match error {
+            ProposeError::TimedOut => ChangeError::TimedOut,
+            ProposeError::NoLeader | ProposeError::LeaderChanged => ChangeError::NoLeader,
+            ProposeError::TooManyRequests => ChangeError::Busy,
+            ProposeError::Stopped => ChangeError::Stopped,
+        })
+    }
+
+    /// Lets `to` lead, as the leader, and returns when another node does.
+    ///
+    /// openraft's leader takes no more writes from the moment it is told, whether or not the other
+    /// takes over, so it is told only when that one is there and has the log.
+    pub(crate) async fn hand_over(&self, to: NodeId, roster: &Roster) -> Result<(), ChangeError> {
+        if to == self.id() {
+            return Ok(());
+        }
+        if !roster.voters().contains(&to) {
+            return Err(ChangeError::NotFound);
+        }
+        let view = self.view(roster).await.map_err(|_store| ChangeError::Stopped)?;
+        self.hand_over_as_seen(to, &view).await
+    }
+
+    /// A look takes a second where a member is silent, so there is one for everything.
+    async fn hand_over_as_seen(&self, to: NodeId, view: &View) -> Result<(), ChangeError> {
+        let able = |peer: &Peer| peer.id == to && peer.can_lead(view.last_index);
+        if !view.peers.iter().any(able) {
+            return Err(ChangeError::NotReady);
+        }
+        // Commands that come now wait for the new leader; those taken in before are answered by the
+        // old one. Nothing is taken in from the first look until this returns, also if one of them
+        // takes too long.
+        let mut closing = std::pin::pin!(self.offers().write());
+        let _closed = tokio::time::timeout(LAST_OFFERS, &mut closing).await;
+        let mut status = self.watch_status();
+        let triggered = self.raft().trigger().transfer_leader(to.get()).await;
+        triggered.map_err(|_fatal| ChangeError::Stopped)?;
+        let me = self.id();
+        let taken = status.wait_for(|status| status.leader.is_some_and(|leader| leader != me));
+        match tokio::time::timeout(HAND_OVER, taken).await {
+            Ok(Ok(status)) if status.leader == Some(to) => Ok(()),
+            // Another one was faster: it is asked next.
+            Ok(Ok(_)) => Err(ChangeError::NoLeader),
+            Ok(Err(_closed)) => Err(ChangeError::Stopped),
+            Err(_elapsed) => Err(ChangeError::TimedOut),
+        }
+    }
+
+    /// Lets the best other voter lead.
+    pub(crate) async fn step_aside(&self, roster: &Roster) -> Result<(), ChangeError> {
+        let view = self.view(roster).await.map_err(|_store| ChangeError::Stopped)?;
+        let to = successor(&view).ok_or(ChangeError::NotReady)?;
+        self.hand_over_as_seen(to, &view).await
+    }
+
+    /// Whether this node is about to stop: then no leader hands leadership to it.
+    pub fn will_stop(&self, stops: bool) {
+        self.stopping().store(stops, Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping().load(Relaxed)
+    }
+
+    /// Before this node stops: if it leads and another voter can, that one does, so that the
+    /// followers need not wait for an election timeout.
+    pub async fn leave_leadership(&self) {
+        let leave = async {
+            if let Ok(roster) = self.roster().await
+                && 1 < roster.voters().len()
+            {
+                let left = self.step_aside(&roster).await;
+                tracing::debug!(?left, "leadership before the stop");
+            }
+        };
+        // Without a successor in time, the others elect one.
+        let _elapsed = tokio::time::timeout(STEP_ASIDE, leave).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use tokio::sync::RwLock;
+
+    /// What `hand_over` needs of the lock that counts the offers.
+    #[test]
+    fn door_is_closed_from_the_first_look_until_the_one_who_closed_it_goes() {
+        let offers = RwLock::new(());
+        let inside = offers.try_read().unwrap();
+        {
+            let mut closing = pin!(offers.write());
+            assert!(closing.as_mut().now_or_never().is_none(), "one is inside");
+            assert!(offers.try_read().is_err());
+            drop(inside);
+            assert!(closing.as_mut().now_or_never().is_some());
+        }
+        assert!(offers.try_read().is_ok(), "open again");
+    }
+}

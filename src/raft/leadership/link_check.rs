@@ -1,0 +1,217 @@
+//! Observes this server's links, tells the journal of broken ones, and has a leader resign.
+//!
+//! # Shape
+//!
+//! A follower pings its leader once a second and reports a failure in its answer to the leader's
+//! probe. The leader adds what it knows of its entries (`delivery`). [`super::links`] decides.
+//!
+//! A leader resigns by a flag in one probe, and the followers go on as if its process had ended
+//! (`failover`). openraft's transfer would not do: it needs a successor with the whole log, and
+//! ends the leader's writes whether or not an election follows. Here nothing changes unless a
+//! quorum of the followers reach each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::types::NodeId;
+use k3s_server_base::{announce, limits};
+
+use super::links::{BrokenLink, Followers, Link, Links, Observed, Resignation};
+use crate::change::{PROBE, Roster};
+use crate::storage::room::Health;
+use crate::transport::{CallError, Method};
+use crate::{Member, Node, Role, Status};
+
+/// Longer than it takes to open all streams again after an outage of the network.
+const PATIENCE_MIN: Duration = Duration::from_secs(4);
+
+/// A follower whose reads or writes arrive reaches its leader, also if its ping waits behind them.
+const FORWARDED: Duration = Duration::from_secs(2);
+
+/// A leader probes each follower twice within this.
+const PROBED: Duration = Duration::from_secs(2);
+
+/// A server that hears no leader asks the others at least this often (`quorum_loss`).
+const LOOKS_FOR_A_LEADER: Duration = Duration::from_secs(4);
+
+/// How long writes under way may take before a leader resigns.
+const LAST_WRITES: Duration = Duration::from_millis(500);
+
+/// How long the followers may take for their election.
+const ELECTION: Duration = Duration::from_secs(2);
+
+/// What a node remembers between two looks.
+#[derive(Debug)]
+pub(crate) struct LinkCheck {
+    decisions: Mutex<(Links, Resignation)>,
+    /// When a leader's probe last came in.
+    probed: Mutex<Option<Instant>>,
+}
+
+impl LinkCheck {
+    pub(crate) fn new(leader_silent_max: Duration) -> Self {
+        let links = Links::new(PATIENCE_MIN.max(leader_silent_max));
+        Self { decisions: Mutex::new((links, Resignation::default())), probed: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (Links, Resignation)> {
+        self.decisions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A leader's probe has come in.
+    pub(crate) fn note_probe(&self, now: Instant) {
+        *self.probed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    }
+
+    fn was_probed_lately(&self, now: Instant) -> bool {
+        let probed = *self.probed.lock().unwrap_or_else(PoisonError::into_inner);
+        probed.is_some_and(|at| now.saturating_duration_since(at) < PROBED)
+    }
+}
+
+const fn observed(fails: bool) -> Observed {
+    if fails { Observed::Fails } else { Observed::Works }
+}
+
+impl Node {
+    /// Broken links to and from this server.
+    pub fn broken_links(&self) -> Vec<BrokenLink> {
+        let (status, mut broken) = (self.status(), self.link_check().lock().0.broken());
+        broken.retain(|one| {
+            [one.link.from, one.link.to].iter().all(|id| status.member(*id).is_some())
+        });
+        broken
+    }
+
+    /// Whether the last ping to that node had no answer.
+    pub(crate) fn fails_to_reach(&self, node: NodeId) -> bool {
+        self.link_check().lock().0.fails(Link::calls(self.id(), node))
+    }
+
+    /// Whether entries from this node do not arrive there.
+    pub(super) fn loses_entries_to(&self, node: NodeId) -> bool {
+        self.link_check().lock().0.is_broken(Link::entries(self.id(), node))
+    }
+
+    /// A follower's look, while it hears `leader`.
+    pub(super) async fn check_links_to(&self, leader: NodeId, status: &Status) {
+        let own = self.id();
+        let broken = self.broken_links();
+        let was_broken = |id| broken.iter().any(|one| one.link == Link::calls(own, id));
+        let others = || status.members.iter().filter(|member| member.id != own);
+        let pinged = others().filter(|member| member.id == leader || was_broken(member.id));
+        let answers = join_all(pinged.map(|to| async move { (to.id, self.ping(to).await) })).await;
+        // Any other server that is silent may be off.
+        let told = answers.into_iter().filter(|(to, answered)| *answered || *to == leader);
+        let outgoing = told.map(|(to, answered)| (Link::calls(own, to), observed(!answered)));
+        // The port is open if the leader gets in. A deposed leader may know of its successor from
+        // an answer only.
+        let is_open = self.link_check().was_probed_lately(self.env().clock.now());
+        let callers = others().filter(|_| is_open);
+        let incoming = callers.map(|member| (Link::calls(member.id, own), Observed::Works));
+        self.note_links(&outgoing.chain(incoming).collect());
+    }
+
+    /// A look of a server that hears no leader, although these lead a quorum.
+    pub(super) fn check_links_from(&self, leaders: impl Iterator<Item = NodeId>) {
+        let incoming = leaders.map(|leader| (Link::calls(leader, self.id()), Observed::Fails));
+        self.note_links(&incoming.collect());
+    }
+
+    /// A release without pings refuses them, which is an answer, too.
+    async fn ping(&self, to: &Member) -> bool {
+        let call = self.transport().call(to, Method::Ping, Bytes::new(), PROBE);
+        matches!(tokio::time::timeout(PROBE, call).await, Ok(Ok(_) | Err(CallError::Refused(_))))
+    }
+
+    /// A leader's look, with the answers to its probe.
+    pub(super) fn check_links_of_leader(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
+        let (own, matched) = (self.id(), self.matched());
+        // Entries that cannot be read from the leader's card are not sent again.
+        let card_answers = self.health().stalled < limits::CARD_SLOW;
+        let mut look = BTreeMap::new();
+        for id in roster.members.iter().map(|member| member.id).filter(|id| *id != own) {
+            let Some(health) = alive.get(&id) else {
+                if self.askers().has_asked(id, LOOKS_FOR_A_LEADER) {
+                    look.insert(Link::calls(own, id), Observed::Fails);
+                }
+                continue;
+            };
+            look.insert(Link::calls(own, id), Observed::Works);
+            let is_locked_out = health.misses_leader && !self.askers().has_asked(id, FORWARDED);
+            look.insert(Link::calls(id, own), observed(is_locked_out));
+            let lacks_entries = matched.get(&id).is_none_or(|matched| *matched < roster.last_index);
+            let unanswered = self.deliveries().unanswered_for(id).filter(|_| lacks_entries);
+            if card_answers {
+                let entries = unanswered.map_or(Observed::Works, Observed::Unanswered);
+                look.insert(Link::entries(own, id), entries);
+            }
+        }
+        self.note_links(&look);
+    }
+
+    fn note_links(&self, look: &BTreeMap<Link, Observed>) {
+        let news = self.link_check().lock().0.look(self.env().clock.now(), look);
+        let status = self.status();
+        let other = |link: &Link| if link.from == self.id() { link.to } else { link.from };
+        for link in news.broken {
+            announce!(
+                EventId::LinkBroken,
+                fix: link.remedy(),
+                { fields::PEER } = %status.name_of(other(&link)),
+                "{}",
+                link.sentence(&status)
+            );
+        }
+        for link in news.mended {
+            let (from, to) = (status.name_of(link.from), status.name_of(link.to));
+            tracing::info!("the link from {from} to {to} works again");
+        }
+    }
+
+    /// Resigns if broken links leave this leader without a quorum. Returns whether it has tried.
+    pub(super) async fn resign_if_cut_off(
+        &self,
+        roster: &Roster,
+        alive: &BTreeMap<NodeId, Health>,
+    ) -> bool {
+        let (own, voters) = (self.id(), roster.voters());
+        let answering: BTreeSet<NodeId> =
+            voters.iter().copied().filter(|id| *id != own && alive.contains_key(id)).collect();
+        let those = |wanted: &dyn Fn(NodeId) -> bool| -> BTreeSet<NodeId> {
+            answering.iter().copied().filter(|id| wanted(*id)).collect()
+        };
+        let is_due = {
+            let (links, resignation) = &mut *self.link_check().lock();
+            let cut_off = those(&|id| {
+                links.is_broken(Link::calls(id, own)) || links.is_broken(Link::entries(own, id))
+            });
+            let needing_snapshot = those(&|id| self.deliveries().needs_snapshot(id));
+            let followers =
+                Followers { voters: voters.len(), answering, cut_off, needing_snapshot };
+            resignation.is_due(self.env().clock.now(), &followers)
+        };
+        if is_due && self.resign(roster).await {
+            announce!(
+                EventId::LinkBroken,
+                "gave up leadership, because the links to a quorum of the servers are broken"
+            );
+        }
+        is_due
+    }
+
+    /// Returns whether this node's term has ended.
+    async fn resign(&self, roster: &Roster) -> bool {
+        // The followers compare their logs, so no entry may reach only one of them meanwhile.
+        let mut closing = std::pin::pin!(self.offers().write());
+        let _closed = tokio::time::timeout(LAST_WRITES, &mut closing).await;
+        self.tell_resignation(roster).await;
+        let mut status = self.watch_status();
+        let deposed = status.wait_for(|status| status.role != Role::Leader);
+        matches!(tokio::time::timeout(ELECTION, deposed).await, Ok(Ok(_)))
+    }
+}

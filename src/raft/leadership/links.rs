@@ -1,0 +1,323 @@
+//! Decides which links between two running servers are broken, and whether a leader resigns for it.
+//!
+//! Raft notices a link that is silent. These two faults let heartbeats through, so it would wait
+//! for ever: a link that loses large packets only (a wrong MTU), and one that takes connections in
+//! one direction only (a firewall).
+//!
+//! # Shape
+//!
+//! Pure. `link_check` shows [`Links`] what it has observed, about once a second, and asks
+//! [`Resignation`] on the leader.
+//!
+//! # Invariants
+//!
+//! - A link is broken only after it has failed at every look for the whole patience, while the
+//!   server at its other end was heard. An outage of the whole network or of a server breaks none.
+//! - No card is part of the decision.
+//! - A leader resigns only if the other voters are a quorum without it: its log may be the longest,
+//!   and then it votes for none of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use k3s_server_base::types::NodeId;
+
+use crate::Status;
+use crate::quorum::majority;
+
+/// How long a broken link is still shown when it cannot be observed any more: a leader that has
+/// resigned sends no entries.
+const SHOWN_FOR: Duration = Duration::from_secs(600);
+
+/// Shortest and longest pause between two resignations that led to no election. Each holds the
+/// leader's own clients up for a moment.
+const RETRY_MIN: Duration = Duration::from_secs(2);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// How a link fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkFault {
+    /// Calls get no answer, while calls in the other direction do.
+    OneWay,
+    /// Entries do not arrive, while heartbeats do.
+    LosesEntries,
+}
+
+/// The way from one server to another, and one way in which it can fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    /// The caller.
+    pub from: NodeId,
+    /// The callee.
+    pub to: NodeId,
+    /// How it fails.
+    pub fault: LinkFault,
+}
+
+impl Link {
+    pub(super) const fn calls(from: NodeId, to: NodeId) -> Self {
+        Self { from, to, fault: LinkFault::OneWay }
+    }
+
+    pub(super) const fn entries(from: NodeId, to: NodeId) -> Self {
+        Self { from, to, fault: LinkFault::LosesEntries }
+    }
+
+    /// What is wrong, with the names and addresses in `status`.
+    pub fn sentence(&self, status: &Status) -> String {
+        let (from, to) = (status.name_of(self.from), status.name_of(self.to));
+        let url = status.member(self.to).and_then(|member| member.peer_urls.first());
+        let place = url.map(|url| format!(" ({})", url.trim_start_matches("https://")));
+        let place = place.unwrap_or_default();
+        match self.fault {
+            LinkFault::OneWay => {
+                format!("{from} does not reach {to}{place}, although {to} reaches {from}")
+            }
+            LinkFault::LosesEntries => {
+                format!("entries from {from} do not reach {to}{place}, although heartbeats do")
+            }
+        }
+    }
+
+    /// What helps.
+    pub const fn remedy(&self) -> &'static str {
+        match self.fault {
+            LinkFault::OneWay => "let TCP port 2380 through the firewall of each server",
+            LinkFault::LosesEntries => {
+                "large packets are lost: compare the MTU in `ip link` on both servers, and try `ping -M do -s 1472` between them"
+            }
+        }
+    }
+}
+
+/// A link that is broken, or was when it could last be observed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BrokenLink {
+    /// Which.
+    pub link: Link,
+    /// When it was last observed; `None`: at the latest look.
+    pub last_seen: Option<Instant>,
+}
+
+/// What one look says of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Observed {
+    Works,
+    Fails,
+    /// Nothing has come through for so long, which is normal for a moment.
+    Unanswered(Duration),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Record {
+    /// It has failed at every look since.
+    failing_since: Option<Instant>,
+    /// The last look at which it counted as broken.
+    broken_at: Option<Instant>,
+    is_broken: bool,
+}
+
+/// What a look has changed, for the journal.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct News {
+    pub(super) broken: Vec<Link>,
+    pub(super) mended: Vec<Link>,
+}
+
+/// What a server knows of its links.
+#[derive(Debug)]
+pub(super) struct Links {
+    patience: Duration,
+    records: BTreeMap<Link, Record>,
+}
+
+impl Links {
+    pub(super) const fn new(patience: Duration) -> Self {
+        Self { patience, records: BTreeMap::new() }
+    }
+
+    /// Takes one look. Links that are not in it could not be observed.
+    pub(super) fn look(&mut self, now: Instant, observed: &BTreeMap<Link, Observed>) -> News {
+        let mut news = News::default();
+        for (link, observed) in observed {
+            let at_most = match observed {
+                Observed::Works => {
+                    let record = self.records.remove(link);
+                    news.mended.extend(record.and_then(|record| record.broken_at).map(|_| *link));
+                    continue;
+                }
+                Observed::Fails => Duration::MAX,
+                Observed::Unanswered(time) => *time,
+            };
+            let record = self.records.entry(*link).or_default();
+            let failing = now.saturating_duration_since(*record.failing_since.get_or_insert(now));
+            record.is_broken = self.patience <= failing.min(at_most);
+            if record.is_broken && record.broken_at.replace(now).is_none() {
+                news.broken.push(*link);
+            }
+        }
+        self.records.retain(|link, record| {
+            record.broken_at.take_if(|at| SHOWN_FOR < now.saturating_duration_since(*at));
+            if !observed.contains_key(link) {
+                (record.failing_since, record.is_broken) = (None, false);
+            }
+            record.failing_since.is_some() || record.broken_at.is_some()
+        });
+        news
+    }
+
+    /// Whether it failed at the latest look, for however short a time.
+    pub(super) fn fails(&self, link: Link) -> bool {
+        self.records.get(&link).is_some_and(|record| record.failing_since.is_some())
+    }
+
+    pub(super) fn is_broken(&self, link: Link) -> bool {
+        self.records.get(&link).is_some_and(|record| record.is_broken)
+    }
+
+    /// What to show.
+    pub(super) fn broken(&self) -> Vec<BrokenLink> {
+        let shown = |(link, record): (&Link, &Record)| {
+            let at = record.broken_at?;
+            Some(BrokenLink { link: *link, last_seen: (!record.is_broken).then_some(at) })
+        };
+        self.records.iter().filter_map(shown).collect()
+    }
+}
+
+/// The other voters, as their leader sees them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Followers {
+    /// All voters, the leader included.
+    pub(super) voters: usize,
+    /// Those that answer.
+    pub(super) answering: BTreeSet<NodeId>,
+    /// Those that answer, and have a broken link to or from the leader.
+    pub(super) cut_off: BTreeSet<NodeId>,
+    /// Those that wait for a snapshot, which a link may lose as it loses entries.
+    pub(super) needing_snapshot: BTreeSet<NodeId>,
+}
+
+impl Followers {
+    fn need_another_leader(&self) -> bool {
+        let is_served =
+            |id: &&NodeId| !self.cut_off.contains(id) && !self.needing_snapshot.contains(id);
+        let (served, quorum) =
+            (self.answering.iter().filter(is_served).count(), majority(self.voters));
+        !self.cut_off.is_empty() && served + 1 < quorum && quorum <= self.answering.len()
+    }
+}
+
+/// When a leader resigns.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Resignation {
+    /// The last attempt, and the pause after it.
+    tried: Option<(Instant, Duration)>,
+}
+
+impl Resignation {
+    /// Whether to ask the followers now to elect one of themselves.
+    pub(super) fn is_due(&mut self, now: Instant, followers: &Followers) -> bool {
+        if !followers.need_another_leader() {
+            self.tried = None;
+            return false;
+        }
+        let pause = match self.tried {
+            Some((at, pause)) if now < at + pause => return false,
+            Some((_, pause)) => RETRY_MAX.min(pause * 2),
+            None => RETRY_MIN,
+        };
+        self.tried = Some((now, pause));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(4);
+    const LINK: Link = Link::entries(NodeId::new(1), NodeId::new(2));
+
+    /// One character for each look, a second apart: `x` fails, `o` works, `.` is not observed, a
+    /// digit is unanswered for so many seconds. Returns `B` where it breaks, `b` where it stays
+    /// broken, `s` where it is only shown, `M` where it is mended.
+    fn looks(observed: &str) -> String {
+        let (mut links, start) = (Links::new(PATIENCE), Instant::now());
+        let look = |(second, sign): (u64, char)| {
+            let observed = match (sign, sign.to_digit(10)) {
+                (_, Some(age)) => Some(Observed::Unanswered(Duration::from_secs(age.into()))),
+                ('x', _) => Some(Observed::Fails),
+                ('o', _) => Some(Observed::Works),
+                _ => None,
+            };
+            let observed = observed.map(|observed| (LINK, observed)).into_iter().collect();
+            let news = links.look(start + Duration::from_secs(second), &observed);
+            match links.broken().first() {
+                _ if news.broken == [LINK] => 'B',
+                _ if news.mended == [LINK] => 'M',
+                Some(BrokenLink { last_seen: None, .. }) => 'b',
+                Some(_) => 's',
+                None => '-',
+            }
+        };
+        (0..).zip(observed.chars()).map(look).collect()
+    }
+
+    #[test]
+    fn link_is_broken_when_it_fails_at_every_look_for_the_whole_patience() {
+        for (what, observed, expected) in [
+            ("a firewall comes and goes", "oxxxxxxoo", "-----BbM-"),
+            ("it works in between", "xxxxoxxxx", "---------"),
+            ("the other server is silent in between", "xxx.xxxx", "--------"),
+            ("a busy link always owes an answer", "0101201012", "----------"),
+            ("entries are lost", "012345", "----Bb"),
+            ("a server is back, and its stream is not yet", "...999o", "-------"),
+            ("the leader has resigned", "01234..", "----Bss"),
+        ] {
+            assert_eq!(looks(observed), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn link_that_cannot_be_observed_is_forgotten_after_a_while() {
+        let unobserved = ".".repeat(usize::try_from(SHOWN_FOR.as_secs()).unwrap() + 1);
+        assert!(looks(&format!("xxxxx{unobserved}")).ends_with("ss-"));
+    }
+
+    fn followers(voters: usize, answering: &[u64], cut_off: &[u64], empty: &[u64]) -> Followers {
+        let ids = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect();
+        let (answering, cut_off, needing_snapshot) = (ids(answering), ids(cut_off), ids(empty));
+        Followers { voters, answering, cut_off, needing_snapshot }
+    }
+
+    #[test]
+    fn leader_resigns_when_it_serves_no_quorum_and_the_others_are_one() {
+        for (what, followers, expected) in [
+            ("all is well", followers(3, &[2, 3], &[], &[]), false),
+            ("one link of two", followers(3, &[2, 3], &[2], &[]), false),
+            ("both links", followers(3, &[2, 3], &[2, 3], &[]), true),
+            ("the other one is off", followers(3, &[2], &[2], &[]), false),
+            ("the other one is empty", followers(3, &[2, 3], &[2], &[3]), true),
+            ("snapshots alone", followers(3, &[2, 3], &[], &[2, 3]), false),
+            ("two servers", followers(2, &[2], &[2], &[]), false),
+            ("two links of four", followers(5, &[2, 3, 4, 5], &[2, 3], &[]), false),
+            ("and one is off", followers(5, &[2, 3, 4], &[2, 3], &[]), true),
+        ] {
+            assert_eq!(
+                Resignation::default().is_due(Instant::now(), &followers),
+                expected,
+                "{what}"
+            );
+        }
+    }
+
+    #[test]
+    fn resignation_that_elects_no_leader_is_repeated_ever_more_seldom() {
+        let (mut resignation, start) = (Resignation::default(), Instant::now());
+        let cut_off = followers(3, &[2, 3], &[2, 3], &[]);
+        let is_due =
+            |second: &u64| resignation.is_due(start + Duration::from_secs(*second), &cut_off);
+        assert_eq!((0..200).filter(is_due).collect::<Vec<_>>(), [0, 2, 6, 14, 30, 62, 122, 182]);
+    }
+}

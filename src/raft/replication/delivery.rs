@@ -1,0 +1,133 @@
+//! Knows for how long entries have been on their way to a follower without a sign that they arrive.
+//!
+//! A follower that has a whole request answers it, or says twice a second that it works on it,
+//! whatever its card does. So a card that pauses is never taken for a link that loses entries. An
+//! answer to a request without entries proves nothing: it may be the only size that gets through.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use k3s_server_base::types::NodeId;
+use tokio::time::Instant;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UnderWay {
+    /// Since the last sign that some have arrived. It outlasts the stream that carried them.
+    Entries(Instant),
+    Snapshot,
+}
+
+/// What is under way to each follower. Clones are the same.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Deliveries(Arc<Mutex<BTreeMap<NodeId, UnderWay>>>);
+
+impl Deliveries {
+    /// For how long entries to this follower have been unanswered; `None` if none are.
+    pub(crate) fn unanswered_for(&self, to: NodeId) -> Option<Duration> {
+        match self.lock().get(&to)? {
+            UnderWay::Entries(since) => Some(since.elapsed()),
+            UnderWay::Snapshot => None,
+        }
+    }
+
+    /// Whether this follower gets a snapshot instead of entries.
+    pub(crate) fn needs_snapshot(&self, to: NodeId) -> bool {
+        self.lock().get(&to) == Some(&UnderWay::Snapshot)
+    }
+
+    pub(super) fn snapshot_begins(&self, to: NodeId) {
+        self.lock().insert(to, UnderWay::Snapshot);
+    }
+
+    pub(super) fn snapshot_arrived(&self, to: NodeId) {
+        self.lock().remove(&to);
+    }
+
+    /// For one stream of appends.
+    pub(super) fn stream(&self, to: NodeId) -> Delivery {
+        Delivery { all: self.clone(), to, unanswered: VecDeque::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, UnderWay>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Follows one stream of appends.
+#[derive(Debug)]
+pub(crate) struct Delivery {
+    all: Deliveries,
+    to: NodeId,
+    /// Whether each request without an answer has entries, oldest first.
+    unanswered: VecDeque<bool>,
+}
+
+impl Delivery {
+    pub(super) fn sent(&mut self, has_entries: bool) {
+        self.unanswered.push_back(has_entries);
+        if has_entries {
+            let mut all = self.all.lock();
+            if !matches!(all.get(&self.to), Some(UnderWay::Entries(_))) {
+                all.insert(self.to, UnderWay::Entries(Instant::now()));
+            }
+        }
+    }
+
+    /// The oldest request has its answer.
+    pub(super) fn answered(&mut self) {
+        if self.unanswered.pop_front() == Some(true) {
+            self.working();
+        }
+    }
+
+    /// The follower has a request and waits for its card.
+    pub(super) fn working(&self) {
+        if self.unanswered.contains(&true) {
+            self.all.lock().insert(self.to, UnderWay::Entries(Instant::now()));
+        } else {
+            self.all.lock().remove(&self.to);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const FOLLOWER: NodeId = NodeId::new(2);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_entries_stay_unanswered_across_streams_and_small_answers() {
+        let deliveries = Deliveries::default();
+        for _ in 0..3 {
+            let mut stream = deliveries.stream(FOLLOWER);
+            stream.sent(false);
+            stream.sent(true);
+            stream.answered();
+            advance(SECOND).await;
+        }
+        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(3 * SECOND));
+        deliveries.snapshot_begins(FOLLOWER);
+        assert_eq!(deliveries.unanswered_for(FOLLOWER), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_that_waits_for_its_card_has_got_the_entries() {
+        let deliveries = Deliveries::default();
+        let mut stream = deliveries.stream(FOLLOWER);
+        stream.sent(true);
+        stream.sent(true);
+        advance(12 * SECOND).await;
+        stream.working();
+        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(Duration::ZERO));
+        stream.answered();
+        advance(SECOND).await;
+        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(SECOND), "the second request");
+        stream.answered();
+        assert_eq!(deliveries.unanswered_for(FOLLOWER), None);
+    }
+}

@@ -1,0 +1,284 @@
+//! openraft's calls to other nodes, over [`Transport`].
+//!
+//! # Shape
+//!
+//! [`Peers`] makes a [`Peer`] for each of openraft's purposes: replication, which keeps a stream of
+//! appends open (`pipeline`), heartbeats and votes, one call each, and snapshots (`snapshot`). A
+//! heartbeat therefore never waits behind entries or a snapshot.
+//!
+//! # Invariants
+//!
+//! - No call outlives the time that openraft gives it.
+//! - A pre-vote that got no answer is not granted: openraft's own default would let a cut-off node
+//!   believe in a quorum.
+//! - What a peer refuses is retried with growing pauses; what was interrupted, at once.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RPCTypes,
+};
+use openraft::raft::SnapshotResponse;
+use openraft::type_config::TypeConfigExt as _;
+use openraft::type_config::alias::InstantOf;
+use openraft::{OptionalSend, RaftNetworkFactory};
+
+use super::delivery::Deliveries;
+use super::notice::{self, Askers};
+use super::pipeline;
+use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
+use super::snapshot::{self, Snapshot, SnapshotData};
+use super::wire::{self, Append, AppendReply, Appended, AskVote, Transfer, Transferred};
+use crate::Member;
+use crate::leadership::check_quorum::CheckQuorum;
+use crate::stats::Counters;
+use crate::transport::{Method, Transport};
+use crate::types::{Contact, RaftVote, TypeConfig};
+use k3s_server_base::types::NodeId;
+
+/// Shortest and longest pause before a peer that cannot be reached is tried again.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Makes connections to peers.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    transport: Arc<dyn Transport>,
+    id: NodeId,
+    counters: Arc<Counters>,
+    check_quorum: CheckQuorum,
+    askers: Askers,
+    deliveries: Deliveries,
+}
+
+impl Peers {
+    pub(crate) fn new(
+        transport: Arc<dyn Transport>,
+        id: NodeId,
+        counters: Arc<Counters>,
+        check_quorum: CheckQuorum,
+    ) -> Self {
+        let (askers, deliveries) = (Askers::default(), Deliveries::default());
+        Self { transport, id, counters, check_quorum, askers, deliveries }
+    }
+
+    /// What is under way on these connections.
+    pub(crate) fn deliveries(&self) -> Deliveries {
+        self.deliveries.clone()
+    }
+
+    /// The followers that these connections send every notice.
+    pub(crate) fn askers(&self) -> Askers {
+        self.askers.clone()
+    }
+
+    fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
+        let since = TypeConfig::now();
+        Peer { to: contact.member(target, false), purpose, since, peers: self.clone() }
+    }
+}
+
+/// What openraft wants a connection for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Replication,
+    /// One small message at a time, whose answer must not wait.
+    Heartbeat,
+}
+
+/// A connection to one peer.
+pub(crate) struct Peer {
+    to: Member,
+    purpose: Purpose,
+    /// When this node began to lead, or the members changed.
+    since: InstantOf<TypeConfig>,
+    peers: Peers,
+}
+
+impl Peer {
+    async fn call(
+        &self,
+        method: Method,
+        request: Bytes,
+        action: RPCTypes,
+        option: &RPCOption,
+    ) -> Result<Bytes, RpcError> {
+        let timeout = option.soft_ttl();
+        let call = self.peers.transport.call(&self.to, method, request, timeout);
+        // The carrier has its own timer, which may be coarser.
+        match tokio::time::timeout(timeout, call).await {
+            Ok(answer) => answer.map_err(rpc_error),
+            Err(_elapsed) => Err(self.timed_out(action, timeout)),
+        }
+    }
+
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RpcError {
+        let (id, target) = (self.peers.id.get(), self.to.id.get());
+        RPCError::Timeout(Timeout { action, id, target, timeout })
+    }
+
+    /// Appends one after the other, a call each.
+    fn one_by_one<'s, S>(
+        &'s self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxStream<'s, Result<Appended, RpcError>>
+    where
+        S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
+    {
+        Box::pin(input.then(move |request| {
+            let option = option.clone();
+            async move {
+                if !self.peers.check_quorum.may_speak(self.since) {
+                    return Err(network_error("no majority answers: others may lead"));
+                }
+                let request = wire::encode_append(&request);
+                let reply =
+                    self.call(Method::Append, request, RPCTypes::AppendEntries, &option).await?;
+                match wire::decode_append_reply(reply).map_err(not_understood)? {
+                    AppendReply::Done(appended) => Ok(appended),
+                    AppendReply::Working => {
+                        Err(network_error("a call was answered with \"working\""))
+                    }
+                }
+            }
+        }))
+    }
+
+    /// A stream on which each append is sent as soon as there is one.
+    async fn pipelined<S>(
+        &self,
+        input: S,
+        option: RPCOption,
+    ) -> Result<BoxStream<'static, Result<Appended, RpcError>>, RpcError>
+    where
+        S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
+    {
+        // openraft pauses before its first request after a failure, not before it asks for a
+        // stream: opened at once, a stream to a peer that refuses would be refused and opened again
+        // without any pause.
+        let mut input = Box::pin(input.peekable());
+        let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        // While openraft looks for the end of a follower's log, each stream has one request.
+        let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
+        let input = notice::thinned(input, self.to.id, self.peers.askers());
+        let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
+        let least = if is_lasting { pipeline::PATIENCE } else { Duration::ZERO };
+        let setup = option.soft_ttl().max(least);
+        let (transport, delivery) =
+            (&*self.peers.transport, self.peers.deliveries.stream(self.to.id));
+        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, setup);
+        let timed_out = self.timed_out(RPCTypes::AppendEntries, setup);
+        match tokio::time::timeout(setup, open).await {
+            Ok(replies) => replies.map_err(rpc_error),
+            Err(_elapsed) => Err(timed_out),
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Peers {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: u64, node: &Contact) -> Peer {
+        self.client(target, node, Purpose::Replication)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Contact) -> Peer {
+        self.client(target, node, Purpose::Heartbeat)
+    }
+}
+
+impl NetBackoff<TypeConfig> for Peer {
+    fn backoff(&self) -> Option<Backoff> {
+        let pauses =
+            std::iter::successors(Some(PAUSE_MIN), |pause| Some(PAUSE_MAX.min(*pause * 2)));
+        Some(Backoff::new(pauses))
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Peer {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<Appended, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
+    {
+        match self.purpose {
+            Purpose::Heartbeat => {
+                let replies = self.one_by_one(input, option);
+                Box::pin(async move { Ok(replies) })
+            }
+            Purpose::Replication => Box::pin(async move {
+                let replies: BoxStream<'s, _> = self.pipelined(input, option).await?;
+                Ok(replies)
+            }),
+        }
+    }
+}
+
+impl NetVote<TypeConfig> for Peer {
+    async fn vote(&mut self, request: AskVote, option: RPCOption) -> Result<wire::Voted, RpcError> {
+        let message = wire::encode_vote(&request);
+        let reply = self.call(Method::Vote, message, RPCTypes::Vote, &option).await?;
+        wire::decode_vote_reply(reply).map_err(not_understood)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: AskVote,
+        option: RPCOption,
+    ) -> Result<wire::Voted, RpcError> {
+        let message = wire::encode_vote(&request);
+        let reply = self.call(Method::PreVote, message, RPCTypes::Vote, &option).await?;
+        wire::decode_vote_reply(reply).map_err(not_understood)
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Peer {
+    async fn transfer_leader(
+        &mut self,
+        request: Transfer,
+        option: RPCOption,
+    ) -> Result<Transferred, RpcError> {
+        let message = wire::encode_transfer(&request);
+        let action = RPCTypes::TransferLeader;
+        let reply = self.call(Method::TransferLeader, message, action, &option).await?;
+        wire::decode_transfer_reply(reply, &request).map_err(not_understood)
+    }
+}
+
+impl NetSnapshot<TypeConfig> for Peer {
+    type SnapshotData = SnapshotData;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        // A transfer takes as long as it takes; `send` notices when nothing moves.
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.peers.deliveries.snapshot_begins(self.to.id);
+        let sent = {
+            let Peers { transport, counters, .. } = &self.peers;
+            snapshot::send(&**transport, &self.to, vote, snapshot, cancel, counters).await
+        };
+        let vote = sent.map_err(|error| match error {
+            snapshot::SendError::Silent(timeout) => {
+                self.timed_out(RPCTypes::InstallSnapshot, timeout).into()
+            }
+            snapshot::SendError::Streaming(error) => error,
+        })?;
+        self.peers.deliveries.snapshot_arrived(self.to.id);
+        Ok(SnapshotResponse::new(vote))
+    }
+}

@@ -1,0 +1,161 @@
+//! Lets the next entries tell a follower what is committed, instead of a message of its own.
+//!
+//! openraft sends a *notice*, an append without entries, as soon as something is committed. Where
+//! one write follows the other, that is half of all messages, and they leave just when the client
+//! waits for its answer. The next entries say the same a moment later.
+//!
+//! # Invariants
+//!
+//! - A notice is left out only for a later request of the same stream, which says at least as much.
+//! - It waits for [`WAIT_MAX`] at most, and only if the last one would not have waited in vain.
+//! - It does not wait while clients of its follower write or read: their answers need it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::stream::{self, Fuse, StreamExt};
+use tokio::time::{Instant, timeout_at};
+
+use super::wire::Append;
+use crate::transport::BoxStream;
+use k3s_server_base::types::NodeId;
+
+/// So much later the watchers of a follower may hear of the last write of a series.
+const WAIT_MAX: Duration = Duration::from_millis(2);
+
+/// How long a follower that has asked for a client is expected to ask again.
+const ASKING: Duration = Duration::from_millis(100);
+
+/// When followers have last asked the leader for a client. Clones are the same.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Askers(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+
+impl Askers {
+    /// A client of this follower waits until the follower has applied what is committed.
+    pub(crate) fn note(&self, follower: NodeId) {
+        self.lock().insert(follower, Instant::now());
+    }
+
+    /// Whether a read or a write of this follower has arrived within that time.
+    pub(crate) fn has_asked(&self, follower: NodeId, within: Duration) -> bool {
+        self.lock().get(&follower).is_some_and(|asked| asked.elapsed() < within)
+    }
+
+    fn has(&self, follower: NodeId, now: Instant) -> bool {
+        self.lock().get(&follower).is_some_and(|asked| now < *asked + ASKING)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The requests for a follower, without the notices that the next request makes needless.
+pub(crate) fn thinned(
+    requests: BoxStream<Append>,
+    to: NodeId,
+    askers: Askers,
+) -> BoxStream<Append> {
+    let thinned =
+        Thinned { requests: requests.fuse(), to, askers, noticed: None, is_series: false };
+    Box::pin(stream::unfold(Box::new(thinned), |mut thinned| async move {
+        Some((thinned.next().await?, thinned))
+    }))
+}
+
+struct Thinned {
+    requests: Fuse<BoxStream<Append>>,
+    to: NodeId,
+    askers: Askers,
+    /// When the first notice came that no entries have followed yet.
+    noticed: Option<Instant>,
+    /// Entries have followed the notice before that one in time.
+    is_series: bool,
+}
+
+impl Thinned {
+    async fn next(&mut self) -> Option<Append> {
+        let mut request = self.requests.next().await?;
+        while let Some(until) = self.waits_until(&request, Instant::now())
+            && let Ok(Some(later)) = timeout_at(until, self.requests.next()).await
+        {
+            request = later;
+        }
+        Some(request)
+    }
+
+    /// Takes note of a request, and says how long it may wait for a later one.
+    fn waits_until(&mut self, request: &Append, now: Instant) -> Option<Instant> {
+        if request.entries.is_empty() {
+            let until = *self.noticed.get_or_insert(now) + WAIT_MAX;
+            let waits = self.is_series && now < until && !self.askers.has(self.to, now);
+            return waits.then_some(until);
+        }
+        if let Some(noticed) = self.noticed.take() {
+            self.is_series = now < noticed + WAIT_MAX;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{self, Entry, Payload, RaftVote};
+    use k3s_server_base::types::{LogId, LogIndex};
+
+    const FOLLOWER: NodeId = NodeId::new(2);
+
+    /// One character for each millisecond: `E`ntries, a `n`otice, or nothing. What leaves, as the
+    /// millisecond in which it came and the one in which it left.
+    async fn sent(offered: &'static str, askers: Askers) -> Vec<(u64, u128)> {
+        let begin = Instant::now();
+        let requests =
+            stream::iter((0..).zip(offered.chars())).filter_map(move |(at, kind)| async move {
+                tokio::time::sleep_until(begin + Duration::from_millis(at)).await;
+                let log_id =
+                    types::raft_log_id(LogId { index: LogIndex::new(at), ..LogId::default() });
+                let entry = (kind == 'E').then_some(Entry { log_id, payload: Payload::Blank });
+                (kind != '.').then(|| Append {
+                    vote: RaftVote::new_committed(1, 1),
+                    prev_log_id: None,
+                    entries: entry.into_iter().collect(),
+                    leader_commit: Some(log_id),
+                })
+            });
+        thinned(Box::pin(requests), FOLLOWER, askers)
+            .map(|request| (request.leader_commit.unwrap().index, begin.elapsed().as_millis()))
+            .collect()
+            .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_series_of_writes_needs_its_first_notice_and_its_last() {
+        let sent = sent("EnEnEnEn....", Askers::default()).await;
+        assert_eq!(sent, [(0, 0), (1, 1), (2, 2), (4, 4), (6, 6), (7, 9)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn notices_of_isolated_writes_leave_at_once_also_after_a_series() {
+        let sent = sent("nEn....En....En....", Askers::default()).await;
+        assert_eq!(sent, [(0, 0), (1, 1), (2, 4), (7, 7), (8, 8), (13, 13), (14, 14)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn notices_do_not_put_each_other_off_and_the_end_of_the_stream_loses_none() {
+        let many = sent("nEnn..n....", Askers::default()).await;
+        assert_eq!(many, [(0, 0), (1, 1), (3, 4), (6, 6)]);
+        assert_eq!(sent("nEn", Askers::default()).await, [(0, 0), (1, 1), (2, 2)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_gets_every_notice_at_once_for_as_long_as_its_own_clients_ask() {
+        let askers = Askers::default();
+        askers.note(FOLLOWER);
+        assert_eq!(sent("nEnE", askers.clone()).await, [(0, 0), (1, 1), (2, 2), (3, 3)]);
+        tokio::time::sleep(ASKING).await;
+        askers.note(NodeId::new(3));
+        assert_eq!(sent("nEnE", askers).await, [(0, 0), (1, 1), (3, 3)]);
+    }
+}

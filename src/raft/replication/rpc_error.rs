@@ -1,0 +1,48 @@
+//! Says in openraft's words how a call to another node has failed, which decides when it is tried
+//! again.
+
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+
+use super::wire::Malformed;
+use crate::transport::{CallError, Refused};
+use crate::types::TypeConfig;
+
+pub(crate) type RpcError = RPCError<TypeConfig>;
+
+/// What openraft does about it: after `Unreachable` it waits, after `Network` it tries again.
+pub(crate) fn rpc_error(error: CallError) -> RpcError {
+    match error {
+        CallError::Interrupted(what) => network_error(what),
+        CallError::Unreachable(_) | CallError::Refused(_) => {
+            RPCError::Unreachable(Unreachable::from_string(error))
+        }
+    }
+}
+
+pub(crate) fn network_error(what: impl ToString) -> RpcError {
+    RPCError::Network(NetworkError::from_string(what))
+}
+
+/// An answer of another release, perhaps: trying at once again would not help.
+pub(crate) fn not_understood(error: Malformed) -> RpcError {
+    rpc_error(CallError::Refused(Refused::Malformed(format!("in its answer: {error}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_interrupted_call_is_tried_again_at_once() {
+        let text = || "why".to_owned();
+        let interrupted = rpc_error(CallError::Interrupted(text()));
+        assert!(matches!(interrupted, RPCError::Network(_)));
+        for refused in [Refused::Busy, Refused::NotReady(text()), Refused::Removed(text())] {
+            let error = rpc_error(CallError::Refused(refused.clone()));
+            assert!(matches!(error, RPCError::Unreachable(_)), "{refused}");
+            assert!(error.to_string().contains(&refused.to_string()), "{error}");
+        }
+        let unreachable = rpc_error(CallError::Unreachable(text()));
+        assert!(matches!(unreachable, RPCError::Unreachable(_)));
+    }
+}

@@ -1,0 +1,540 @@
+//! Takes a command to the leader, from whichever member a client talks to, and brings its outcome
+//! back.
+//!
+//! # Shape
+//!
+//! [`Node::propose`] tries: here if this node leads, else at the leader (`relay`). Each try ends as
+//! an [`Attempt`]; [`judge`] reads it off what the carrier says. A member answers its client when
+//! it has applied the entry itself, as etcd does: after the answer the client can read it here,
+//! serializably too. While its own card is stuck it answers all the same, and only linearizable
+//! reads wait.
+//!
+//! # Invariants
+//!
+//! - A command is offered again only if it surely entered no log: the carrier did not deliver it,
+//!   or the callee refused it. After anything else the outcome is unknown, and that is what the
+//!   client hears.
+//! - A command is passed on once only: a callee that does not lead names the leader.
+//! - Too much committed and not yet applied, here or at the leader, is said at once and not waited
+//!   out.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use openraft::errors::ClientWriteError;
+use tokio::sync::{oneshot, watch};
+
+use super::outcome;
+use crate::transport::{CallError, Refused};
+use crate::types::{self, Waiter, Written};
+use crate::{Member, Node, ProposeError, Status, fence};
+use k3s_server_base::limits;
+use k3s_server_base::mutants::{Mutant, is_planted};
+use k3s_server_base::proto::node as wire;
+use k3s_server_base::proto::node::ProposeFailure;
+use k3s_server_base::proto::node::proposed::Result as Answer;
+use k3s_server_base::types::{LogIndex, NodeId, Term};
+use k3s_server_store::apply::Outcome;
+use k3s_server_store::command::{Class, Command, Encoded};
+
+/// Rest before a command that entered no log is offered again, unless a node becomes leader sooner.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// An outcome, and where its command stands in the log.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Accepted {
+    pub(crate) outcome: Outcome,
+    pub(crate) index: LogIndex,
+}
+
+/// How one try ended.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Attempt {
+    /// It is applied at the leader.
+    Done(Accepted),
+    /// It entered no log; another node may lead.
+    NotEntered(Option<NodeId>),
+    /// It ends here.
+    Failed(ProposeError),
+}
+
+impl Attempt {
+    /// What openraft says of a command that it was given.
+    pub(crate) fn of(written: Written) -> Self {
+        match written {
+            Ok(written) => {
+                let index = LogIndex::new(written.log_id.index());
+                match written.data.0 {
+                    Some(outcome) => Self::Done(Accepted { outcome, index }),
+                    None => Self::Failed(ProposeError::Stopped),
+                }
+            }
+            Err(ClientWriteError::ForwardToLeader(forward)) => {
+                Self::NotEntered(forward.leader_id.map(NodeId::new))
+            }
+            Err(ClientWriteError::LogEntryDiscarded(_)) => {
+                Self::Failed(ProposeError::LeaderChanged)
+            }
+            Err(
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
+            ) => Self::Failed(ProposeError::Stopped),
+        }
+    }
+}
+
+/// Reads off an answer, or the lack of one, what became of the command.
+pub(crate) fn judge(answer: Result<wire::Proposed, CallError>) -> Attempt {
+    match answer {
+        Ok(proposed) => judge_reply(proposed),
+        Err(CallError::Unreachable(_)) => Attempt::NotEntered(None),
+        Err(CallError::Interrupted(_)) if is_planted(Mutant::UnknownProposedAgain) => {
+            Attempt::NotEntered(None)
+        }
+        Err(CallError::Interrupted(_)) => Attempt::Failed(ProposeError::LeaderChanged),
+        Err(CallError::Refused(Refused::NotLeader(leader))) => Attempt::NotEntered(leader),
+        Err(CallError::Refused(
+            Refused::NotReady(_)
+            | Refused::NotAMember
+            | Refused::Removed(_)
+            | Refused::WrongCluster(_)
+            | Refused::Incompatible(_)
+            | Refused::Malformed(_)
+            | Refused::Busy
+            | Refused::Duplicate(_),
+        )) => Attempt::NotEntered(None),
+    }
+}
+
+/// An answer that cannot be read came from a node that had the command: what it did with it is
+/// unknown.
+fn judge_reply(reply: wire::Proposed) -> Attempt {
+    let unknown = Attempt::Failed(ProposeError::LeaderChanged);
+    match reply.result {
+        Some(Answer::Outcome(wire)) => match outcome::from_wire(wire) {
+            Some(outcome) => Attempt::Done(Accepted { outcome, index: LogIndex::new(reply.index) }),
+            None => unknown,
+        },
+        Some(Answer::Failure(failure)) => match ProposeFailure::try_from(failure) {
+            Ok(ProposeFailure::NotEntered) => {
+                Attempt::NotEntered((reply.leader != 0).then(|| NodeId::new(reply.leader)))
+            }
+            Ok(ProposeFailure::TooManyRequests) => Attempt::Failed(ProposeError::TooManyRequests),
+            // The callee stops, this node does not; what became of the command is unknown.
+            Ok(
+                ProposeFailure::LeaderChanged | ProposeFailure::Stopped | ProposeFailure::Unknown,
+            )
+            | Err(_) => unknown,
+        },
+        None => unknown,
+    }
+}
+
+/// Milliseconds until `deadline`, for a message.
+pub(crate) fn millis_until(now: Instant, deadline: Instant) -> u64 {
+    u64::try_from(deadline.saturating_duration_since(now).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// How long this node's own card may keep its clients waiting, and how often they look whether it
+/// does.
+const OWN_CARD: Duration = Duration::from_millis(50);
+const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
+
+/// A log that catches up after a pause has one fsync after the other, none of them long. So the
+/// time that the client has `waited` counts as well as that of the running `barrier`.
+fn is_card_in_the_way(barrier: Option<Duration>, waited: Duration) -> bool {
+    barrier.is_some_and(|barrier| OWN_CARD <= barrier.max(waited))
+}
+
+/// Longest a callee works on what it was asked, whatever the caller wants.
+const ASKED_MAX: Duration = Duration::from_secs(60);
+
+pub(crate) fn asked_timeout(millis: u64) -> Duration {
+    Duration::from_millis(millis).min(ASKED_MAX)
+}
+
+/// One of the members, without a copy: this is looked up for every write.
+#[derive(Debug)]
+pub(crate) struct Target {
+    members: Arc<[Member]>,
+    at: usize,
+}
+
+impl Deref for Target {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.members[self.at]
+    }
+}
+
+/// The node to try: the one just named, if it is a member, else the one this node follows.
+fn target(status: &Status, named: Option<NodeId>) -> Option<Target> {
+    let find = |id| status.members.iter().position(|member| member.id == id);
+    let at = named.and_then(find).or_else(|| status.leader.and_then(find))?;
+    Some(Target { members: Arc::clone(&status.members), at })
+}
+
+/// Follows the trail to the leader. A name is followed at once; when that node names another one,
+/// the next try waits a little.
+pub(crate) struct Trail {
+    status: watch::Receiver<Status>,
+    named: Option<NodeId>,
+}
+
+impl Trail {
+    pub(crate) const fn new(status: watch::Receiver<Status>) -> Self {
+        Self { status, named: None }
+    }
+
+    /// The node to try next.
+    pub(crate) fn target(&mut self) -> Option<Target> {
+        target(&self.status.borrow_and_update(), self.named)
+    }
+
+    /// That one did not do it, and named a leader, or not. Returns when it makes sense to try
+    /// again; false if the node stops.
+    pub(crate) async fn missed(&mut self, named: Option<NodeId>) -> bool {
+        let rumour = self.named.is_some() || named.is_none();
+        self.named = if rumour { None } else { named };
+        if !rumour {
+            return true;
+        }
+        let changed = tokio::time::timeout(PAUSE, self.status.changed()).await;
+        !matches!(changed, Ok(Err(_closed)))
+    }
+}
+
+impl Node {
+    /// Replicates a command and returns what applying it answered. Any member may be asked.
+    ///
+    /// Waits out the absence of a leader until the deadline, because a proposal that never entered
+    /// a log is safe to offer again. One that may have is never offered twice.
+    pub async fn propose(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let class = command.class();
+        self.propose_as(command, class, deadline).await
+    }
+
+    /// The same with an urgency that the caller has chosen.
+    pub async fn propose_as(
+        &self,
+        command: Command,
+        class: Class,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        self.propose_until(command, class, deadline, deadline).await
+    }
+
+    /// The same, but a command that only waits for the cards of a quorum may wait until `latest`.
+    pub async fn propose_until(
+        &self,
+        command: Command,
+        class: Class,
+        deadline: Instant,
+        latest: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let _pending = self.counters().proposal();
+        let result =
+            self.propose_by(command.encode_as(class, self.format()), deadline, latest).await;
+        self.counters().proposed(&result);
+        result
+    }
+
+    async fn propose_by(
+        &self,
+        encoded: Encoded,
+        deadline: Instant,
+        latest: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let room = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
+        room.unwrap_or(Err(ProposeError::TooManyRequests))?;
+        // Relaxed: only this task has it.
+        let entered = AtomicBool::new(false);
+        let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
+        let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
+        let waits_for_cards = || entered.load(Relaxed) && self.silence().borrow().is_none();
+        if ended.is_err() && deadline < latest && waits_for_cards() {
+            ended = tokio::time::timeout_at(latest.into(), attempts).await;
+        }
+        match ended {
+            Ok(result) => result,
+            Err(_elapsed) if entered.load(Relaxed) => Err(ProposeError::TimedOut),
+            Err(_elapsed) => Err(ProposeError::NoLeader),
+        }
+    }
+
+    /// Whether this node's own fence keeps a command out of the log.
+    fn holds_back(&self, encoded: &Encoded) -> bool {
+        self.is_fenced(self.id()) && fence::is_of_kubernetes(encoded)
+    }
+
+    /// `entered` is true while the command may be in a log.
+    async fn propose_until_accepted(
+        &self,
+        encoded: Encoded,
+        entered: &AtomicBool,
+    ) -> Result<Outcome, ProposeError> {
+        let mut trail = Trail::new(self.watch_status());
+        loop {
+            let attempt = match trail.target().filter(|_| !self.holds_back(&encoded)) {
+                None => Attempt::NotEntered(None),
+                Some(leader) => {
+                    entered.store(true, Relaxed);
+                    if leader.id != self.id() {
+                        judge(self.relay().carry(&leader, encoded.bytes().clone()).await)
+                    } else if self.fences_off(self.id(), &encoded).await {
+                        Attempt::NotEntered(None)
+                    } else {
+                        self.offer(&encoded, None).await
+                    }
+                }
+            };
+            match attempt {
+                Attempt::Done(Accepted { outcome, index }) => {
+                    self.wait_applied_or_stalled(index).await?;
+                    return Ok(outcome);
+                }
+                Attempt::Failed(error) => return Err(error),
+                Attempt::NotEntered(named) => {
+                    entered.store(false, Relaxed);
+                    if !trail.missed(named).await {
+                        return Err(ProposeError::Stopped);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Proposes only while this node leads in exactly this term, and nowhere else; else answers
+    /// `NoLeader`, and nothing was written. For what only the leader of that term may decide, as
+    /// which lease has run out, and how urgent that is.
+    pub async fn propose_in_term(
+        &self,
+        command: Command,
+        class: Class,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        self.check_backlog()?;
+        let _pending = self.counters().proposal();
+        let encoded = command.encode_as(class, self.format());
+        let mut entered = false;
+        let attempts = self.propose_here(&encoded, Some(term), &mut entered);
+        let result = match tokio::time::timeout_at(deadline.into(), attempts).await {
+            Ok(result) => result.map(|accepted| accepted.outcome),
+            Err(_elapsed) if entered => Err(ProposeError::TimedOut),
+            Err(_elapsed) => Err(ProposeError::NoLeader),
+        };
+        self.counters().proposed(&result);
+        result
+    }
+
+    /// Offers a command to this node's own log for as long as it leads, in this term if one is
+    /// given.
+    async fn propose_here(
+        &self,
+        encoded: &Encoded,
+        term: Option<Term>,
+        entered: &mut bool,
+    ) -> Result<Accepted, ProposeError> {
+        loop {
+            *entered = true;
+            let attempt = self.offer(encoded, term).await;
+            match attempt {
+                Attempt::Done(accepted) => return Ok(accepted),
+                Attempt::Failed(error) => return Err(error),
+                Attempt::NotEntered(_) => *entered = false,
+            }
+            // Another one is about to lead. This one's own openraft may not learn of it while its
+            // card hangs.
+            if self.offers().try_read().is_err() {
+                return Err(ProposeError::NoLeader);
+            }
+            if !self.leads(term).await? {
+                return Err(ProposeError::NoLeader);
+            }
+            // It leads, but a quorum has not been heard for a while.
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether this node leads now, in this term if one is given.
+    pub(crate) async fn leads(&self, term: Option<Term>) -> Result<bool, ProposeError> {
+        let id = self.id();
+        let look = self.raft().with_raft_state(move |state| {
+            let vote = types::vote(state.vote_ref());
+            let leads = state.server_state == openraft::ServerState::Leader && vote.node == id;
+            leads && term.is_none_or(|term| vote.term == term)
+        });
+        look.await.map_err(|_fatal| ProposeError::Stopped)
+    }
+
+    /// One try at this node's own log.
+    async fn offer(&self, encoded: &Encoded, term: Option<Term>) -> Attempt {
+        let Ok(_inside) = self.offers().try_read() else { return Attempt::NotEntered(None) };
+        let (waiter, answer) = oneshot::channel();
+        let mut write = self.raft().write(encoded.clone()).responder(Waiter::Alone(waiter));
+        if let Some(term) = term {
+            write = write.with_leader(types::leadership(term, self.id()));
+        }
+        if write.await.is_err() {
+            return Attempt::Failed(ProposeError::Stopped);
+        }
+        match answer.await.map(Attempt::of) {
+            // It leads, but cannot know it at the moment.
+            Ok(Attempt::NotEntered(named)) => {
+                Attempt::NotEntered(named.filter(|named| *named != self.id()))
+            }
+            Ok(attempt) => attempt,
+            Err(_closed) => Attempt::Failed(ProposeError::Stopped),
+        }
+    }
+
+    /// Returns when this node has applied nearly all that is committed. A follower whose card is
+    /// slower than the others' slows its own clients down; refusing them, as etcd does, would make
+    /// them fail while the cluster does well.
+    async fn wait_backlog(&self) -> Result<(), ProposeError> {
+        let mut applied = self.counters().applied.subscribe();
+        while self.check_backlog().is_err() {
+            applied.changed().await.map_err(|_closed| ProposeError::Stopped)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_backlog(&self) -> Result<(), ProposeError> {
+        if limits::APPLY_BACKLOG_MAX < self.backlog() {
+            return Err(ProposeError::TooManyRequests);
+        }
+        Ok(())
+    }
+
+    /// Returns when the local store has this entry, so that a client reads here what it wrote here;
+    /// but does not wait for this node's own card. A follower whose card takes nothing for a while
+    /// is sent nothing more, and one whose state waits for the card applies nothing. What was
+    /// written is on a majority of the cards.
+    async fn wait_applied_or_stalled(&self, index: LogIndex) -> Result<(), ProposeError> {
+        if index <= *self.counters().applied.borrow() {
+            return Ok(());
+        }
+        let mut applied = std::pin::pin!(self.wait_applied(index));
+        let (clock, begin) = (&self.env().clock, self.env().clock.now());
+        while !is_card_in_the_way(self.wal().stalled_for(), clock.now() - begin) {
+            if let Ok(result) = tokio::time::timeout(OWN_CARD_LOOK, &mut applied).await {
+                return result;
+            }
+            if self.store().waits_for_card() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when the local store has this entry.
+    pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), ProposeError> {
+        let mut applied = self.counters().applied.subscribe();
+        let reached = applied.wait_for(|applied| index <= *applied).await;
+        reached.map(drop).map_err(|_closed| ProposeError::Stopped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::types::Revision;
+    use k3s_server_store::apply::Refusal;
+
+    fn refused(refused: Refused) -> Result<wire::Proposed, CallError> {
+        Err(CallError::Refused(refused))
+    }
+
+    fn reply(result: Option<Answer>) -> Result<wire::Proposed, CallError> {
+        Ok(wire::Proposed { result, index: 7, ..Default::default() })
+    }
+
+    fn not_entered(leader: u64) -> Result<wire::Proposed, CallError> {
+        let result = Some(Answer::Failure(ProposeFailure::NotEntered.into()));
+        Ok(wire::Proposed { result, leader, ..Default::default() })
+    }
+
+    #[test]
+    fn only_what_surely_entered_no_log_is_offered_again() {
+        let other = Some(NodeId::new(9));
+        let text = String::new;
+        for (answer, leader) in [
+            (Err(CallError::Unreachable(text())), None),
+            (refused(Refused::NotLeader(other)), other),
+            (refused(Refused::NotLeader(None)), None),
+            (refused(Refused::NotReady(text())), None),
+            (refused(Refused::Busy), None),
+            (refused(Refused::NotAMember), None),
+            (not_entered(0), None),
+            (not_entered(9), other),
+        ] {
+            assert_eq!(judge(answer.clone()), Attempt::NotEntered(leader), "{answer:?}");
+        }
+        let unknown = ProposeError::LeaderChanged;
+        for (answer, error) in [
+            (Err(CallError::Interrupted(text())), unknown.clone()),
+            (reply(None), unknown.clone()),
+            (reply(Some(Answer::Failure(99))), unknown.clone()),
+            (reply(Some(Answer::Failure(ProposeFailure::Stopped.into()))), unknown.clone()),
+            (reply(Some(Answer::Failure(ProposeFailure::LeaderChanged.into()))), unknown),
+            (
+                reply(Some(Answer::Failure(ProposeFailure::TooManyRequests.into()))),
+                ProposeError::TooManyRequests,
+            ),
+        ] {
+            assert_eq!(judge(answer.clone()), Attempt::Failed(error), "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn a_client_is_answered_early_only_because_of_the_card() {
+        let short = OWN_CARD / 2;
+        assert!(is_card_in_the_way(Some(OWN_CARD), Duration::ZERO));
+        assert!(is_card_in_the_way(Some(short), OWN_CARD));
+        assert!(!is_card_in_the_way(Some(short), short));
+        assert!(!is_card_in_the_way(None, 100 * OWN_CARD));
+    }
+
+    #[test]
+    fn an_outcome_comes_with_its_place_in_the_log() {
+        let outcome = Outcome { revision: Revision::new(3), reply: Err(Refusal::NoSpace) };
+        let answer = reply(Some(Answer::Outcome(outcome::to_wire(outcome.clone()))));
+        let accepted = Accepted { outcome, index: LogIndex::new(7) };
+        assert_eq!(judge(answer), Attempt::Done(accepted));
+    }
+
+    #[test]
+    fn one_who_is_named_is_tried_before_the_one_who_is_followed() {
+        let member = |id| Member { id: NodeId::new(id), ..Member::default() };
+        let status = Status {
+            leader: Some(NodeId::new(1)),
+            members: vec![member(1), member(2)].into(),
+            ..Status::default()
+        };
+        let tried = |named: Option<u64>| target(&status, named.map(NodeId::new)).map(|m| m.id);
+        assert_eq!(tried(None), Some(NodeId::new(1)));
+        assert_eq!(tried(Some(2)), Some(NodeId::new(2)));
+        assert_eq!(tried(Some(77)), Some(NodeId::new(1)), "not a member");
+        assert!(target(&Status::default(), None).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn two_who_name_each_other_are_not_asked_in_a_circle() {
+        let (_status, watched) = watch::channel(Status::default());
+        let mut trail = Trail::new(watched);
+        let start = tokio::time::Instant::now();
+        for _ in 0..10 {
+            assert!(trail.missed(Some(NodeId::new(1))).await);
+        }
+        assert_eq!(start.elapsed(), 5 * PAUSE, "every other name rests");
+    }
+}

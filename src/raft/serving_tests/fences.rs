@@ -1,0 +1,54 @@
+//! A fence keeps the writes of Kubernetes out of the log.
+
+use super::*;
+
+async fn create(node: &Node) -> Result<(), ProposeError> {
+    node.propose(of_kubernetes(), deadline(secs(1))).await.map(drop)
+}
+
+fn fence_key(number: u64) -> String {
+    String::from_utf8(crate::fence::key(id(number)).into()).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_enforces_a_fence_that_it_has_not_applied_yet() {
+    for (seed, fenced) in [(1, 2), (1, 3), (2, 2), (2, 3)] {
+        let cluster = Cluster::of(3, seed).await;
+        let hang = |hangs| [2, 3].into_iter().for_each(|number| cluster.hang(id(number), hangs));
+        hang(true);
+        let soon = deadline(Duration::from_millis(100));
+        assert!(cluster.node(1).propose(put(&fence_key(fenced), ""), soon).await.is_err());
+        cluster.isolate(id(1));
+        hang(false);
+        assert!(cluster.nodes().all(|node| !node.is_fenced(id(fenced))));
+
+        for _ in 0..20 {
+            assert!(create(cluster.node(fenced)).await.is_err(), "{fenced} of seed {seed}");
+        }
+
+        assert!(cluster.node(fenced).is_fenced(id(fenced)));
+        assert_eq!(create(cluster.node(5 - fenced)).await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fence_holds_back_kubernetes_alone_also_on_a_member_that_does_not_know_of_it() {
+    let cluster = Cluster::of(3, 6).await;
+    let (leader, fenced) = (cluster.node(1), cluster.node(2));
+    // A member whose card takes nothing is soon sent nothing more.
+    cluster.hang(id(2), true);
+    longest_gap(&cluster, id(1), secs(7)).await;
+
+    write(leader, &fence_key(2), "").await;
+    assert!(create(fenced).await.is_err());
+    assert!(!fenced.is_fenced(id(2)), "it was the leader that refused");
+    write(fenced, "a", "1").await;
+    assert_eq!(create(cluster.node(3)).await, Ok(()));
+
+    cluster.hang(id(2), false);
+    write(leader, &fence_key(1), "").await;
+    assert_eq!(create(leader).await, Err(ProposeError::NoLeader));
+    let delete = pb::DeleteRangeRequest { key: fence_key(2).into(), ..Default::default() };
+    fenced.propose(Command::DeleteRange(delete), deadline(secs(5))).await.unwrap();
+    assert_eq!(create(fenced).await, Ok(()));
+}
