@@ -4,6 +4,7 @@
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
 pub mod boards;
+pub mod doctor;
 
 pub mod cluster_address;
 pub mod rollout;

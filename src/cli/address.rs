@@ -17,8 +17,8 @@ use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
 use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_platform::k3s::{Places, units};
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::{Places, units};
 use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
 /// How often `set` looks for a holder, and the pause in between.

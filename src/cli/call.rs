@@ -10,8 +10,8 @@ use super::options::{Format, SERVER, given, without_supervisor};
 use super::world::World;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::pki::Paths;
-use k3s_server_platform::k3s::Places;
-use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_k3s::Places;
+use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_settings::config::{self, Config, Given, Loaded, Request};
 
 /// What every command gets.

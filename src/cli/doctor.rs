@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Arg;
+use k3s_server_appliance::doctor::{self, LENGTH_MAX, Verdict};
 use k3s_server_base::env::host;
-use k3s_server_platform::doctor::{self, LENGTH_MAX, Verdict};
-use k3s_server_platform::k3s::worker;
+use k3s_server_k3s::worker;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::call::Call;

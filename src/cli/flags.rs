@@ -23,7 +23,7 @@ use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::client::block_on;
-use k3s_server_platform::k3s::Places;
+use k3s_server_k3s::Places;
 use k3s_server_settings::critical_flags::{
     Change, ChangeRefused, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
 };

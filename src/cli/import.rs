@@ -10,8 +10,8 @@ use super::failure::{Failure, failed};
 use super::options::{AFTER_HELP, directory_argument, switch, with_keys};
 use k3s_server_data::import::offer::Refusal;
 use k3s_server_data::import::{self, CommandError, Request, TAKE};
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::existing::{carry, differences};
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::existing::{carry, differences};
 use k3s_server_settings::config::{Config, Loaded};
 
 pub(super) fn parser() -> clap::Command {

@@ -21,15 +21,15 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::token::{Token, TokenError};
-use k3s_server_platform::installer::release::{CHANNELS, RELEASES, Version};
-use k3s_server_platform::installer::{self, Change, InstallError};
-use k3s_server_platform::k3s::existing::differences::same;
-use k3s_server_platform::k3s::existing::effective::{Effective, texts};
-use k3s_server_platform::k3s::handover::config_owner;
-use k3s_server_platform::k3s::handover::settings::{self, Setting};
-use k3s_server_platform::k3s::installation::Installation;
-use k3s_server_platform::k3s::{Places, grant, program, worker};
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::existing::differences::same;
+use k3s_server_k3s::existing::effective::{Effective, texts};
+use k3s_server_k3s::handover::config_owner;
+use k3s_server_k3s::handover::settings::{self, Setting};
+use k3s_server_k3s::installation::Installation;
+use k3s_server_k3s::installer::release::{CHANNELS, RELEASES, Version};
+use k3s_server_k3s::installer::{self, Change, InstallError};
+use k3s_server_k3s::{Places, grant, program, worker};
 use k3s_server_settings::config::keys::{self, KEYS};
 use k3s_server_settings::config::{
     self, Config, Given, Item, Key, Request, Settings, Severity, TokenSource, Variables, kinds,

@@ -11,7 +11,7 @@ use super::options::with_keys;
 use k3s_server_appliance::boards::{self, Board};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_platform::k3s::kubeconfig::{self, Kubeconfig};
+use k3s_server_k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
 pub(super) fn parser() -> clap::Command {

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use clap_mangen::Man;
 
-use k3s_server_platform::dbus::server1::{NAME, PATH, introspection};
+use k3s_server_host::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
 use k3s_server_settings::config::{Group, Key, Role};
 

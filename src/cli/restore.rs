@@ -15,7 +15,7 @@ use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
 use k3s_server_data::restore::{self, Reach, Request, RestoreError, unit};
-use k3s_server_platform::k3s::worker;
+use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config, Variables};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};

@@ -20,7 +20,7 @@ use k3s_server_appliance::rollout::{
 use k3s_server_appliance::rollout::{FollowUp, Work};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_platform::telemetry::logging::{self, Logging};
+use k3s_server_host::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::Config;
 
 /// What `k3s-server-turn.service` runs.

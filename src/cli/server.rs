@@ -11,7 +11,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_platform::k3s::worker;
+use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Loaded};
 
 /// Files of variables that the unit reads.

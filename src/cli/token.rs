@@ -15,8 +15,8 @@ use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_platform::k3s::Places;
-use k3s_server_platform::k3s::token::rotate::{self, RotateError};
+use k3s_server_k3s::Places;
+use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
 pub(super) fn parser() -> clap::Command {

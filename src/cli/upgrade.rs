@@ -19,9 +19,9 @@ use k3s_server_appliance::upgrade::files::Incoming;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_platform::installer::release::{Checksum, Version};
-use k3s_server_platform::installer::{self, InstallError};
-use k3s_server_platform::k3s::worker;
+use k3s_server_k3s::installer::release::{Checksum, Version};
+use k3s_server_k3s::installer::{self, InstallError};
+use k3s_server_k3s::worker;
 
 const NAME: &str = "upgrade";
 

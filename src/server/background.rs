@@ -26,7 +26,7 @@ use k3s_server_data::backup;
 use k3s_server_data::data_dir::scrub::{self, Scrubber};
 use k3s_server_data::healing::ending::stopped;
 use k3s_server_data::healing::{named_server, split};
-use k3s_server_platform::nodes;
+use k3s_server_k3s::nodes;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 

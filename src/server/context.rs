@@ -13,7 +13,7 @@ use k3s_server_base::duty::Duties;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_settings::config::Loaded;
 
 /// What every instance of a server shares.

@@ -33,7 +33,7 @@ use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, Watched};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
-use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_settings::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;

@@ -19,7 +19,7 @@ use k3s_server_data::healing::ending::HealError;
 use k3s_server_data::import::ImportError;
 use k3s_server_data::import::offer::Refusal;
 use k3s_server_data::restore::RestoreError;
-use k3s_server_platform::telemetry::logging::{self, Logging, LoggingError, Output};
+use k3s_server_host::telemetry::logging::{self, Logging, LoggingError, Output};
 use k3s_server_raft::reset::ResetError;
 use k3s_server_raft::{StartError, StopError};
 use k3s_server_settings::critical_flags::FlagsError;

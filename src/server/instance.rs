@@ -34,7 +34,7 @@ use k3s_server_data::healing::ending::{Next, stopped};
 use k3s_server_data::healing::rejoin::Rejoin;
 use k3s_server_data::healing::resync::{self, Resync};
 use k3s_server_data::healing::{removal, stale_image};
-use k3s_server_platform::telemetry::grpc;
+use k3s_server_host::telemetry::grpc;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
 use k3s_server_store::watch::Hub;

@@ -31,7 +31,7 @@ use k3s_server_base::systemd::phase::Report;
 use k3s_server_cluster::listen::{Caps, Inherited, ListenError, Listeners, Presence, Security};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_data::data_dir::scrub::ScrubMetrics;
-use k3s_server_platform::telemetry::http::{self, Version};
+use k3s_server_host::telemetry::http::{self, Version};
 use k3s_server_settings::config::{Config, Listen};
 
 /// A part of the page that comes and goes with its node.

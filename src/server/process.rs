@@ -17,11 +17,11 @@ use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::Report;
 use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_platform::k3s::own_address;
-use k3s_server_platform::nodes::members;
-use k3s_server_platform::supply;
-use k3s_server_platform::telemetry::logging::{self, Logging, Logs, Output};
-use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_host::supply;
+use k3s_server_host::telemetry::logging::{self, Logging, Logs, Output};
+use k3s_server_host::telemetry::repeat::Repeats;
+use k3s_server_k3s::nodes::members;
+use k3s_server_k3s::own_address;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::Loaded;
 

@@ -13,8 +13,8 @@ use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
-use k3s_server_platform::k3s::installation::Installation;
-use k3s_server_platform::k3s::runs;
+use k3s_server_k3s::installation::Installation;
+use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
 /// Between two looks at a K3s that is there.

@@ -14,7 +14,7 @@ use http::{Request, StatusCode};
 use hyper::client::conn::http1::SendRequest;
 
 use k3s_server_cluster::pki::call_stranger;
-use k3s_server_platform::web;
+use k3s_server_host::web;
 
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 

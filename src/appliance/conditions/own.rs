@@ -13,7 +13,7 @@ use super::sections::Vitals;
 use super::tracker::{Finding, Tracker};
 use super::words::{micros, size, span, to_the_minute};
 use crate::boards::K3sState;
-use k3s_server_platform::supply;
+use k3s_server_host::supply;
 
 /// A card is nearly full below a tenth of its size, or below this if that is less. The kubelet
 /// evicts pods at a twentieth.

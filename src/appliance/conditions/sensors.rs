@@ -13,7 +13,7 @@ use nix::sys::statvfs::statvfs;
 use super::sections::{Backup, Counters, Vitals};
 use super::words::{one_line, unix};
 use k3s_server_base::run_dir;
-use k3s_server_platform::supply::Supply;
+use k3s_server_host::supply::Supply;
 
 /// The kernel counts in sectors of this size, whatever the device has.
 const SECTOR_BYTES: u64 = 512;

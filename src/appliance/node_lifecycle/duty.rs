@@ -16,10 +16,10 @@ use crate::rollout::View;
 use k3s_server_base::duty;
 use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
-use k3s_server_platform::k3s::handover::lease_policy::{self, ELECTED};
-use k3s_server_platform::k3s::objects::schema::{self, Node};
-use k3s_server_platform::k3s::objects::{Object as _, each_stored};
-use k3s_server_platform::k3s::runs;
+use k3s_server_k3s::handover::lease_policy::{self, ELECTED};
+use k3s_server_k3s::objects::schema::{self, Node};
+use k3s_server_k3s::objects::{Object as _, each_stored};
+use k3s_server_k3s::runs;
 use k3s_server_raft::{self as raft, Role, fence};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_platform::k3s::objects::schema::{
+use k3s_server_k3s::objects::schema::{
     Claim, Job, Node, Pod, PodVolume, ReplicaSet, StatefulSet, Taint, Toleration, Volume,
 };
-use k3s_server_platform::k3s::objects::{Object, pod};
+use k3s_server_k3s::objects::{Object, pod};
 
 /// What the API server gives every pod that has none for them.
 const LOST: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
@@ -117,7 +117,7 @@ fn is_for_a_lost_node(toleration: &Toleration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k3s_server_platform::k3s::objects::stored::*;
+    use k3s_server_k3s::objects::stored::*;
     use prost::Message as _;
 
     use super::*;
@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    fn picky() -> k3s_server_platform::k3s::objects::schema::PodSpec {
+    fn picky() -> k3s_server_k3s::objects::schema::PodSpec {
         read::<ReplicaSet>(PICKY_REPLICA_SET).spec.template.spec
     }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::boards::silence;
 use k3s_server_base::types::NodeId;
-use k3s_server_platform::k3s::handover::lease_policy::{LEASE_SECONDS, LeasePolicy};
+use k3s_server_k3s::handover::lease_policy::{LEASE_SECONDS, LeasePolicy};
 use k3s_server_raft::majority;
 
 /// For so long a board must have answered nothing while others did: 8 s after its last word. A

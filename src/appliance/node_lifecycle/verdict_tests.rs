@@ -1,7 +1,7 @@
 //! A cluster of three servers and a worker, second by second, as its leader `pi-1` sees it.
 
 use super::*;
-use k3s_server_platform::k3s::handover::lease_policy::{CONTROLLER_MANAGER_LEASE as LEASE, Owners};
+use k3s_server_k3s::handover::lease_policy::{CONTROLLER_MANAGER_LEASE as LEASE, Owners};
 
 const NODES: [&str; 4] = ["pi-1", "pi-2", "pi-3", "worker"];
 

@@ -14,9 +14,9 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::{NodeId, unix_seconds};
-use k3s_server_platform::k3s::handover::lease_policy::LEASE_SECONDS;
-use k3s_server_platform::k3s::objects::schema::{Lease, Node, Pod, Taint};
-use k3s_server_platform::k3s::objects::{
+use k3s_server_k3s::handover::lease_policy::LEASE_SECONDS;
+use k3s_server_k3s::objects::schema::{Lease, Node, Pod, Taint};
+use k3s_server_k3s::objects::{
     Change, Object as _, each_stored, lease, node, pod, unchanged, unless_changed,
 };
 use k3s_server_raft::{self as raft, fence};

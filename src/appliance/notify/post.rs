@@ -10,7 +10,7 @@ use thiserror::Error;
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Message;
-use k3s_server_platform::web::{self, Trust};
+use k3s_server_host::web::{self, Trust};
 use k3s_server_settings::config::{Receiver, Secret};
 
 /// For one request as a whole.

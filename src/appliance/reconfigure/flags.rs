@@ -9,10 +9,10 @@ use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::join::flags;
-use k3s_server_platform::k3s::token::store::StoreError;
-use k3s_server_platform::k3s::token::take;
-use k3s_server_platform::k3s::{Places, owner_file, server_file};
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::token::store::StoreError;
+use k3s_server_k3s::token::take;
+use k3s_server_k3s::{Places, owner_file, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
 

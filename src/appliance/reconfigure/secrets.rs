@@ -17,12 +17,12 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::Connection;
-use k3s_server_platform::installer::release::Checksum;
-use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::program;
-use k3s_server_platform::k3s::token::store::StoreError;
-use k3s_server_platform::k3s::{Places, objects, server_file};
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::installer::release::Checksum;
+use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::program;
+use k3s_server_k3s::token::store::StoreError;
+use k3s_server_k3s::{Places, objects, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 

@@ -12,8 +12,8 @@ use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_cluster::client::{self, Connection};
 use k3s_server_cluster::token::rotation;
-use k3s_server_platform::k3s::owner_file;
-use k3s_server_platform::k3s::token::take;
+use k3s_server_k3s::owner_file;
+use k3s_server_k3s::token::take;
 use k3s_server_settings::config::{Config, TokenSource};
 
 /// Where the units' `LoadCredential=` and `LoadCredentialEncrypted=` find it.

@@ -3,8 +3,8 @@
 use crate::boards::K3sState;
 use crate::rollout::{BoardState, RolloutError, command};
 use k3s_server_cluster::client::Connection;
-use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::{Places, program};
+use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::{Places, program};
 
 /// No where there is no systemd, no K3s, or a K3s with a configuration of its own. An error: a
 /// rollout would be the way, and cannot begin now. To be asked before anything is changed.

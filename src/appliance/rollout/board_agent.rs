@@ -17,8 +17,8 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
-use k3s_server_platform::inventory::Inventory;
-use k3s_server_platform::k3s::runs;
+use k3s_server_k3s::inventory::Inventory;
+use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
 /// Between two looks at the certificates, and between two attempts to renew them.

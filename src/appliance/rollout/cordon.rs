@@ -9,7 +9,7 @@ use std::io;
 use serde_json::{Value, json};
 
 use super::action::NodeName;
-use k3s_server_platform::k3s::kubectl::Kubectl;
+use k3s_server_k3s::kubectl::Kubectl;
 
 /// An annotation that is set and removed in one write with the cordon.
 const MARK: &str = "k3s-server.io/cordoned";

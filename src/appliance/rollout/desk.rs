@@ -18,8 +18,8 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::visit::Desk;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
-use k3s_server_platform::nodes::address;
-use k3s_server_platform::nodes::password;
+use k3s_server_k3s::nodes::address;
+use k3s_server_k3s::nodes::password;
 
 /// Every server's report names all of them, each second.
 const WORKERS_MAX: usize = 64;

@@ -26,13 +26,13 @@ use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::{Places, program};
-use k3s_server_platform::nodes::drain::Drain;
-use k3s_server_platform::nodes::drain::DrainError;
-use k3s_server_platform::requests::Request;
-use k3s_server_platform::systemctl;
+use k3s_server_host::requests::Request;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::nodes::drain::Drain;
+use k3s_server_k3s::nodes::drain::DrainError;
+use k3s_server_k3s::{Places, program};
 use k3s_server_settings::config::Config;
 
 /// Root's own, with the job that is under way and the state of the last one.

@@ -17,8 +17,8 @@ use serde::Serialize;
 use super::job::{JobState, Order, RootState};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_platform::k3s::token::take::read_below;
-use k3s_server_platform::requests::Request;
+use k3s_server_host::requests::Request;
+use k3s_server_k3s::token::take::read_below;
 
 /// The daemon's files.
 const ORDER: &str = "order";

@@ -21,7 +21,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::visit::{Visit, VisitError};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
-use k3s_server_platform::k3s::own_address;
+use k3s_server_k3s::own_address;
 use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 

@@ -15,7 +15,7 @@ use super::{hold, k3s};
 use crate::boards::{self, Board};
 use crate::rollout::upgrade::{Key, Upgrade};
 use crate::rollout::{Action, Pass, Plan, RolloutError, Scope, command};
-use k3s_server_platform::installer::release::Version;
+use k3s_server_k3s::installer::release::Version;
 
 /// Begins the names of the backups.
 const BACKUP: &str = "pre-upgrade";

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use crate::rollout::upgrade::{Source, Upgrade};
     use crate::rollout::{Plan, RolloutBoard, Scope, View, turns};
-    use k3s_server_platform::installer::release::PINNED;
+    use k3s_server_k3s::installer::release::PINNED;
 
     #[test]
     fn record_is_the_one_that_the_leader_obeys() {

@@ -16,8 +16,8 @@ use crate::rollout::upgrade::Key;
 use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::timings::Timings;
-use k3s_server_platform::installer::release::Version;
-use k3s_server_platform::k3s::program;
+use k3s_server_k3s::installer::release::Version;
+use k3s_server_k3s::program;
 
 /// Between two looks at the files.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);

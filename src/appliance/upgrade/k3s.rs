@@ -17,9 +17,9 @@ use k3s_server_cluster::client::block_on;
 
 use crate::rollout::upgrade::Source;
 use crate::rollout::{Context, FollowUp};
-use k3s_server_platform::installer::release::{RELEASES, Version};
-use k3s_server_platform::installer::{self, InstallError, Request};
-use k3s_server_platform::k3s::program;
+use k3s_server_k3s::installer::release::{RELEASES, Version};
+use k3s_server_k3s::installer::{self, InstallError, Request};
+use k3s_server_k3s::program;
 
 /// After a power cut the turn goes on before the board has its network.
 const DOWNLOAD_ATTEMPTS: u32 = 6;

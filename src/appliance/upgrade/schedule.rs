@@ -25,8 +25,8 @@ use crate::rollout::upgrade::{Source, Upgrade};
 use crate::rollout::{Coordinator, Rollout, turns};
 use k3s_server_base::duty;
 use k3s_server_base::types::unix_seconds;
-use k3s_server_platform::installer::newest_patch;
-use k3s_server_platform::installer::release::CHANNELS;
+use k3s_server_k3s::installer::newest_patch;
+use k3s_server_k3s::installer::release::CHANNELS;
 
 /// The key, and the name of its rollouts.
 const NAME: &str = "auto-upgrade";

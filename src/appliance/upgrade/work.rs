@@ -7,7 +7,7 @@ use k3s_server_cluster::client::block_on;
 use super::{apt, files, k3s, keys};
 use crate::rollout::upgrade::{FileKind, Signed, Source, Upgrade};
 use crate::rollout::{Context, FollowUp, Work};
-use k3s_server_platform::k3s::unpacked;
+use k3s_server_k3s::unpacked;
 
 impl Work for Upgrade {
     fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {

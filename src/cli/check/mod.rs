@@ -21,9 +21,9 @@ use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::Owner;
 use k3s_server_cluster::recovery::configured_server::Question;
 use k3s_server_data::data_dir;
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::existing::{carry, differences};
-use k3s_server_platform::k3s::worker;
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::existing::{carry, differences};
+use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config};
 
 pub(super) fn parser() -> clap::Command {

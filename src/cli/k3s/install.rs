@@ -10,17 +10,17 @@ use k3s_server_base::hardware;
 use k3s_server_base::systemd::phase::Report;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
-use k3s_server_platform::installer::release::{Checksum, PINNED, RELEASES, Version};
-use k3s_server_platform::installer::start::{self, Start};
-use k3s_server_platform::installer::{self, Change, Request};
+use k3s_server_k3s::installer::release::{Checksum, PINNED, RELEASES, Version};
+use k3s_server_k3s::installer::start::{self, Start};
+use k3s_server_k3s::installer::{self, Change, Request};
 use k3s_server_settings::config::FIRST_STEPS;
 
 use crate::cli::call::Call;
 use crate::cli::failure::Failure;
 use crate::cli::server::is_configured;
 use k3s_server_base::run_dir;
-use k3s_server_platform::installer::InstallError;
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::installer::InstallError;
 
 pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 

@@ -14,13 +14,13 @@ use super::call::Call;
 use super::failure::{Failure, failed};
 use super::options::with_keys;
 use k3s_server_cluster::client::{self, Connection};
-use k3s_server_platform::k3s::existing::adopt;
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::token::rotate;
-use k3s_server_platform::k3s::token::store::Tokens as _;
-use k3s_server_platform::k3s::{Places, program};
-use k3s_server_platform::nodes::members;
+use k3s_server_k3s::existing::adopt;
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::nodes::members;
+use k3s_server_k3s::token::rotate;
+use k3s_server_k3s::token::store::Tokens as _;
+use k3s_server_k3s::{Places, program};
 use k3s_server_settings::config::Config;
 
 /// How often the node is looked for, and the pause in between.

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use crate::cli::call::Call;
 use crate::cli::failure::{Failure, failed};
 use crate::cli::options::directory_argument;
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::installation::{self, Installation};
-use k3s_server_platform::k3s::{empty_keys, program, unpacked};
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::installation::{self, Installation};
+use k3s_server_k3s::{empty_keys, program, unpacked};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{Settings, Variables, read_layer};
 

@@ -8,12 +8,12 @@ use std::io::{self, Write};
 use crate::cli::admin::AdminError;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::Connection;
-use k3s_server_platform::k3s::Places;
-use k3s_server_platform::k3s::kubectl::Kubectl;
-use k3s_server_platform::k3s::token::store::Tokens as _;
-use k3s_server_platform::nodes::departure::{DRAIN_LIMIT, Departure};
-use k3s_server_platform::nodes::drain::DrainError;
-use k3s_server_platform::nodes::volumes;
+use k3s_server_k3s::Places;
+use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::nodes::departure::{DRAIN_LIMIT, Departure};
+use k3s_server_k3s::nodes::drain::DrainError;
+use k3s_server_k3s::nodes::volumes;
+use k3s_server_k3s::token::store::Tokens as _;
 
 /// The Node, where this board can reach it.
 pub(super) struct NodeOfMember(Option<Departure>);

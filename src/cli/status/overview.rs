@@ -10,7 +10,7 @@ use k3s_server_appliance::conditions::words::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
-use k3s_server_platform::nodes::volumes::{self, Volume};
+use k3s_server_k3s::nodes::volumes::{self, Volume};
 
 /// The answer comes last: that is what a terminal shows of a long output.
 pub(super) fn print(

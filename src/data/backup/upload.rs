@@ -27,7 +27,7 @@ use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
 use super::{name, retention};
 use crate::etcd_file::label;
 use k3s_server_base::duty;
-use k3s_server_platform::k3s::objects::secret;
+use k3s_server_k3s::objects::secret;
 
 /// What K3s calls the holder of these backups.
 const S3_HOLDER: &str = "s3";

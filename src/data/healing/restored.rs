@@ -20,7 +20,7 @@ use k3s_server_store::mvcc::Store;
 use super::ending::{HealError, Next};
 use super::rejoin::Rejoin;
 use k3s_server_cluster::start_check::sides::Cause;
-use k3s_server_platform::requests::Request;
+use k3s_server_host::requests::Request;
 
 /// Gives this node a new id, under which it joins the other side.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {

@@ -11,8 +11,8 @@ use std::time::SystemTime;
 
 use super::offer::{Kind, Refusal};
 use k3s_server_base::env::{Env, Open};
-use k3s_server_platform::k3s;
-use k3s_server_platform::k3s::existing::effective::Effective;
+use k3s_server_k3s as k3s;
+use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 
 /// Where a K3s that is not run by root keeps its data; here that of a root who told it to.
@@ -445,8 +445,7 @@ mod tests {
                 std::fs::write(at(name), text.replace("$D", dir.path().to_str().unwrap())).unwrap();
             }
             let (k3s_file, variables) = (at("k3s/config.yaml"), at("variables"));
-            let places =
-                k3s_server_platform::k3s::Places { k3s_file, units: vec![at("units")], variables };
+            let places = k3s_server_k3s::Places { k3s_file, units: vec![at("units")], variables };
             let reason = unseen(&Effective::read(&places), &places, Path::new(DEFAULT_DATA_DIR));
             assert_eq!(reason.is_some(), is_unseen, "{files:?}");
         }

@@ -20,8 +20,8 @@ use crate::backup;
 use crate::etcd_file::database::Database;
 use crate::etcd_file::snapshot;
 use crate::import::ImportError;
-use k3s_server_platform::k3s::token::bootstrap::{self, Bootstrap};
-use k3s_server_platform::k3s::token::rotate;
+use k3s_server_k3s::token::bootstrap::{self, Bootstrap};
+use k3s_server_k3s::token::rotate;
 
 /// What the operator has named. Opened with the rights of the caller, which the data directory's
 /// owner may lack.

@@ -10,7 +10,7 @@ use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::{ClusterId, LogIndex};
 use k3s_server_cluster::start_check;
 use k3s_server_cluster::token::sealed;
-use k3s_server_platform::k3s::token::take;
+use k3s_server_k3s::token::take;
 use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::{DrainOn, Options, Store};
 use k3s_server_store::{apply, wal};

@@ -16,7 +16,7 @@ use super::error::RestoreError;
 use super::former::Former;
 use crate::data_dir::{Locked, medium_of, tuning};
 use crate::healing::damaged;
-use k3s_server_platform::k3s::token::take;
+use k3s_server_k3s::token::take;
 
 /// What this server's data directory holds before a restore. The default is a new card.
 #[derive(Debug, Default)]

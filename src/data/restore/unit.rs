@@ -2,7 +2,7 @@
 
 use std::io;
 
-use k3s_server_platform::systemctl;
+use k3s_server_host::systemctl;
 
 /// Whether systemd runs this host and has the service.
 pub fn is_installed() -> bool {

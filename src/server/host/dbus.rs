@@ -22,7 +22,7 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Names;
 use k3s_server_cluster::status::{NodeStatus, Writes, written_today};
 use k3s_server_data::backup::BackupService;
-use k3s_server_platform::dbus::{ConditionRow, MemberRow, Reading, Server};
+use k3s_server_host::dbus::{ConditionRow, MemberRow, Reading, Server};
 use k3s_server_raft::{Member, Node, Role, Status};
 use k3s_server_settings::config::{Config, Loaded, Request};
 

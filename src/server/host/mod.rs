@@ -14,8 +14,8 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::hardware::{self, Weight};
-use k3s_server_platform::dbus::logind::Prepared;
-use k3s_server_platform::dbus::{Connection, connect, logind, server1};
+use k3s_server_host::dbus::logind::Prepared;
+use k3s_server_host::dbus::{Connection, connect, logind, server1};
 
 pub(super) mod address;
 pub(super) mod clock;

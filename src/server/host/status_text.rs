@@ -12,7 +12,7 @@ use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today};
-use k3s_server_platform::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_raft::{Node, Status};
 
 /// How often numbers in the sentence are renewed.

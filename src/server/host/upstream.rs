@@ -6,10 +6,10 @@
 use crate::server::error::RunError;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::listen::ListenError;
-use k3s_server_platform::k3s::Places;
-use k3s_server_platform::k3s::existing::effective::Effective;
-use k3s_server_platform::k3s::installation::Installation;
-use k3s_server_platform::systemctl::UnitState;
+use k3s_server_host::systemctl::UnitState;
+use k3s_server_k3s::Places;
+use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::installation::Installation;
 
 /// The better error, if K3s is behind this one: then starting again is of no use.
 pub(crate) fn explain(error: ListenError) -> RunError {

@@ -9,7 +9,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::phase::Report;
 use k3s_server_cluster::status::{self, Outage};
-use k3s_server_platform::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
+use k3s_server_host::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 use k3s_server_raft::{Node, Role};
 
 /// Answers the health endpoints.

@@ -13,7 +13,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::signed::{FileKind, Key, KeyPair, Signed, Statement, is_file_name};
-use k3s_server_platform::installer::release::Version;
+use k3s_server_k3s::installer::release::Version;
 
 /// Root's list of the packages whose updates apt has kept back in the last upgrade.
 pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";

@@ -27,7 +27,7 @@ use ureq::http::{Request, Response, StatusCode};
 use ureq::{Agent, Body, BodyReader, Proxy};
 
 use super::catalog::Entry;
-use k3s_server_platform::web::{self, Trust};
+use k3s_server_host::web::{self, Trust};
 
 /// What one request brings there; S3 takes no smaller parts, but for the last one.
 const PART_BYTES: u64 = 5 << 20;

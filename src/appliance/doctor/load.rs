@@ -1,0 +1,110 @@
+//! Tests the power supply and the cooling: a weak supply holds its voltage until all cores work.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use k3s_server_base::env::Env;
+use k3s_server_base::hardware::{self, THROTTLING_CELSIUS, VoltageAlarm};
+use sha2::{Digest as _, Sha256};
+
+use super::finding::{Finding, Verdict};
+use k3s_server_host::supply::{REMEDY, Supply};
+
+const SAMPLE: Duration = Duration::from_millis(250);
+
+/// Keeps all cores busy for `length`, where the board has the alarm. The load ends at the first
+/// sign of trouble: a brown-out is what the test is there to prevent.
+pub(super) fn test(env: &Env, root: &Path, runtime_dir: &Path, length: Duration) -> Vec<Finding> {
+    let Some((alarm, supply)) = VoltageAlarm::find(root).zip(Supply::read(root, runtime_dir))
+    else {
+        let found = "this kernel does not report under-voltage";
+        let supply = Finding::new("supply", Verdict::Untested, found);
+        return vec![supply, temperature(hardware::temperature(root), "now")];
+    };
+    let is_hot = || hardware::temperature(root).is_some_and(|now| THROTTLING_CELSIUS <= now);
+    let (mut dipped, mut celsius) = (false, hardware::temperature(root));
+    let is_loaded = !supply.is_weak() && !is_hot();
+    if is_loaded {
+        let end = env.clock.now() + length;
+        under_load(|| {
+            while !dipped && !is_hot() && env.clock.now() < end {
+                thread::sleep(SAMPLE);
+                dipped = alarm.is_raised() == Some(true);
+            }
+            celsius = hardware::temperature(root);
+        });
+    }
+    let found = match (dipped, is_loaded) {
+        (true, _) => "UNDER-VOLTAGE with all cores busy".to_owned(),
+        (false, true) => format!("held with all cores busy; {}", supply.sentence()),
+        (false, false) => supply.sentence(),
+    };
+    let supply = if dipped || supply.is_weak() {
+        Finding::new("supply", Verdict::Failed, found).fix(REMEDY)
+    } else {
+        Finding::new("supply", Verdict::Ok, found)
+    };
+    vec![supply, temperature(celsius, if is_loaded { "with all cores busy" } else { "now" })]
+}
+
+fn under_load(watch: impl FnOnce()) {
+    let done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                let mut memory = vec![0; 1 << 20];
+                while !done.load(Ordering::Relaxed) {
+                    let byte = Sha256::digest(&memory)[0];
+                    std::hint::black_box(&mut memory).fill(byte);
+                }
+            });
+        }
+        watch();
+        done.store(true, Ordering::Relaxed);
+    });
+}
+
+fn temperature(celsius: Option<f64>, when: &str) -> Finding {
+    match celsius {
+        None => Finding::new("temperature", Verdict::Untested, "this kernel does not report it"),
+        Some(celsius) if celsius < THROTTLING_CELSIUS => {
+            Finding::new("temperature", Verdict::Ok, format!("{celsius:.0} °C {when}"))
+        }
+        Some(celsius) => {
+            Finding::new("temperature", Verdict::Warning, format!("{celsius:.0} °C {when}"))
+                .fix("add a heat sink or a fan: the processor slows down when it is this hot")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::env::host;
+
+    use super::super::tests::Tree;
+    use super::*;
+
+    #[test]
+    fn under_voltage_now_or_since_the_boot_fails_and_heat_warns() {
+        let tree = Tree::new();
+        let verdicts = || -> Vec<_> {
+            let found = test(&host::env(), tree.root(), &tree.root().join("run"), SAMPLE);
+            found.iter().map(|finding| finding.verdict).collect()
+        };
+        assert_eq!(verdicts(), [Verdict::Untested, Verdict::Untested]);
+        tree.write("sys/class/hwmon/hwmon1/name", "rpi_volt\n");
+        for (alarm, count, thousandths, expected) in [
+            ("0", 0, "55000", [Verdict::Ok, Verdict::Ok]),
+            ("1", 0, "55000", [Verdict::Failed, Verdict::Ok]),
+            ("0", 2, "55000", [Verdict::Failed, Verdict::Ok]),
+            ("0", 0, "81000", [Verdict::Ok, Verdict::Warning]),
+        ] {
+            tree.write("sys/class/hwmon/hwmon1/in0_lcrit_alarm", alarm);
+            tree.write("sys/class/thermal/thermal_zone0/temp", thousandths);
+            tree.write("run/supply.json", &format!(r#"{{"count":{count},"lasting":false}}"#));
+            assert_eq!(verdicts(), expected, "{alarm} {count} {thousandths}");
+        }
+    }
+}

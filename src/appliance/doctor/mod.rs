@@ -1,0 +1,206 @@
+//! Tests whether a board can carry K3s and its datastore, for its owner and for a bug report.
+//!
+//! # Invariants
+//!
+//! - The report holds nothing from the configuration, and no name, address or serial number.
+//! - Nothing is left behind but kernel modules that K3s loads anyway.
+//! - It ends within two minutes: a test that hangs, as on a dying card, is reported as failed.
+
+mod finding;
+mod fsync;
+mod kernel;
+mod load;
+mod network;
+mod sharing;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k3s_server_base::env::Env;
+use k3s_server_base::hardware::{self, Board, Card};
+
+pub use self::finding::{Finding, Verdict, summary};
+use k3s_server_base::run_dir;
+use k3s_server_k3s::program;
+
+/// Longest time for the card's test, and for the load.
+pub const LENGTH_MAX: Duration = Duration::from_secs(20);
+
+/// What each of the six steps may take beyond that.
+const PATIENCE: Duration = Duration::from_secs(12);
+
+/// Tests this board, for a datastore in `directory`, and tells each finding as it is made.
+pub fn run(
+    env: &Env,
+    directory: &Path,
+    is_worker: bool,
+    length: Duration,
+    tell: &mut dyn FnMut(Finding),
+) {
+    type Step = fn(&Env, &Path, Duration) -> Vec<Finding>;
+    let steps: [(&str, Duration, Step); 6] = [
+        ("board", Duration::ZERO, |_, directory, _| describe(Path::new("/"), directory)),
+        ("pod network", Duration::ZERO, |_, _, _| {
+            let pods = network::running_pods(Path::new("/"));
+            [network::bridged_veth()].into_iter().chain(pods).collect()
+        }),
+        ("clock", Duration::ZERO, |env, _, _| vec![clock(env)]),
+        ("fsync", length, fsync::test),
+        // After the card's test: a card should not be written to while the supply is strained.
+        ("supply", length, |env, _, length| {
+            load::test(env, Path::new("/"), Path::new(run_dir::DAEMON), length)
+        }),
+        ("kernel log", Duration::ZERO, |_, _, _| vec![kernel_log()]),
+    ];
+    for (test, length, step) in steps {
+        let (env, directory) = (env.clone(), PathBuf::from(directory));
+        let found = within(test, length + PATIENCE, move || step(&env, &directory, length));
+        // A worker has no datastore whose writes could go first.
+        let applies = |finding: &Finding| !is_worker || finding.test != sharing::SETTINGS;
+        found.into_iter().filter(applies).for_each(&mut *tell);
+    }
+}
+
+/// Runs a step on a thread of its own, which is abandoned when it takes too long.
+fn within(
+    test: &'static str,
+    limit: Duration,
+    step: impl FnOnce() -> Vec<Finding> + Send + 'static,
+) -> Vec<Finding> {
+    let (done, found) = mpsc::channel();
+    thread::spawn(move || done.send(step()));
+    found.recv_timeout(limit).unwrap_or_else(|_| {
+        let found = format!("the test did not end within {} s", limit.as_secs());
+        vec![Finding::new(test, Verdict::Failed, found)]
+    })
+}
+
+/// What can be read without trying anything.
+fn describe(root: &Path, directory: &Path) -> Vec<Finding> {
+    let board = hardware::look(root, directory);
+    let info = |test, found: String| Finding::new(test, Verdict::Info, found);
+    let k3s = program::version().map_or("no K3s".to_owned(), |version| format!("K3s {version}"));
+    let model = board.model.as_deref().unwrap_or("unknown model");
+    let memory = hardware::memory_bytes(root).unwrap_or_default() >> 20;
+    let os = fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
+    let os = os.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let os = os.unwrap_or("unknown system").trim_matches('"');
+    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
+    let (release, page) = (kernel::release(root), page.unwrap_or_default() >> 10);
+    let memory_fix = board.missing.iter().find(|missing| missing.is_memory_controller());
+    let mut findings = vec![
+        info("programs", format!("k3s-server {}, {k3s}", env!("CARGO_PKG_VERSION"))),
+        info("board", format!("{model}, {}, {memory} MiB", std::env::consts::ARCH)),
+        info("system", format!("{os}, Linux {release}, pages of {page} KiB")),
+        info("card", storage(&board)),
+        kernel::features(root),
+        kernel::cgroups(root, memory_fix.map(|missing| missing.fix.as_str())),
+    ];
+    let others = board.missing.iter().filter(|missing| !missing.is_memory_controller());
+    findings.extend(others.map(|missing| {
+        let is_needed = missing.weight == hardware::Weight::Needed;
+        let verdict = if is_needed { Verdict::Failed } else { Verdict::Warning };
+        Finding::new("card", verdict, &missing.what).fix(&missing.fix)
+    }));
+    findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
+    findings
+}
+
+/// Without the card's number, and without the mount's source, which may name a host.
+fn storage(board: &Board) -> String {
+    let card = board.card.as_ref().map_or("no block device".to_owned(), |card: &Card| {
+        let name = card.name.as_deref().unwrap_or("unnamed");
+        let gigabytes = card.bytes.unwrap_or_default() / 1_000_000_000;
+        format!("{name}, {}, {gigabytes} GB ({})", card.medium.words(), card.device)
+    });
+    format!("{card}, {}", board.mount.as_ref().map_or("unknown file system", |mount| &mount.kind))
+}
+
+fn clock(env: &Env) -> Finding {
+    let now = Timestamp::try_from(env.clock.wall()).unwrap_or_default();
+    let now = now.strftime("%Y-%m-%d %H:%M UTC");
+    match env.clock.is_synchronized() {
+        Some(true) => Finding::new("clock", Verdict::Ok, format!("{now}, from a time server")),
+        Some(false) => {
+            Finding::new("clock", Verdict::Warning, format!("{now}, from no time server"))
+                .fix("run `timedatectl set-ntp true`, and let the board reach a time server")
+        }
+        None => Finding::new(
+            "clock",
+            Verdict::Untested,
+            format!("{now}; the kernel does not tell its source"),
+        ),
+    }
+}
+
+fn kernel_log() -> Finding {
+    match Command::new("dmesg").stdin(Stdio::null()).output() {
+        Ok(log) if log.status.success() => troubles_in(&String::from_utf8_lossy(&log.stdout)),
+        Ok(_) | Err(_) => Finding::new("kernel log", Verdict::Untested, "needs root and `dmesg`"),
+    }
+}
+
+/// Counts only: the lines may hold addresses. The log also has the dips of the boot, before the
+/// daemon counted.
+fn troubles_in(log: &str) -> Finding {
+    let count = |words: &[&str]| {
+        log.lines().filter(|line| words.iter().any(|word| line.contains(word))).count()
+    };
+    let dips = count(&["Undervoltage detected", "Under-voltage detected"]);
+    let errors =
+        count(&["I/O error, dev mmc", "I/O error, dev sd", "I/O error, dev nvme", "EXT4-fs error"]);
+    let found = format!("{dips} lines on under-voltage, {errors} on disk errors");
+    if dips + errors == 0 {
+        return Finding::new("kernel log", Verdict::Ok, found);
+    }
+    Finding::new("kernel log", Verdict::Warning, found).fix(
+        "read them with `journalctl -k -b -p warning`; replace the supply first, then the card",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A root directory with the kernel's files.
+    pub(super) struct Tree(tempfile::TempDir);
+
+    impl Tree {
+        pub(super) fn new() -> Self {
+            Self(tempfile::tempdir().unwrap())
+        }
+
+        pub(super) fn root(&self) -> &Path {
+            self.0.path()
+        }
+
+        pub(super) fn write(&self, path: &str, text: &str) {
+            let path = self.root().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_test_that_hangs_fails_and_the_report_goes_on() {
+        let (_never, hang) = mpsc::channel::<Vec<Finding>>();
+        let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
+        assert_eq!((found[0].test, found[0].verdict), ("fsync", Verdict::Failed));
+    }
+
+    #[test]
+    fn the_kernel_log_is_counted_and_not_quoted() {
+        let quiet = "[1.0] eth0: address dc:a6:32:01:02:03\n[2.0] I/O error, dev loop0\n";
+        assert_eq!(troubles_in(quiet).verdict, Verdict::Ok);
+        let found = troubles_in(&format!(
+            "{quiet}[3.0] hwmon hwmon1: Undervoltage detected!\n[4.0] I/O error, dev mmcblk0\n"
+        ));
+        assert_eq!(found.verdict, Verdict::Warning);
+        assert_eq!(found.found, "1 lines on under-voltage, 1 on disk errors");
+    }
+}

@@ -1,0 +1,10 @@
+//! Adapters to the services of the host: systemd, D-Bus, the journal, HTTP and the power supply.
+//!
+//! No module of this package depends on another one; see docs/architecture.md.
+
+pub mod dbus;
+pub mod requests;
+pub mod supply;
+pub mod systemctl;
+pub mod telemetry;
+pub mod web;

@@ -1,0 +1,198 @@
+//! Compares what K3s runs with to this program's configuration, for `check`, `adopt` and the
+//! import.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::effective::Effective;
+use crate::handover::settings;
+use k3s_server_settings::config::{Config, Key, Kind, Role, kinds};
+
+/// One key on which the two sides disagree. Secrets do not get here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// Which.
+    pub key: &'static Key,
+    /// Here.
+    pub ours: Vec<String>,
+    /// For K3s.
+    pub theirs: Vec<String>,
+    /// The file that tells K3s.
+    pub source: PathBuf,
+    /// Whether it does so on the command line, which no file can take back.
+    pub is_argument: bool,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { key, ours, theirs, source, is_argument } = self;
+        let shown = |values: &[String]| match values {
+            [] => "not set".to_owned(),
+            _ => values.join(","),
+        };
+        let (ours, theirs, source) = (shown(ours), shown(theirs), source.display());
+        let place = if *is_argument { "on K3s' command line" } else { "in K3s' own files" };
+        write!(f, "{} is {ours} for k3s-server and {theirs} {place} ({source})", key.name)
+    }
+}
+
+/// Keys that both sides set differently, and critical ones that only K3s has. What is filled in for
+/// K3s in any case (token, datastore) is left out.
+pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
+    let is_compared = |key: &Key| {
+        let is_set = !config.settings().items(key.name).is_empty();
+        settings::is_owners(key) && !key.is_secret() && (is_set || key.critical)
+    };
+    let keys = effective.all.set().map(|(key, _)| key).filter(|key| is_compared(key));
+    let all = keys.map(|key| Difference {
+        key,
+        ours: config.texts(key.name).into_iter().map(str::to_owned).collect(),
+        theirs: effective.values(key.name),
+        source: effective.source(key.name),
+        is_argument: effective.is_argument(key.name),
+    });
+    all.filter(|one| !one.theirs.is_empty() && !same(one.key, &one.ours, &one.theirs)).collect()
+}
+
+/// Whether two lists of values mean the same, in any order.
+pub fn same(key: &Key, one: &[String], other: &[String]) -> bool {
+    let plain = |text: &String| {
+        if key.kind == Kind::Bool {
+            return kinds::boolean(text).unwrap_or(false).to_string();
+        }
+        let real = (key.kind == Kind::Path).then(|| Path::new(text).canonicalize().ok()).flatten();
+        real.map_or_else(|| text.clone(), |path| path.display().to_string())
+    };
+    let set =
+        |values: &[String]| values.iter().map(plain).collect::<std::collections::BTreeSet<_>>();
+    set(one) == set(other)
+}
+
+/// Whether a key is about backups or etcd, which are this program's work once K3s runs on it.
+pub(crate) fn is_datastores(key: &Key) -> bool {
+    key.role == Role::Ours && key.name.starts_with("etcd-")
+}
+
+/// Why the data of K3s cannot go on under this configuration, and what to do.
+pub fn objection(config: &Config, effective: &Effective) -> Option<(String, String)> {
+    if effective.doubt.is_some() {
+        return effective.doubt.clone();
+    }
+    if let Some(unread) = effective.unread.first() {
+        let why =
+            format!("K3s' settings in {} cannot be read: {}", unread.path.display(), unread.why);
+        return Some((why, "correct that file, then start again".to_owned()));
+    }
+    if let Some(file) = &effective.other_file {
+        return Some(other_file(file));
+    }
+    let mut found = differences(config, effective);
+    found.retain(|one| one.key.critical || one.key.name == "data-dir");
+    if found.is_empty() {
+        return None;
+    }
+    let why: Vec<String> = found.iter().map(ToString::to_string).collect();
+    let line = |one: &Difference| match &one.theirs[..] {
+        [value] => format!("`{}: {value}`", one.key.name),
+        values => format!("`{}: [{}]`", one.key.name, values.join(",")),
+    };
+    let lines: Vec<String> = found.iter().map(line).collect();
+    Some((
+        format!("the cluster of this K3s has other settings: {}", why.join("; ")),
+        format!("write {} into /etc/k3s/config.yaml, then start again", lines.join(" and ")),
+    ))
+}
+
+/// Why a K3s with another configuration file cannot be handed over, and what to do.
+pub(crate) fn other_file(file: &Path) -> (String, String) {
+    let why = format!(
+        "K3s is configured by {}, so it would not see what k3s-server writes for it",
+        file.display()
+    );
+    let fix = "move that file to /etc/rancher/k3s/config.yaml, and remove `--config` or \
+               K3S_CONFIG_FILE from K3s' unit";
+    (why, fix.to_owned())
+}
+
+/// What `check` says of K3s' own settings: which contradict this configuration and who wins, and
+/// which have no effect.
+pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> Vec<String> {
+    let (arguments, files): (Vec<_>, Vec<_>) =
+        differences(config, effective).into_iter().partition(|one| one.is_argument);
+    let mut lines: Vec<String> = files.iter().map(ToString::to_string).collect();
+    if !lines.is_empty() {
+        let whom = if is_handed_over { "k3s-server" } else { "its own files" };
+        lines.push(format!("K3s on this board follows {whom}"));
+    }
+    lines.extend(arguments.iter().map(overruled));
+    lines.extend(effective.doubt.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
+    if is_handed_over {
+        let is_lost =
+            |key: &Key| is_datastores(key) && config.settings().items(key.name).is_empty();
+        lines.extend(effective.all.set().filter(|(key, _)| is_lost(key)).map(|(key, _)| {
+            let (name, source) = (key.name, effective.source(key.name));
+            format!(
+                "{name} in {} has no effect: it counts only in k3s-server's configuration",
+                source.display()
+            )
+        }));
+    }
+    lines
+}
+
+/// Says that K3s does not run as this configuration has it.
+pub fn overruled(difference: &Difference) -> String {
+    let effect =
+        if settings::adds_up(difference.key) { "K3s takes both" } else { "the command line wins" };
+    format!("{difference}: {effect}")
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::super::effective::tests::{Board, unit};
+    use super::*;
+    use crate::handover::settings::tests::config;
+
+    #[test]
+    fn data_of_k3s_goes_on_with_its_own_networks_only() {
+        let board = Board::new(&[
+            ("k3s/config.yaml", "disable: [traefik]\nnode-name: a\n"),
+            (
+                "units/k3s.service",
+                &unit("--cluster-cidr=10.50.0.0/16 --disable servicelb --secrets-encryption=1"),
+            ),
+        ]);
+        let objection = |ours| objection(&config(ours, &[]), &board.read());
+        let (why, fix) = objection("secrets-encryption: true\n").unwrap();
+        assert!(
+            why.contains("cluster-cidr is 10.42.0.0/16 for k3s-server and 10.50.0.0/16"),
+            "{why}"
+        );
+        assert!(
+            fix.contains("`cluster-cidr: 10.50.0.0/16` and `disable: [traefik,servicelb]` into"),
+            "{fix}"
+        );
+        let same =
+            "cluster-cidr: 10.50.0.0/16\ndisable: [servicelb, traefik]\nsecrets-encryption: true\n";
+        assert_eq!(objection(same), None);
+    }
+
+    #[test]
+    fn check_names_each_file_and_who_wins() {
+        let board = Board::new(&[
+            ("k3s/config.yaml.d/custom.yaml", "node-label: [zone=old]\netcd-s3: true\n"),
+            ("units/k3s.service", &unit("--node-name a --disable traefik --agent-token hidden")),
+        ]);
+        let ours = config("node-label: [zone=new]\nnode-name: b\nagent-token: secret\n", &[]);
+        let said = remarks(&ours, &board.read(), true).join("\n");
+        expect![[r#"
+            node-label is zone=new for k3s-server and zone=old in K3s' own files ($D/k3s/config.yaml.d/custom.yaml)
+            K3s on this board follows k3s-server
+            disable is not set for k3s-server and traefik on K3s' command line ($D/units/k3s.service): K3s takes both
+            node-name is b for k3s-server and a on K3s' command line ($D/units/k3s.service): the command line wins
+            etcd-s3 in $D/k3s/config.yaml.d/custom.yaml has no effect: it counts only in k3s-server's configuration"#]]
+        .assert_eq(&board.shown(&said));
+    }
+}

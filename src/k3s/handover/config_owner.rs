@@ -1,0 +1,126 @@
+//! Decides who configures K3s on this board: its owner, or this program.
+//!
+//! Before `k3s-server` could do it, the manual had people write `datastore-endpoint` into K3s' own
+//! file. Who has done that keeps it, through every upgrade, until `k3s-server k3s adopt` changes
+//! it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::Places;
+use crate::existing::effective::Effective;
+
+/// Who it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConfigOwner {
+    /// K3s is told by this program.
+    Program,
+    /// K3s has a datastore by its owner's word, in this file.
+    Owner(PathBuf),
+    /// K3s has data on this board that is not in our datastore.
+    Itself(PathBuf),
+}
+
+/// What there is of K3s on the board.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct K3sOnBoard {
+    /// Whether K3s was handed over before.
+    pub handed_over: bool,
+    /// A file of the owner that names a datastore.
+    pub naming: Option<PathBuf>,
+    /// What K3s has made without being handed over: a datastore, or a CA.
+    pub state: Option<PathBuf>,
+}
+
+impl K3sOnBoard {
+    /// Whether it has to be asked if our datastore holds the data of this K3s.
+    pub const fn is_in_doubt(&self) -> bool {
+        !self.handed_over && self.naming.is_none() && self.state.is_some()
+    }
+}
+
+/// Decides who configures K3s. `imported`: our datastore holds the data of this K3s.
+pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
+    let K3sOnBoard { handed_over, naming, state } = found;
+    match (handed_over, naming, state) {
+        (true, _, _) => ConfigOwner::Program,
+        (false, Some(file), _) => ConfigOwner::Owner(file),
+        (false, None, Some(state)) if !imported => ConfigOwner::Itself(state),
+        (false, None, _) => ConfigOwner::Program,
+    }
+}
+
+/// Looks at K3s' files. One that cannot be read says nothing.
+pub fn look(places: &Places, effective: &Effective, data_dir: &Path, db_dir: &Path) -> K3sOnBoard {
+    let db = data_dir.join("server/db");
+    let own = [db.join("state.db"), db.join("etcd/member/wal")];
+    let authority = data_dir.join("server/tls/server-ca.crt");
+    let is_ours = || fs::read(&authority).ok() == fs::read(db_dir.join("tls/ca.crt")).ok();
+    let authority = Some(authority.clone()).filter(|path| path.exists() && !is_ours());
+    K3sOnBoard {
+        handed_over: places.is_handed_over(),
+        naming: effective.names_datastore(),
+        state: own.into_iter().find(|path| path.exists()).or(authority),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::existing::effective::tests::Board;
+
+    fn with(files: &[(&str, &str)], imported: bool) -> String {
+        let board = Board::new(files);
+        let found = look(&board.places(), &board.read(), &board.path("data"), &board.path("db"));
+        let name = |path: PathBuf| path.strip_prefix(board.path("")).unwrap().display().to_string();
+        match config_owner(found, imported) {
+            ConfigOwner::Program => "program".to_owned(),
+            ConfigOwner::Owner(path) => format!("owner: {}", name(path)),
+            ConfigOwner::Itself(path) => format!("itself: {}", name(path)),
+        }
+    }
+
+    #[test]
+    fn who_has_pointed_k3s_at_a_datastore_keeps_it() {
+        let endpoint = "datastore-endpoint: https://127.0.0.1:2379\n";
+        let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--datastore-endpoint=https://x' \\\n";
+        for (files, expected) in [
+            (vec![], "program"),
+            (vec![("k3s/config.yaml", "node-name: a\n")], "program"),
+            (vec![("k3s/config.yaml", endpoint)], "owner: k3s/config.yaml"),
+            (vec![("k3s/config.yaml", "# datastore-endpoint: x\n")], "program"),
+            (vec![("k3s/config.yaml", "[\ndatastore-endpoint: x\n")], "owner: k3s/config.yaml"),
+            (vec![("k3s/config.yaml.d/1.yaml.old", endpoint)], "program"),
+            (vec![("k3s/config.yaml.d/1.yaml", endpoint)], "owner: k3s/config.yaml.d/1.yaml"),
+            (vec![("units/k3s.service", unit)], "owner: units/k3s.service"),
+            (
+                vec![("units/k3s.service", "[Service]\nExecStart=/usr/local/bin/k3s server\n")],
+                "program",
+            ),
+            (
+                vec![("units/k3s.service.env", "K3S_DATASTORE_ENDPOINT='https://x'\n")],
+                "owner: units/k3s.service.env",
+            ),
+            (
+                vec![("k3s/config.yaml", endpoint), ("k3s/config.yaml.d/99-k3s-server.yaml", "")],
+                "program",
+            ),
+        ] {
+            assert_eq!(with(&files, false), expected, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn k3s_that_has_run_before_is_taken_over_only_with_its_data() {
+        let sqlite = [("data/server/db/state.db", "")];
+        let etcd = [("data/server/db/etcd/member/wal/0.wal", "")];
+
+        assert_eq!(with(&sqlite, false), "itself: data/server/db/state.db");
+        assert_eq!(with(&etcd, false), "itself: data/server/db/etcd/member/wal");
+        assert_eq!(with(&sqlite, true), "program");
+        let authority = ("data/server/tls/server-ca.crt", "a");
+        assert_eq!(with(&[authority], false), "itself: data/server/tls/server-ca.crt");
+        assert_eq!(with(&[authority], true), "program");
+        assert_eq!(with(&[authority, ("db/tls/ca.crt", "a")], false), "program");
+    }
+}

@@ -1,0 +1,527 @@
+//! Writes for K3s what it needs to run on this board's datastore. Runs as root before every start
+//! of K3s.
+//!
+//! # Invariants
+//!
+//! - The token is written last: K3s waits for it, and so never makes a CA or a token of its own.
+//! - A file that would not change is not written: this runs at every start, on a card.
+
+use std::fmt;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use thiserror::Error;
+
+use super::config_owner::{self, ConfigOwner};
+use super::settings::{self, Datastore, Setting};
+use crate::existing::differences;
+use crate::existing::effective::{Effective, is_written_here};
+use crate::token::bootstrap::{self, Choice};
+use crate::token::rotate;
+use crate::token::store::{StoreError, Tokens};
+use crate::token::take::{self, TakeError, Taken};
+use crate::{FILE, LAST_FILE_END, Places, server_file};
+use k3s_server_base::env::Env;
+use k3s_server_base::env::small_file;
+use k3s_server_base::layout::TLS;
+use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::join::flags;
+use k3s_server_cluster::recovery::known_resets;
+use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rotation};
+use k3s_server_settings::config::{Config, Secret, TokenSource};
+use k3s_server_settings::critical_flags::ClusterFlags;
+
+/// How long an IPv4 address is waited for. On a booting board it comes seconds after the datastore
+/// is ready, and K3s keeps for its whole life the address that it starts with.
+const ADDRESS_PATIENCE: Duration = Duration::from_secs(30);
+
+/// The daemon writes the cluster's flags down moments after it is ready.
+const FLAGS_PATIENCE: Duration = Duration::from_secs(10);
+
+const POLL: Duration = Duration::from_millis(250);
+
+/// Between two questions to the datastore.
+const TOKEN_POLL: Duration = Duration::from_secs(1);
+
+/// Begins the line that names the CA which K3s' state belongs to.
+const AUTHORITY: &str = "authority ";
+
+/// Begins the line that names the last restore which K3s' files are not older than.
+const RESTORE: &str = "restore ";
+
+/// How long a token may take to reach this board's files, or K3s to change its own.
+const TOKEN_PATIENCE: Duration = Duration::from_secs(15);
+
+/// What K3s is on this board.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// A server on our datastore.
+    Server,
+    /// The same, with a token that the store does not take.
+    OwnToken(TokenError),
+    /// A worker of another server.
+    Worker,
+    /// None of our business.
+    Left(ConfigOwner),
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Server | Self::Left(ConfigOwner::Program) => {
+                f.write_str("K3s runs on this datastore")
+            }
+            Self::OwnToken(error) => write!(
+                f,
+                "K3s runs on this datastore and keeps its own token, which servers cannot join with: {error}. \
+                 `k3s-server token rotate` gives both a new one"
+            ),
+            Self::Worker => f.write_str("K3s runs as a worker"),
+            Self::Left(ConfigOwner::Owner(path)) => {
+                write!(f, "K3s keeps its own configuration: {} names a datastore", path.display())
+            }
+            Self::Left(ConfigOwner::Itself(path)) => {
+                write!(f, "K3s has run without this datastore and goes on so: {}", path.display())
+            }
+        }
+    }
+}
+
+/// Why K3s cannot be told what it needs.
+#[derive(Debug, Error)]
+pub enum HandoverError {
+    /// The daemon's files.
+    #[error(transparent)]
+    Take(#[from] TakeError),
+    /// A file of K3s.
+    #[error("{path}: {source}")]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The kernel's answer.
+        source: io::Error,
+    },
+    /// K3s goes on with another cluster, or without the cluster address.
+    #[error("K3s must start again with what it is told now, and cannot be stopped: {0}")]
+    Stop(#[source] std::io::Error),
+    /// The datastore does not answer.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// K3s' data in the datastore can be read with no token that is known here.
+    #[error(
+        "K3s' data in this datastore is encrypted with another token. Write that token into {0}, \
+         or run `k3s-server token rotate` on a server where K3s runs"
+    )]
+    Unknown(PathBuf),
+    /// K3s would not read what is written for it.
+    #[error("{0}\n  fix: {1}")]
+    OtherFile(String, String),
+    /// A worker without a token.
+    #[error("`agent` needs `server` and `token`")]
+    Incomplete,
+}
+
+impl HandoverError {
+    /// Whether only the owner can help.
+    pub const fn is_configuration(&self) -> bool {
+        matches!(self, Self::Unknown(_) | Self::OtherFile(..) | Self::Incomplete)
+    }
+}
+
+/// Everything that the decision and the files depend on.
+pub struct Handover<'a> {
+    /// The owner's settings.
+    pub config: &'a Config,
+    /// Where K3s looks.
+    pub places: &'a Places,
+    /// For waiting, and for randomness.
+    pub env: &'a Env,
+    /// The datastore.
+    pub store: &'a dyn Tokens,
+    /// Whether K3s runs already. Its files are then its own: it may be changing its token.
+    pub runs: &'a dyn Fn() -> bool,
+    /// Stops K3s until this is done.
+    pub stop: &'a dyn Fn() -> std::io::Result<()>,
+    /// This board's address by its default route.
+    pub address: &'a dyn Fn() -> Option<IpAddr>,
+    /// The address that the servers hold in turn.
+    pub cluster_address: Option<Ipv4Addr>,
+}
+
+/// The CA that the store had at the last handover, as its file says.
+fn authority_before(file: &str) -> Option<&str> {
+    file.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(AUTHORITY))
+}
+
+impl Handover<'_> {
+    /// Writes K3s' files, unless its owner configures it.
+    pub async fn run(&self) -> Result<Outcome, HandoverError> {
+        let effective = Effective::of(self.config, self.places);
+        if let Some((why, fix)) = effective.doubt.clone().filter(|_| !self.places.is_handed_over())
+        {
+            return Err(HandoverError::OtherFile(why, fix));
+        }
+        if self.config.boolean("agent") {
+            open_data_dir(&self.config.data_dir)?;
+            self.worker().await?;
+            return Ok(Outcome::Worker);
+        }
+        let found =
+            config_owner::look(self.places, &effective, &self.config.data_dir, &self.config.db_dir);
+        let imported = found.is_in_doubt() && self.holds_data_of_k3s().await;
+        match config_owner::config_owner(found, imported) {
+            ConfigOwner::Program => {
+                match effective.other_file.as_deref().map(differences::other_file) {
+                    Some((why, fix)) => Err(HandoverError::OtherFile(why, fix)),
+                    None => {
+                        open_data_dir(&self.config.data_dir)?;
+                        self.server().await
+                    }
+                }
+            }
+            theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => Ok(Outcome::Left(theirs)),
+        }
+    }
+
+    /// Whether the data of the K3s that has run here is in the datastore. No, if it does not
+    /// answer.
+    async fn holds_data_of_k3s(&self) -> bool {
+        let (Some(theirs), Ok(seen)) =
+            (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)
+        else {
+            return false;
+        };
+        seen.bootstrap.opens_with(theirs.expose())
+    }
+
+    async fn worker(&self) -> Result<(), HandoverError> {
+        let token = match &self.config.token {
+            Some(TokenSource::Inline(secret)) => secret.expose().to_owned(),
+            Some(TokenSource::File(path) | TokenSource::Credential(path)) => {
+                fs::read_to_string(path).map_err(io(path))?
+            }
+            None => return Err(HandoverError::Incomplete),
+        };
+        if self.config.text("server").is_empty() {
+            return Err(HandoverError::Incomplete);
+        }
+        self.wait_for_address().await;
+        let file = self.config.data_dir.join("agent/join-token");
+        write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
+        self.tell(&[], &settings::agent(self.config, &file)).await
+    }
+
+    async fn server(&self) -> Result<Outcome, HandoverError> {
+        let data_dir = &self.config.data_dir;
+        let token_file = server_file(data_dir, "token");
+        let taken = match take::take(&self.config.db_dir) {
+            Ok(taken) => taken,
+            Err(error) => {
+                // A K3s that its installer starts now must not begin a datastore of its own.
+                if !self.places.is_handed_over() {
+                    self.tell(&[], &self.settings(None, &token_file)).await?;
+                }
+                return Err(error.into());
+            }
+        };
+        self.wait_for_address().await;
+        let flags = self.flags().await;
+        let now = taken.hash.to_string();
+        let written = fs::read_to_string(self.places.file()).unwrap_or_default();
+        let other = authority_before(&written).filter(|before| *before != now);
+        // K3s ends if its files are newer than restored data, and its caches are of the old data.
+        let restore = self.last_restore();
+        let is_restored = restore.as_ref().is_some_and(|line| !written.contains(line));
+        if let Some(before) = other.or(is_restored.then_some(&*now)) {
+            // A board that joins another cluster restarts its store, which K3s outlives.
+            (self.stop)().map_err(HandoverError::Stop)?;
+            set_aside(data_dir, before)?;
+            // The other cluster may have the same password, but not the CA that the token names.
+            if let Some(password) = rotate::token_of_k3s(data_dir) {
+                self.give(password.expose()).await?;
+            }
+        }
+        if self.lacks_cluster_address(&written) {
+            (self.stop)().map_err(HandoverError::Stop)?;
+        }
+        let settings = self.settings(flags.as_ref(), &token_file);
+        let head: Vec<_> = [format!("{AUTHORITY}{now}")].into_iter().chain(restore).collect();
+        self.tell(&head, &settings).await?;
+        self.give_token().await
+    }
+
+    /// Whether K3s runs without the cluster address in its certificate, and was not told of it
+    /// either. All K3s servers share that certificate, so one restart is enough for all.
+    fn lacks_cluster_address(&self, written: &str) -> bool {
+        let Some(address) = self.cluster_address else { return false };
+        let certificate = server_file(&self.config.data_dir, "tls/dynamic-cert.json");
+        let certificate = fs::read_to_string(certificate).unwrap_or_default();
+        let has = |text: &str| text.contains(&format!("\"{address}\""));
+        !has(written) && !has(&certificate) && (self.runs)()
+    }
+
+    /// The line for the newest restore that the store's data has gone through, and the last yield.
+    fn last_restore(&self) -> Option<String> {
+        let read = |name| take::read_below(&self.config.db_dir, &[name]).ok();
+        let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
+        let yielded = read(known_resets::YIELDED)
+            .and_then(|bytes| u64::from_str_radix(str::from_utf8(&bytes).ok()?.trim(), 16).ok());
+        let number = restore.into_iter().chain(yielded).reduce(u64::wrapping_add)?;
+        Some(format!("{RESTORE}{number:016x}"))
+    }
+
+    /// The token is the last thing that K3s waits for.
+    async fn give_token(&self) -> Result<Outcome, HandoverError> {
+        let (began, mut answered) = (self.env.clock.now(), None);
+        loop {
+            // Again each time: the daemon may learn of another token meanwhile.
+            let taken = take::take(&self.config.db_dir)?;
+            let seen = match self.store.look().await {
+                Ok(seen) => seen,
+                // It may be starting again at this moment.
+                Err(_) if self.env.clock.now() < began + TOKEN_PATIENCE => {
+                    self.env.clock.sleep(TOKEN_POLL).await;
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let theirs = rotate::token_of_k3s(&self.config.data_dir);
+            let next = seen.next.and_then(|next| rotation::open(&taken.key, taken.hash, &next));
+            let (ours, next_text) = (taken.password.text(), next.as_ref().map(Password::text));
+            let theirs = theirs.as_ref().map(Secret::expose);
+            let choice = bootstrap::choose(&seen.bootstrap, &ours, theirs, next_text.as_deref());
+            let leaves = (self.runs)() && matches!(choice, Choice::Begin | Choice::Take);
+            let waits = leaves || matches!(choice, Choice::Changing | Choice::Unknown);
+            // A store that has followed a restore takes that token once it answers.
+            let now = self.env.clock.now();
+            let passed = now.saturating_duration_since(*answered.get_or_insert(now));
+            if waits && passed < TOKEN_PATIENCE {
+                self.env.clock.sleep(TOKEN_POLL).await;
+                continue;
+            }
+            return match (choice, next) {
+                (Choice::Begin | Choice::Take, _) if leaves => Ok(Outcome::Server),
+                (Choice::Begin, _) => self.begin(&taken).await,
+                (Choice::Take, _) => self.give(&taken.token).await,
+                (Choice::Keep | Choice::Changing, _) => Ok(Outcome::Server),
+                (Choice::Follow, _) => self.follow(&taken, theirs.unwrap_or_default()).await,
+                (Choice::Finish, Some(next)) => {
+                    self.store.settle(rotate::sealed(self.env, &taken, &next)).await?;
+                    self.give(&next.text()).await
+                }
+                (Choice::Finish | Choice::Unknown, _) => {
+                    let file = server_file(&self.config.data_dir, "token");
+                    Err(HandoverError::Unknown(file))
+                }
+            };
+        }
+    }
+
+    /// K3s begins with the CA of the store, so that there is one token for both.
+    async fn begin(&self, taken: &Taken) -> Result<Outcome, HandoverError> {
+        let data_dir = &self.config.data_dir;
+        let certificate = server_file(data_dir, "tls/server-ca.crt");
+        let key = server_file(data_dir, "tls/server-ca.key");
+        let other = |path: &Path, own: &[u8]| fs::read(path).ok().filter(|found| found != own);
+        if let Some(found) =
+            other(&certificate, &taken.authority).or_else(|| other(&key, &taken.key))
+        {
+            // Of a K3s whose data is not in this datastore.
+            set_aside(data_dir, &AuthorityHash::of(&found).to_string())?;
+        }
+        write(self.env, &key, &taken.key).await?;
+        write(self.env, &certificate, &taken.authority).await?;
+        self.give(&taken.token).await
+    }
+
+    async fn give(&self, token: &str) -> Result<Outcome, HandoverError> {
+        let path = server_file(&self.config.data_dir, "token");
+        // The datastore that K3s had before, and its snapshots, open only with that one.
+        if let Some(former) = rotate::token_of_k3s(&self.config.data_dir)
+            && !token.ends_with(former.expose())
+        {
+            let name = bootstrap::name(former.expose()).replace(bootstrap::PREFIX, "token.former-");
+            write(self.env, &path.with_file_name(name), &fs::read(&path).map_err(io(&path))?)
+                .await?;
+        }
+        write(self.env, &path, format!("{token}\n").as_bytes()).await?;
+        Ok(Outcome::Server)
+    }
+
+    /// K3s' data can be read with its own token only, so that becomes the cluster's.
+    async fn follow(&self, taken: &Taken, theirs: &str) -> Result<Outcome, HandoverError> {
+        match Token::parse(theirs) {
+            Ok(token) => {
+                self.store.settle(rotate::sealed(self.env, taken, &token.password)).await?;
+                Ok(Outcome::Server)
+            }
+            Err(error) => Ok(Outcome::OwnToken(error)),
+        }
+    }
+
+    fn settings(&self, flags: Option<&ClusterFlags>, token_file: &Path) -> Vec<Setting> {
+        let connection = Connection::of(self.config);
+        let tls = self.config.db_dir.join(TLS);
+        let datastore = Datastore {
+            endpoint: connection.endpoints.first().map_or("", String::as_str),
+            tls: (!self.config.insecure_http).then_some(&*tls),
+            token_file,
+        };
+        let effective = Effective::read(self.places);
+        let elsewhere = settings::elsewhere(&effective);
+        let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
+        if let Some(address) = self.cluster_address {
+            settings::add_value(&mut settings, "tls-san", address.to_string());
+        }
+        settings::beside_arguments(&mut settings, &effective);
+        settings
+    }
+
+    /// The cluster's flags as the daemon saw them last; none if it did not say in time.
+    async fn flags(&self) -> Option<ClusterFlags> {
+        let began = self.env.clock.now();
+        loop {
+            let bytes = take::read_below(&self.config.db_dir, &[flags::FILE]).ok();
+            let seen = bytes.and_then(|bytes| flags::parse(&bytes));
+            let record = seen.and_then(|seen| ClusterFlags::decode(&seen.flags).ok());
+            if record.is_some() {
+                return record;
+            }
+            if FLAGS_PATIENCE <= self.env.clock.now().saturating_duration_since(began) {
+                return None;
+            }
+            self.env.clock.sleep(POLL).await;
+        }
+    }
+
+    async fn wait_for_address(&self) {
+        let began = self.env.clock.now();
+        let is_written = !self.config.settings().items("node-ip").is_empty();
+        while !is_written && !(self.address)().is_some_and(|address| address.is_ipv4()) {
+            if ADDRESS_PATIENCE <= self.env.clock.now().saturating_duration_since(began) {
+                return;
+            }
+            self.env.clock.sleep(POLL).await;
+        }
+    }
+
+    async fn tell(&self, head: &[String], settings: &[Setting]) -> Result<(), HandoverError> {
+        const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
+                            the cluster's flags.";
+        let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
+        let last = last_file(&Effective::of(self.config, self.places), settings);
+        if let Some((path, again)) = &last {
+            write(self.env, path, settings::file(&lines, again).as_bytes()).await?;
+        }
+        let dropins = fs::read_dir(self.places.dropins()).into_iter().flatten().flatten();
+        for path in dropins.map(|entry| entry.path()) {
+            let is_needed =
+                path.ends_with(FILE) || last.as_ref().is_some_and(|last| last.0 == path);
+            let is_ours = || fs::read_to_string(&path).is_ok_and(|text| text.contains(WHAT));
+            if is_written_here(&path) && !is_needed && is_ours() {
+                fs::remove_file(&path).map_err(io(&path))?;
+            }
+        }
+        lines.extend_from_slice(head);
+        write(self.env, &self.places.file(), settings::file(&lines, settings).as_bytes()).await
+    }
+}
+
+/// Letters sort after digits, so K3s reads most drop-ins of an owner after ours. What those would
+/// overrule is said again, in a file whose name begins with that of the last one.
+fn last_file(effective: &Effective, settings: &[Setting]) -> Option<(PathBuf, Vec<Setting>)> {
+    let is_later = |path: &Path| {
+        let is_dropin = path.parent().and_then(Path::extension).is_some_and(|end| end == "d");
+        is_dropin && path.file_name().is_some_and(|name| name > FILE)
+    };
+    let later: Vec<_> = effective.yaml_files.iter().filter(|(path, _)| is_later(path)).collect();
+    let is_overruled = |one: &&Setting| later.iter().any(|(_, keys)| keys.contains(&&*one.key));
+    let again: Vec<_> = settings.iter().filter(is_overruled).cloned().collect();
+    let mut name = later.last()?.0.clone().into_os_string();
+    name.push(LAST_FILE_END);
+    (!again.is_empty()).then(|| (name.into(), again))
+}
+
+/// What K3s keeps of a cluster, apart from images and volumes.
+const OF_A_CLUSTER: [&str; 2] = ["tls", "cred"];
+
+/// Moves the credentials of a former cluster away. K3s makes new ones, or gets them from the
+/// datastore. The token stays, too, until another one is written: a restored datastore may need it.
+fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
+    let server = data_dir.join("server");
+    let there = |name: &&str| fs::symlink_metadata(server.join(name)).is_ok();
+    let found: Vec<_> = OF_A_CLUSTER.into_iter().filter(there).collect();
+    if !found.is_empty() {
+        let away = unused(&server, authority);
+        make_dir(&away)?;
+        let token = server.join("token");
+        if token.is_file() {
+            fs::copy(&token, away.join("token")).map_err(io(&token))?;
+        }
+        for name in found {
+            let from = server.join(name);
+            fs::rename(&from, away.join(name)).map_err(io(&from))?;
+        }
+    }
+    // A kubelet's credentials are made again by every start; its list of the former cluster's
+    // servers is not.
+    let etc = data_dir.join("agent/etc");
+    for entry in fs::read_dir(&etc).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with("k3s-") && name.ends_with("-load-balancer.json") {
+            fs::remove_file(entry.path()).map_err(io(&entry.path()))?;
+        }
+    }
+    Ok(())
+}
+
+/// A name that no earlier visit to the same cluster has taken.
+fn unused(server: &Path, authority: &str) -> PathBuf {
+    let short: String = authority.chars().take(12).collect();
+    let mut away = server.join(format!("former-{short}"));
+    for number in 2.. {
+        if !away.exists() {
+            break;
+        }
+        away = server.join(format!("former-{short}-{number}"));
+    }
+    away
+}
+
+fn io(path: &Path) -> impl FnOnce(io::Error) -> HandoverError {
+    let path = path.to_owned();
+    move |source| HandoverError::Io { path, source }
+}
+
+/// K3s opens its data directory to all users, whose `kubectl` would else unpack K3s once more.
+fn open_data_dir(path: &Path) -> Result<(), HandoverError> {
+    if path.exists() {
+        return Ok(());
+    }
+    make_dir(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).map_err(io(path))
+}
+
+fn make_dir(path: &Path) -> Result<(), HandoverError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path))
+}
+
+/// Replaces a file that only root may read, durably: an empty one after a power cut would keep K3s
+/// from starting.
+async fn write(env: &Env, path: &Path, bytes: &[u8]) -> Result<(), HandoverError> {
+    if fs::read(path).is_ok_and(|found| found == bytes) {
+        return Ok(());
+    }
+    if let Some(dir) = path.parent() {
+        make_dir(dir)?;
+    }
+    small_file::replace(env, path, bytes).await.map_err(io(path))
+}
+
+#[cfg(test)]
+#[path = "files_tests.rs"]
+mod tests;

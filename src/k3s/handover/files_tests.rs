@@ -1,0 +1,418 @@
+//! What K3s gets on a board of each kind, on files in a directory of the test.
+
+use std::cell::Cell;
+use std::os::unix::fs::symlink;
+use std::sync::Mutex;
+
+use tempfile::TempDir;
+
+use super::super::settings::tests::config;
+use super::*;
+use crate::token::bootstrap::{Bootstrap, name};
+use crate::token::store::StoredTokens;
+use k3s_server_base::env::{BoxFuture, host};
+
+/// What a datastore answers about tokens, and what it was told.
+#[derive(Default)]
+struct Store {
+    /// Passwords with which K3s has encrypted its data.
+    written: Mutex<Vec<&'static str>>,
+    next: Mutex<Option<Vec<u8>>>,
+    settled: Mutex<Option<Vec<u8>>>,
+}
+
+impl Tokens for Store {
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>> {
+        let written = self.written.lock().unwrap().clone();
+        let bootstrap = Bootstrap::of(written.into_iter().map(|password| (name(password), 9)));
+        let next = self.next.lock().unwrap().clone();
+        Box::pin(async move { Ok(StoredTokens { bootstrap, next }) })
+    }
+
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        *self.next.lock().unwrap() = Some(sealed);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        *self.settled.lock().unwrap() = Some(sealed);
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// A board with a store that has a cluster, and a K3s that has never run.
+struct Board {
+    dir: TempDir,
+    config: Config,
+    places: Places,
+    store: Store,
+    /// K3s runs already.
+    runs: bool,
+    stopped: Cell<bool>,
+}
+
+impl Board {
+    fn new(text: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let at = dir.path().display().to_string();
+        // The address is written, or the test would wait for one.
+        let text = format!("db-dir: {at}/db\ndata-dir: {at}/k3s\nnode-ip: 10.0.0.1\n{text}");
+        let places = Places {
+            k3s_file: dir.path().join("etc/config.yaml"),
+            units: vec![dir.path().join("units")],
+            variables: dir.path().join("variables"),
+        };
+        let board = Self {
+            config: config(&text, &[]),
+            places,
+            dir,
+            store: Store::default(),
+            runs: false,
+            stopped: Cell::new(false),
+        };
+        board.joins_cluster("first-password");
+        board
+    }
+
+    /// The store belongs to a new cluster with this password.
+    fn joins_cluster(&self, password: &str) {
+        let made = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
+        self.put("db/tls/ca.crt", &made.cert.pem());
+        self.put("db/tls/ca.key", &made.signing_key.serialize_pem());
+        self.has_token(password);
+        let flags = k3s_server_settings::critical_flags::CriticalFlags::of(&self.config);
+        let record = flags.found(std::time::UNIX_EPOCH, "pi-1").0.encode();
+        let seen =
+            k3s_server_base::proto::node::SeenCluster { flags: record.into(), client_urls: vec![] };
+        let mut bytes = prost::Message::encode_to_vec(&seen);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        fs::write(self.path("db/flags"), bytes).unwrap();
+    }
+
+    fn has_token(&self, password: &str) {
+        let hash = AuthorityHash::of(self.text("db/tls/ca.crt").as_bytes());
+        self.put("db/token", &format!("K10{hash}::server:{password}\n"));
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn put(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn text(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn is_same(&self, one: &str, other: &str) -> bool {
+        !self.text(one).is_empty() && self.text(one) == self.text(other)
+    }
+
+    async fn hand_over(&self) -> Result<Outcome, HandoverError> {
+        let env = host::env();
+        let (config, places, store) = (&self.config, &self.places, &self.store);
+        let runs = &|| self.runs && !self.stopped.get();
+        let stop = &|| {
+            self.stopped.set(self.runs);
+            Ok(())
+        };
+        let (address, cluster_address) = (&|| None, config.cluster_address);
+        Handover { config, places, env: &env, store, runs, stop, address, cluster_address }
+            .run()
+            .await
+    }
+
+    /// K3s runs once, and writes what it needs into the datastore.
+    async fn k3s_runs(&self) {
+        self.hand_over().await.unwrap();
+        self.store.written.lock().unwrap().push("first-password");
+    }
+
+    /// The token that the datastore was given for the whole cluster.
+    fn settled(&self) -> Option<String> {
+        let taken = take::take(&self.path("db")).unwrap();
+        let sealed = self.store.settled.lock().unwrap().clone()?;
+        Some(rotation::open(&taken.key, taken.hash, &sealed).unwrap().text())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn k3s_gets_the_token_and_the_authority_of_the_store() {
+    let board = Board::new("");
+
+    assert_eq!(board.hand_over().await.unwrap(), Outcome::Server);
+
+    assert!(board.is_same("k3s/server/token", "db/token"));
+    assert!(board.is_same("k3s/server/tls/server-ca.crt", "db/tls/ca.crt"));
+    assert!(board.is_same("k3s/server/tls/server-ca.key", "db/tls/ca.key"));
+    let written = board.text("etc/config.yaml.d/99-k3s-server.yaml");
+    assert!(written.contains("datastore-endpoint: \"https://127.0.0.1:2379\""), "{written}");
+    assert!(!written.contains("first-password"), "{written}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_changes_at_the_next_start() {
+    let board = Board::new("");
+    board.hand_over().await.unwrap();
+    let inodes = || {
+        let names = ["k3s/server/token", "etc/config.yaml.d/99-k3s-server.yaml"];
+        names.map(|name| {
+            std::os::unix::fs::MetadataExt::ino(&fs::metadata(board.path(name)).unwrap())
+        })
+    };
+    let before = inodes();
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(inodes(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn k3s_with_a_datastore_by_its_owners_word_is_not_touched() {
+    let board = Board::new("");
+    board.put("etc/config.yaml", "datastore-endpoint: https://127.0.0.1:2379\n");
+
+    let outcome = board.hand_over().await.unwrap();
+
+    assert_eq!(outcome, Outcome::Left(ConfigOwner::Owner(board.path("etc/config.yaml"))));
+    assert!(!board.path("k3s").exists() && !board.path("etc/config.yaml.d").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn board_that_joins_another_cluster_takes_its_k3s_along() {
+    let mut board = Board::new("");
+    board.hand_over().await.unwrap();
+    board.put("k3s/server/cred/passwd", "of the first cluster");
+    board.put("k3s/agent/etc/k3s-agent-load-balancer.json", "of the first cluster");
+    board.put("k3s/agent/containerd/image", "large");
+    board.joins_cluster("second-password");
+    // It outlives the restart of the store.
+    board.runs = true;
+
+    board.hand_over().await.unwrap();
+
+    assert!(board.stopped.get());
+    assert!(board.is_same("k3s/server/token", "db/token"));
+    assert!(board.is_same("k3s/server/tls/server-ca.crt", "db/tls/ca.crt"));
+    assert!(!board.path("k3s/server/cred").exists());
+    assert!(!board.path("k3s/agent/etc/k3s-agent-load-balancer.json").exists());
+    assert!(board.path("k3s/agent/containerd/image").exists());
+    let aside = fs::read_dir(board.path("k3s/server")).unwrap().flatten();
+    let aside: Vec<_> = aside
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("former-"))
+        .map(|entry| fs::read_to_string(entry.path().join("cred/passwd")).unwrap())
+        .collect();
+    assert_eq!(aside, ["of the first cluster"]);
+}
+
+/// As after an import: the datastore holds what this K3s has encrypted with its own token.
+#[tokio::test(start_paused = true)]
+async fn k3s_whose_data_was_imported_gives_everybody_its_token() {
+    let board = Board::new("");
+    board.put("k3s/server/db/state.db", "");
+    board.put("k3s/server/tls/server-ca.crt", "its own");
+    board.put("k3s/server/token", "K10own::server:imported-password");
+    let left = Outcome::Left(ConfigOwner::Itself(board.path("k3s/server/db/state.db")));
+    assert_eq!(board.hand_over().await.unwrap(), left, "before the import");
+
+    board.store.written.lock().unwrap().push("imported-password");
+    assert_eq!(board.hand_over().await.unwrap(), Outcome::Server);
+
+    assert_eq!(board.settled().as_deref(), Some("imported-password"));
+    assert_eq!(board.text("k3s/server/tls/server-ca.crt"), "its own");
+    assert_eq!(board.text("k3s/server/token"), "K10own::server:imported-password");
+
+    let board = Board::new("");
+    board.put("k3s/server/token", "short");
+    board.store.written.lock().unwrap().push("short");
+    let outcome = board.hand_over().await.unwrap();
+    assert!(matches!(outcome, Outcome::OwnToken(TokenError::Short { .. })), "{outcome}");
+    assert_eq!(board.settled(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn board_without_a_k3s_takes_part_in_one_that_has_its_own_authority() {
+    let board = Board::new("");
+    board.store.written.lock().unwrap().push("first-password");
+
+    board.hand_over().await.unwrap();
+
+    // The CA comes out of the datastore.
+    assert!(!board.path("k3s/server/tls/server-ca.crt").exists());
+    assert!(board.is_same("k3s/server/token", "db/token"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_was_changed_on_one_side_becomes_that_of_both() {
+    let board = Board::new("");
+    board.k3s_runs().await;
+
+    // In the store and in K3s, while this board was off.
+    board.has_token("rotated-on-another-board");
+    *board.store.written.lock().unwrap() = vec!["rotated-on-another-board"];
+    board.hand_over().await.unwrap();
+    assert!(board.is_same("k3s/server/token", "db/token"));
+    assert_eq!(board.settled(), None);
+
+    // By `k3s token rotate`, here.
+    board.put("k3s/server/token", "K10own::server:rotated-by-k3s");
+    *board.store.written.lock().unwrap() = vec!["rotated-by-k3s"];
+    board.hand_over().await.unwrap();
+    assert_eq!(board.settled().as_deref(), Some("rotated-by-k3s"));
+    assert_eq!(board.text("k3s/server/token"), "K10own::server:rotated-by-k3s");
+
+    // The same on another board.
+    board.put("k3s/server/token", "K10own::server:rotated-on-another-board");
+    let refused = board.hand_over().await.unwrap_err().to_string();
+    assert!(refused.contains("is encrypted with another token"), "{refused}");
+}
+
+/// K3s writes its file first, and then into the datastore.
+#[tokio::test(start_paused = true)]
+async fn token_that_k3s_is_changing_is_not_changed_back() {
+    let mut board = Board::new("");
+    board.k3s_runs().await;
+    board.runs = true;
+    board.put("k3s/server/token", "K10own::server:rotated-by-k3s");
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(board.text("k3s/server/token"), "K10own::server:rotated-by-k3s");
+    assert_eq!(board.settled(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rotation_that_was_cut_off_is_finished_if_k3s_had_the_new_token_and_else_forgotten() {
+    let board = Board::new("");
+    board.k3s_runs().await;
+    let taken = take::take(&board.path("db")).unwrap();
+    let next = Token::parse("the-next-password").unwrap().password;
+    board.store.announce(rotate::sealed(&host::env(), &taken, &next)).await.unwrap();
+
+    board.hand_over().await.unwrap();
+    assert!(board.is_same("k3s/server/token", "db/token"));
+    assert_eq!(board.settled(), None);
+
+    *board.store.written.lock().unwrap() = vec!["the-next-password"];
+    board.hand_over().await.unwrap();
+    assert_eq!(board.text("k3s/server/token"), "the-next-password\n");
+    assert_eq!(board.settled().as_deref(), Some("the-next-password"));
+}
+
+/// The daemon's user may put anything into its directory.
+#[tokio::test(start_paused = true)]
+async fn links_and_strange_files_in_the_stores_directory_are_refused() {
+    let board = Board::new("");
+    board.put("secret", &board.text("db/token"));
+    for (name, what) in [("db/token", "secret"), ("db/tls", "elsewhere")] {
+        let (name, kept) = (board.path(name), board.path("kept"));
+        fs::rename(&name, &kept).unwrap();
+        symlink(board.path(what), &name).unwrap();
+        fs::remove_dir_all(board.path("elsewhere")).ok();
+        assert!(board.hand_over().await.is_err(), "{what}");
+        fs::remove_file(&name).unwrap();
+        fs::rename(&kept, &name).unwrap();
+    }
+    let other = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
+    let right = board.text("db/tls/ca.key");
+    board.put("db/tls/ca.key", &other.signing_key.serialize_pem());
+    assert!(board.hand_over().await.unwrap_err().to_string().contains("ca.key"));
+    board.put("db/tls/ca.key", &right);
+    board.put("db/token", "a-password-without-a-hash");
+    assert!(matches!(
+        board.hand_over().await,
+        Err(HandoverError::Take(TakeError::Authority { .. }))
+    ));
+    assert!(!board.path("k3s/server/token").exists(), "nothing was handed over");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_k3s_that_starts_before_the_store_has_ever_run_begins_no_datastore() {
+    let board = Board::new("disable: traefik\n");
+    fs::remove_dir_all(board.path("db")).unwrap();
+
+    assert!(board.hand_over().await.is_err());
+
+    let written = board.text("etc/config.yaml.d/99-k3s-server.yaml");
+    assert!(
+        written.contains("datastore-endpoint:") && written.contains("token-file:"),
+        "{written}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_gets_the_token_in_a_file() {
+    let board = Board::new("agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n");
+
+    assert_eq!(board.hand_over().await.unwrap(), Outcome::Worker);
+
+    assert_eq!(board.text("k3s/agent/join-token"), "a-long-random-text\n");
+    let written = board.text("etc/config.yaml.d/99-k3s-server.yaml");
+    assert!(!written.contains("datastore") && !written.contains("random"), "{written}");
+}
+
+/// The values of a key that K3s gets in the end: those of the last file, then its command line's.
+fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
+    let dropins = fs::read_dir(board.places.dropins()).unwrap();
+    let mut paths: Vec<_> = dropins.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    let layer =
+        |path: &PathBuf| k3s_server_settings::config::read_layer("", &fs::read(path).unwrap()).0;
+    let layers: Vec<_> = paths.iter().map(layer).collect();
+    let files = k3s_server_settings::config::Settings::merge(&layers, &[], &[].into());
+    let arguments = Effective::read(&board.places).arguments;
+    files.items(key).iter().chain(arguments.items(key)).map(|item| item.text.clone()).collect()
+}
+
+#[tokio::test]
+async fn lists_of_the_command_line_reach_k3s_once_and_never_two_networks_of_a_family() {
+    let board = Board::new("cluster-cidr: 10.52.0.0/16\ndisable: [traefik, coredns]\n");
+    let flags = "--cluster-cidr=10.52.0.0/16 --service-cidr=10.53.0.0/16 --disable traefik";
+    board.put("units/k3s.service", &crate::existing::effective::tests::unit(flags));
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(read_by_k3s(&board, "cluster-cidr"), ["10.52.0.0/16"]);
+    assert_eq!(read_by_k3s(&board, "service-cidr"), ["10.53.0.0/16"]);
+    assert_eq!(read_by_k3s(&board, "disable"), ["coredns", "traefik"]);
+}
+
+#[tokio::test]
+async fn drop_ins_that_k3s_reads_later_do_not_overrule_and_leave_nothing_behind() {
+    let board = Board::new("node-label: [zone=new]\n");
+    board.put("etc/config.yaml.d/custom.yaml", "node-label: [zone=old]\nkubelet-arg: v=2\n");
+    board.put("etc/config.yaml.d/zzz.yml", "tls-san+: k3s.home\n");
+
+    board.hand_over().await.unwrap();
+
+    assert_eq!(read_by_k3s(&board, "node-label"), ["zone=new"]);
+    assert_eq!(read_by_k3s(&board, "tls-san"), ["k3s.home", "pi-1.local"]);
+    assert_eq!(read_by_k3s(&board, "kubelet-arg"), ["v=2"]);
+    for name in ["custom.yaml", "zzz.yml"] {
+        fs::remove_file(board.places.dropins().join(name)).unwrap();
+    }
+    board.hand_over().await.unwrap();
+    assert_eq!(fs::read_dir(board.places.dropins()).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn running_k3s_is_restarted_once_for_a_cluster_address_that_its_certificate_lacks() {
+    for (in_certificate, is_restarted) in [("10.0.0.500", true), ("10.0.0.50", false)] {
+        let mut board = Board::new("cluster-address: 10.0.0.50\n");
+        board.put("etc/config.yaml", "tls-san: k3s.home\n");
+        board.k3s_runs().await;
+        assert_eq!(read_by_k3s(&board, "tls-san"), ["k3s.home", "pi-1.local", "10.0.0.50"]);
+        let file = "etc/config.yaml.d/99-k3s-server.yaml";
+        board.put(file, &board.text(file).replace("10.0.0.50", "10.0.0.49"));
+        board.put("k3s/server/tls/dynamic-cert.json", &format!("[\"{in_certificate}\"]"));
+        board.runs = true;
+
+        board.hand_over().await.unwrap();
+        assert_eq!(board.stopped.replace(false), is_restarted);
+        board.hand_over().await.unwrap();
+        assert!(!board.stopped.get());
+    }
+}

@@ -1,0 +1,94 @@
+//! The variables that K3s' unit gets from the hand-over. One that the owner has set for K3s is left
+//! alone, and so are those that belong with it.
+
+use std::io;
+use std::path::Path;
+
+use super::lease_policy::RENEW_DEADLINE;
+use k3s_server_base::env::small_file;
+use k3s_server_settings::config::Variables;
+
+/// In the runtime directory.
+pub(crate) const FILE: &str = "k3s-lease.env";
+
+/// A worker sends everything to one server. If that one loses its power, Kubernetes' clients wait
+/// for 30 s of silence and 15 s for a ping before they dial again, and the Node is lost by then.
+const LOST_SERVER: [(&str, &str); 2] =
+    [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "5"), ("HTTP2_PING_TIMEOUT_SECONDS", "5")];
+
+/// K3s exempts its pods and services by itself, but not the other boards.
+const NEVER_BY_PROXY: &str =
+    "localhost,.local,127.0.0.0/8,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,::1,fc00::/7";
+
+/// The variables for a K3s that has `theirs` already, on a board whose proxy is in `ours`.
+pub fn for_k3s(is_worker: bool, theirs: &[&str], ours: &Variables) -> Variables {
+    let has = |part: &str| theirs.iter().any(|name| name.to_uppercase().contains(part));
+    let mut given = if has("_PROXY") { Variables::new() } else { proxy(ours) };
+    if is_worker && !has("HTTP2_") {
+        given.extend(LOST_SERVER.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+    // K3s' own controllers hold a fourth lease, of 45 s. Only variables set its times.
+    if !(is_worker || has("CATTLE_ELECTION_") || has("CATTLE_DEV_MODE")) {
+        given.insert("CATTLE_ELECTION_RENEW_DEADLINE".to_owned(), RENEW_DEADLINE.to_owned());
+    }
+    given
+}
+
+/// The proxy that these variables name, as K3s needs it; empty without one.
+pub fn proxy(variables: &Variables) -> Variables {
+    let value = |name: &str| {
+        let found = variables.get(name).or_else(|| variables.get(&name.to_lowercase()));
+        found.filter(|value| !value.is_empty()).cloned()
+    };
+    let named = ["HTTP_PROXY", "HTTPS_PROXY"].into_iter();
+    let mut proxy: Variables =
+        named.filter_map(|name| Some((name.to_owned(), value(name)?))).collect();
+    if !proxy.is_empty() {
+        let exempt = value("NO_PROXY").map_or(String::new(), |exempt| exempt + ",");
+        proxy.insert("NO_PROXY".to_owned(), exempt + NEVER_BY_PROXY);
+    }
+    proxy
+}
+
+/// As `EnvironmentFile=` reads them.
+pub fn text(variables: &Variables) -> String {
+    let line = |(name, value): (&String, &String)| {
+        format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\""))
+    };
+    variables.iter().map(line).collect()
+}
+
+/// Leaves them in the runtime directory. A proxy's URL may hold a password.
+pub fn leave(directory: &Path, variables: &Variables) -> io::Result<()> {
+    small_file::publish(&directory.join(FILE), text(variables).as_bytes(), 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(is_worker: bool, theirs: &[&str], ours: &[(&str, &str)]) -> String {
+        let ours = ours.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        text(&for_k3s(is_worker, theirs, &ours.collect())).replace(NEVER_BY_PROXY, "LAN")
+    }
+
+    #[test]
+    fn k3s_gets_what_its_owner_has_not_set() {
+        assert_eq!(given(false, &[], &[]), "CATTLE_ELECTION_RENEW_DEADLINE=\"35s\"\n");
+        assert_eq!(given(false, &["CATTLE_ELECTION_LEASE_DURATION"], &[]), "");
+        assert_eq!(given(true, &[], &[]).lines().count(), LOST_SERVER.len());
+
+        let (own, proxy) = ("HTTP2_PING_TIMEOUT_SECONDS", ("https_proxy", "http://a:\"b@nas:3128"));
+        assert_eq!(
+            given(true, &[own], &[proxy, ("NO_PROXY", "nas")]),
+            "HTTPS_PROXY=\"http://a:\\\"b@nas:3128\"\nNO_PROXY=\"nas,LAN\"\n"
+        );
+        assert_eq!(given(true, &[own, "CONTAINERD_HTTPS_PROXY"], &[proxy]), "");
+    }
+
+    #[test]
+    fn unit_of_k3s_names_the_same_file() {
+        let dropin = include_str!("../../../systemd/k3s.dropin");
+        assert!(dropin.contains(&format!("{}/{FILE}\n", k3s_server_base::run_dir::HANDOVER)));
+    }
+}

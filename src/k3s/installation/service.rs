@@ -1,0 +1,169 @@
+//! Finds out with which arguments and variables systemd starts a K3s: its
+//! unit, the unit's drop-ins, and their environment files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use super::unit_syntax as syntax;
+use crate::Places;
+use crate::handover::variables;
+use k3s_server_settings::config::Variables;
+
+/// A file whose settings cannot be told.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unread {
+    /// Which.
+    pub path: PathBuf,
+    /// What is wrong with it.
+    pub why: String,
+}
+
+/// How K3s is started.
+#[derive(Default)]
+pub(crate) struct Service {
+    /// The file whose `ExecStart=` counts.
+    pub(crate) file: PathBuf,
+    /// K3s' program, as the command line names it.
+    pub(super) program: Option<String>,
+    /// What follows the program's name. `None`: the unit runs another program, or there is none.
+    pub(crate) arguments: Option<Vec<String>>,
+    /// Each with the file that sets it.
+    pub(crate) variables: BTreeMap<String, (String, PathBuf)>,
+    pub(crate) unread: Vec<Unread>,
+}
+
+impl Service {
+    /// Whether it runs K3s as a worker; `None` if it is not seen to run K3s.
+    pub(super) fn is_worker(&self) -> Option<bool> {
+        let mut words = self.arguments.iter().flatten();
+        words.find(|word| is_command(word)).map(|word| word == "agent")
+    }
+
+    pub(crate) fn environment(&self) -> Variables {
+        self.variables.iter().map(|(name, (value, _))| (name.clone(), value.clone())).collect()
+    }
+
+    pub(crate) fn of(places: &Places, unit: &str) -> Self {
+        let host = nix::unistd::gethostname().unwrap_or_default();
+        let filled = |text: &str| syntax::with_specifiers(text, unit, &host.to_string_lossy());
+        let mut service = Self::default();
+        let (mut command, mut environment_files) = (String::new(), Vec::new());
+        let files = unit_files(places, unit);
+        if files.is_empty() {
+            // Where the unit of K3s' installer looks, once it is there again.
+            let beside = places.units.iter().take(1).map(|dir| dir.join(format!("{unit}.env")));
+            environment_files.extend([places.variables.clone()].into_iter().chain(beside));
+        }
+        for path in files {
+            for (name, value) in syntax::service_section(&service.text(&path)) {
+                match (name.as_str(), value.is_empty()) {
+                    ("ExecStart", _) => (command, service.file) = (filled(&value), path.clone()),
+                    ("EnvironmentFile", true) => environment_files.clear(),
+                    ("EnvironmentFile", false) => environment_files
+                        .extend(matching(Path::new(filled(&value).trim_start_matches('-')))),
+                    ("Environment", true) => service.variables.clear(),
+                    ("Environment", false) => {
+                        let words = syntax::words(&filled(&value)).unwrap_or_default();
+                        for (name, value) in words.iter().filter_map(|word| word.split_once('=')) {
+                            service.variables.insert(name.into(), (value.into(), path.clone()));
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+        // They win over `Environment=`, wherever that stands. One is the hand-over's own.
+        environment_files.retain(|path| !path.ends_with(variables::FILE));
+        for path in environment_files {
+            for (name, value) in syntax::environment_file(&service.text(&path)) {
+                service.variables.insert(name, (value, path.clone()));
+            }
+        }
+        match arguments(&command, &service.environment()) {
+            Ok(found) => (service.program, service.arguments) = found.unzip(),
+            Err(why) => service.unread.push(Unread { path: service.file.clone(), why: why.into() }),
+        }
+        service
+    }
+
+    fn text(&mut self, path: &Path) -> String {
+        let bytes = read(path, &mut self.unread);
+        String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+    }
+}
+
+/// A file's content. One that is not there sets nothing.
+pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
+    let note = |error: io::Error| {
+        if error.kind() != ErrorKind::NotFound {
+            unread.push(Unread { path: path.to_owned(), why: error.to_string() });
+        }
+    };
+    fs::read(path).map_err(note).ok()
+}
+
+/// The unit, then its drop-ins by name. Of two files with one name the first directory's counts.
+fn unit_files(places: &Places, unit: &str) -> Vec<PathBuf> {
+    let main = places.units.iter().map(|dir| dir.join(unit)).find(|path| path.exists());
+    let mut dropins = BTreeMap::new();
+    for dir in &places.units {
+        for path in matching(&dir.join(format!("{unit}.d/*.conf"))) {
+            dropins.entry(path.file_name().map(ToOwned::to_owned)).or_insert(path);
+        }
+    }
+    main.into_iter().chain(dropins.into_values()).collect()
+}
+
+/// The files that a path names, sorted. Its last part may have one `*`.
+pub(super) fn matching(pattern: &Path) -> Vec<PathBuf> {
+    let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+    let (Some((start, end)), Some(dir)) = (name.split_once('*'), pattern.parent()) else {
+        return vec![pattern.to_owned()];
+    };
+    let fits = |entry: &fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        !name.starts_with('.') && name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.filter(fits).map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// The program `k3s` of an `ExecStart=` and its arguments, also by way of `env` or `sh -c`.
+fn arguments(
+    command: &str,
+    variables: &Variables,
+) -> Result<Option<(String, Vec<String>)>, &'static str> {
+    const UNCLOSED: &str = "a quote in `ExecStart=` is not closed";
+    let program = command.trim_start_matches(['-', '@', ':', '+', '!']);
+    let is_literal = command[..command.len() - program.len()].contains(':');
+    let mut words = syntax::words(program).ok_or(UNCLOSED)?;
+    if !is_literal {
+        words = syntax::with_variables(&words, variables);
+    }
+    let name = |word: &str| word.rsplit('/').next().unwrap_or_default().to_owned();
+    if let [shell, .., option, script] = &words[..]
+        && matches!(&*name(shell), "sh" | "bash" | "dash")
+        && option.ends_with('c')
+    {
+        if script.contains("$(") || script.contains('`') {
+            return Err("a shell computes arguments in `ExecStart=`");
+        }
+        words = syntax::with_variables(&syntax::words(script).ok_or(UNCLOSED)?, variables);
+    }
+    let is_k3s = |word: &String| {
+        let name = name(word);
+        name.starts_with("k3s") && !name.starts_with("k3s-server") && !word.contains('=')
+    };
+    let found =
+        words.iter().position(is_k3s).map(|at| (words[at].clone(), words.split_off(at + 1)));
+    Ok(found.filter(|(_, rest)| rest.iter().any(|word| is_command(word))))
+}
+
+/// Whether a word says in which role K3s runs.
+pub(crate) fn is_command(word: &str) -> bool {
+    matches!(word, "server" | "agent")
+}

@@ -1,0 +1,302 @@
+//! Installs K3s' program: a release that is checked against its checksum, or a file.
+//!
+//! # Shape
+//!
+//! [`release`] knows versions and checksums, `download` fetches, `place` replaces the program on
+//! the card. This file decides whether it may be replaced. [`start`] has systemd run it, and
+//! [`uninstall`] removes it.
+//!
+//! # Invariants
+//!
+//! - A download is not executed before its checksum has matched.
+//! - A program that was not installed here is replaced only when the operator says so.
+
+mod download;
+mod error;
+mod place;
+pub mod release;
+pub mod start;
+pub mod uninstall;
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use k3s_server_base::env::Env;
+
+use self::download::Download;
+pub use self::download::{newest_in, newest_patch};
+pub use self::error::InstallError;
+use self::place::{CopyError, Place};
+use self::release::{Architecture, Checksum, PINNED, Version};
+use crate::handover::variables;
+use crate::program;
+use k3s_server_base::env::small_file;
+use k3s_server_settings::config::Variables;
+
+const DIRECTORY: &str = "/usr/local/lib/k3s-server";
+const RECORD: &str = "/usr/local/lib/k3s-server/k3s.sha256";
+const VARIABLES: &str = "/etc/default/k3s";
+const LOCK: &str = "/run/k3s-server-install.lock";
+
+/// K3s goes by the name that it is called with.
+const LINKS: [&str; 3] = ["kubectl", "crictl", "ctr"];
+
+/// What the operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The program, in place of a download.
+    pub file: Option<PathBuf>,
+    /// The release, in place of the pinned one.
+    pub version: Option<Version>,
+    /// What the program's checksum must be.
+    pub checksum: Option<Checksum>,
+    /// The URL below which releases lie.
+    pub releases: String,
+    /// Whether whatever is installed may be overwritten.
+    pub replace: bool,
+}
+
+/// What has become of the program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It was in place already.
+    Kept,
+    /// There was none before.
+    New,
+    /// It has taken the place of another one.
+    Replaced,
+}
+
+/// The program that is in place before.
+struct Present {
+    /// `None` for a link that leads nowhere.
+    checksum: Option<Checksum>,
+    /// `None` if it does not run, or names no release.
+    version: Option<Version>,
+    is_ours: bool,
+}
+
+impl Present {
+    /// Whether the request is met by what is there. `checksum`: of what is wanted, if known.
+    fn suffices(&self, request: &Request, checksum: Option<&Checksum>) -> bool {
+        let Some(version) = self.version else { return false };
+        let is_named = request.file.is_some() || request.checksum.is_some() || request.replace;
+        // Without a version it is no request to go back to the pinned one.
+        let fits = request.version.map_or(PINNED <= version, |wanted| wanted == version);
+        let is_same = checksum.is_some() && checksum == self.checksum.as_ref();
+        (is_same && request.file.is_none()) || (self.is_ours && fits && !is_named)
+    }
+
+    /// Whether this version may take its place.
+    fn yields_to(&self, next: Option<Version>, request: &Request) -> Result<(), InstallError> {
+        match (self.version, next) {
+            _ if request.replace => Ok(()),
+            (version, _) if !self.is_ours => {
+                let found = version.map_or("a file".to_owned(), |it| format!("a K3s {it}"));
+                Err(InstallError::Foreign { path: program::path(), found })
+            }
+            (Some(from), Some(to)) if !from.upgrades_to(to) => Err(InstallError::Step { from, to }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Installs the program and its links, and tells each step to `say`.
+pub async fn install(
+    env: &Env,
+    request: &Request,
+    say: &mut dyn FnMut(String),
+) -> Result<Change, InstallError> {
+    let _lock = lock(env)?;
+    let program = program::path();
+    let place = Place { env, program: &program, record: Path::new(RECORD) };
+    let programs = place.program.parent().unwrap_or(Path::new("/"));
+    for directory in [programs, Path::new(DIRECTORY)] {
+        let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
+        let synced = made.and_then(|()| env.disk.sync_dir(&directory.join("..")));
+        synced.map_err(InstallError::at(directory))?;
+    }
+    place.discard()?;
+    let change = replace(&place, request, say).await;
+    let discarded = place.discard();
+    let change = change?;
+    discarded?;
+    link(place.program, say).map_err(InstallError::at(programs))?;
+    env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
+    Ok(change)
+}
+
+fn lock(env: &Env) -> Result<impl Sized, InstallError> {
+    env.disk.lock(Path::new(LOCK)).map_err(|error| {
+        let is_held = error.kind() == io::ErrorKind::WouldBlock;
+        if is_held { InstallError::Busy } else { InstallError::at(Path::new(LOCK))(error) }
+    })
+}
+
+/// Gives K3s the proxy of the installation, as K3s' own installer does, unless it has a file of
+/// variables. Returns that file, if it was written.
+pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Path>, InstallError> {
+    let (path, proxy) = (Path::new(VARIABLES), variables::proxy(own));
+    if proxy.is_empty() || path.exists() {
+        return Ok(None);
+    }
+    let written = small_file::replace(env, path, variables::text(&proxy).as_bytes()).await;
+    written.map(|()| Some(path)).map_err(InstallError::at(path))
+}
+
+async fn replace(
+    place: &Place<'_>,
+    request: &Request,
+    say: &mut dyn FnMut(String),
+) -> Result<Change, InstallError> {
+    let present = present(place)?;
+    let wanted = request.version.unwrap_or(PINNED);
+    let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
+    let suffices = |known: Option<&Checksum>| {
+        present.as_ref().filter(|present| present.suffices(request, known))?.version
+    };
+    let mut kept = suffices(known.as_ref());
+    let mut staged = None;
+    if let Some(file) = &request.file {
+        staged = Some(copy(place, file, request.checksum.as_ref()).await?);
+    } else if kept.is_none() {
+        let architecture = Architecture::own().ok_or(InstallError::NoRelease)?;
+        let download = Download::new(&request.releases, wanted, architecture);
+        let expected = known.map_or_else(|| download.checksum(), Ok)?;
+        kept = suffices(Some(&expected));
+        if kept.is_none() {
+            present.iter().try_for_each(|present| present.yields_to(Some(wanted), request))?;
+            say(format!("downloading {}", download.origin()));
+            staged = Some(fetch(place, &download, &expected).await?);
+        }
+    }
+    let Some((origin, checksum)) = staged else {
+        kept.inspect(|version| say(format!("K3s {version} is installed already")));
+        return Ok(Change::Kept);
+    };
+    let named = request.version.or(request.file.is_none().then_some(PINNED));
+    let version = examine(&place.staged(), origin, named)?;
+    if let Some(present) = &present {
+        // The same bytes that do not run have lost their mode.
+        let is_same = present.checksum.as_ref() == Some(&checksum);
+        if is_same && program::version().is_some() {
+            say(format!("K3s {version} is installed already"));
+            return Ok(Change::Kept);
+        }
+        present.yields_to(version.parse().ok(), request)?;
+    }
+    let ours = present.as_ref().filter(|present| present.is_ours);
+    place.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
+    say(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
+    let Some(present) = present else { return Ok(Change::New) };
+    let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
+    say(format!("it replaces {before}"));
+    Ok(Change::Replaced)
+}
+
+fn present(place: &Place<'_>) -> Result<Option<Present>, InstallError> {
+    let checksum = place.installed()?;
+    if checksum.is_none() && !place.program.is_symlink() {
+        return Ok(None);
+    }
+    let is_ours = checksum.as_ref().map_or(Ok(false), |checksum| place.is_ours(checksum))?;
+    let version = program::version().and_then(|version| version.parse().ok());
+    Ok(Some(Present { checksum, version, is_ours }))
+}
+
+/// Stages a file. Returns its name for messages, and its checksum.
+async fn copy(
+    place: &Place<'_>,
+    file: &Path,
+    expected: Option<&Checksum>,
+) -> Result<(String, Checksum), InstallError> {
+    let mut source = File::open(file).map_err(InstallError::at(file))?;
+    let found = stage(place, &mut source, InstallError::at(file)).await?;
+    verified(file.display().to_string(), found, expected)
+}
+
+/// The same for a download.
+async fn fetch(
+    place: &Place<'_>,
+    download: &Download,
+    expected: &Checksum,
+) -> Result<(String, Checksum), InstallError> {
+    let broken =
+        |why: io::Error| InstallError::Download { url: download.origin(), why: why.to_string() };
+    let found = stage(place, &mut download.program()?, broken).await?;
+    verified(download.origin(), found, Some(expected))
+}
+
+async fn stage(
+    place: &Place<'_>,
+    source: &mut dyn Read,
+    unreadable: impl FnOnce(io::Error) -> InstallError,
+) -> Result<Checksum, InstallError> {
+    let executable = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o755));
+    place.stage(source, executable).await.map_err(|error| match error {
+        CopyError::Source(error) => unreadable(error),
+        CopyError::Card(error) => InstallError::at(place.program)(error),
+    })
+}
+
+fn verified(
+    origin: String,
+    found: Checksum,
+    expected: Option<&Checksum>,
+) -> Result<(String, Checksum), InstallError> {
+    match expected.filter(|expected| **expected != found).cloned() {
+        Some(expected) => Err(InstallError::Checksum { origin, found, expected }),
+        None => Ok((origin, found)),
+    }
+}
+
+/// The version of a staged program, if it is a K3s that runs here.
+pub fn examine(
+    staged: &Path,
+    origin: String,
+    named: Option<Version>,
+) -> Result<String, InstallError> {
+    let mut header = Vec::new();
+    let read = File::open(staged).and_then(|file| file.take(64).read_to_end(&mut header));
+    read.map_err(InstallError::at(staged))?;
+    let unfit = |found: String, expected: String| InstallError::Unfit { origin, found, expected };
+    if let Some(own) = Architecture::own()
+        && let Some(other) = own.other_in(&header)
+    {
+        let expected = format!("one for {}, which a release calls {}", own.name, own.file);
+        return Err(unfit(format!("is a program for {other}"), expected));
+    }
+    // K3s' installer script would install K3s in its own way, whatever its arguments are.
+    let is_installer = header.starts_with(b"#!")
+        && fs::read_to_string(staged).is_ok_and(|text| text.contains("INSTALL_K3S_"));
+    if is_installer {
+        return Err(unfit("is K3s' installer script".to_owned(), "K3s' program".to_owned()));
+    }
+    match (program::version_of(staged), named) {
+        (None, _) => {
+            Err(unfit("does not answer --version as K3s".to_owned(), "K3s' program".to_owned()))
+        }
+        (Some(found), Some(named)) if found != named.to_string() => {
+            Err(unfit(format!("is K3s {found}"), named.to_string()))
+        }
+        (Some(found), _) => Ok(found),
+    }
+}
+
+/// Makes the commands that K3s provides, unless the board has one of that name.
+fn link(program: &Path, say: &mut dyn FnMut(String)) -> io::Result<()> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let (k3s, programs) = (fs::canonicalize(program)?, program.parent().unwrap_or(program));
+    for name in LINKS {
+        let directories = std::env::split_paths(&path).chain([programs.to_owned()]);
+        let mut places = directories.map(|directory| directory.join(name));
+        match places.find(|place| place.symlink_metadata().is_ok()) {
+            None => symlink(program.file_name().unwrap_or_default(), programs.join(name))?,
+            Some(found) if fs::canonicalize(&found).is_ok_and(|target| target == k3s) => {}
+            Some(other) => say(format!("{} stays; that of K3s is `k3s {name}`", other.display())),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Removes a K3s that [`install`](super::install) has put here, with what it has made for itself.
+//!
+//! # Invariants
+//!
+//! - Only what K3s makes again by itself is deleted. Its keys, the owner's manifests and archives
+//!   and the datastore stay, so `k3s install` brings the board back.
+//! - Nothing is deleted below which something is mounted: that may be a volume.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::place::Place;
+use super::{InstallError, LINKS, RECORD, lock};
+use crate::program;
+use k3s_server_base::env::Env;
+use k3s_server_host::systemctl;
+
+const STOP_PODS: &str = "/usr/libexec/k3s-server-stop-pods";
+
+/// The directories of the volumes that K3s' `local-path` has made on this board.
+pub fn volumes(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir.join("storage")).into_iter().flatten().flatten();
+    let mut found: Vec<_> = entries.map(|entry| entry.path()).collect();
+    found.retain(|path| {
+        path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"pvc-"))
+    });
+    found.sort();
+    found
+}
+
+/// Refuses a K3s that came another way.
+pub fn check(env: &Env) -> Result<(), InstallError> {
+    let program = program::path();
+    let place = Place { env, program: &program, record: Path::new(RECORD) };
+    match place.installed()? {
+        Some(checksum) if !place.is_ours(&checksum)? => Err(InstallError::NotOurs(program)),
+        // The program goes last but one: an earlier run may have been cut off.
+        Some(_) => Ok(()),
+        None if Path::new(RECORD).exists() => Ok(()),
+        None => Err(InstallError::NotInstalled),
+    }
+}
+
+/// Stops K3s and its pods, and deletes it and these volumes. Tells each step to `say`.
+pub fn uninstall(
+    env: &Env,
+    data_dir: &Path,
+    volumes: &[PathBuf],
+    say: &mut dyn FnMut(String),
+) -> Result<(), InstallError> {
+    let _lock = lock(env)?;
+    if systemctl::is_booted() {
+        stop_pods().map_err(InstallError::at(Path::new(STOP_PODS)))?;
+    }
+    let of_k3s = ["data", "agent/containerd"].map(|below| data_dir.join(below));
+    let of_pods = ["/var/lib/kubelet", "/var/lib/cni/flannel", "/var/lib/cni/networks/cbr0"];
+    for path in of_k3s.iter().chain(&of_pods.map(PathBuf::from)).chain(volumes) {
+        if path.exists() {
+            delete(path).map_err(InstallError::at(path))?;
+            say(format!("deleted {}", path.display()));
+        }
+    }
+    let program = program::path();
+    let links = LINKS.map(|name| program.with_file_name(name)).into_iter();
+    let is_ours = |link: &PathBuf| fs::read_link(link).is_ok_and(|to| program.ends_with(to));
+    for path in links.filter(is_ours).chain([program.clone(), RECORD.into()]) {
+        k3s_server_base::env::small_file::withdraw(&path).map_err(InstallError::at(&path))?;
+    }
+    say(format!("deleted {}", program.display()));
+    Ok(())
+}
+
+fn stop_pods() -> io::Result<()> {
+    let status = Command::new(STOP_PODS).arg("for-good").status()?;
+    status.success().then_some(()).ok_or_else(|| io::Error::other(status.to_string()))
+}
+
+/// A directory that is a mount point itself is emptied.
+fn delete(path: &Path) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    if let Some(point) = mounted_below(&fs::read_to_string("/proc/self/mounts")?, &path) {
+        return Err(io::Error::other(format!("{point} is still mounted; reboot, and try again")));
+    }
+    match fs::remove_dir_all(&path) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
+        removed => removed,
+    }
+}
+
+fn mounted_below(mounts: &str, path: &Path) -> Option<String> {
+    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    let mut points = points.map(|point| point.replace("\\040", " "));
+    points.find(|point| Path::new(point).starts_with(path) && Path::new(point) != path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_that_is_still_mounted_is_found() {
+        let mounts =
+            "/dev/sda1 /srv/my\\040k3s ext4 rw 0 0\n/dev/sda1 /srv/my\\040k3s/a/b ext4 rw 0 0\n";
+        let below = |path| mounted_below(mounts, Path::new(path));
+        assert_eq!(below("/srv/my k3s").as_deref(), Some("/srv/my k3s/a/b"));
+        assert_eq!((below("/srv/my k3s/a/b"), below("/srv/my")), (None, None));
+    }
+}

@@ -1,0 +1,108 @@
+//! Reads a Secret of `kube-system` from the datastore, where K3s' owners may keep what leads to S3.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use thiserror::Error;
+
+use super::Object;
+use super::schema::{ConfigMap, Secret};
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+/// What K3s encrypts begins like this.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
+/// A certificate authority's text, and the name of a ConfigMap that has some.
+const AUTHORITY: &str = "etcd-s3-endpoint-ca";
+const AUTHORITY_NAME: &str = "etcd-s3-endpoint-ca-name";
+
+/// Why a Secret says nothing.
+#[derive(Debug, Error)]
+pub enum SecretError {
+    /// There is none.
+    #[error("kube-system has no {0}")]
+    Missing(String),
+    /// Its key is K3s' own business.
+    #[error(
+        "{0} is encrypted (secrets-encryption), so only K3s can read it: write its settings into the configuration instead"
+    )]
+    Encrypted(String),
+    /// Another form, or damage.
+    #[error("{0} cannot be read")]
+    Unreadable(String),
+    /// The datastore's part.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+fn object<T: Object>(view: &ReadTxn, kind: &str, name: &str) -> Result<T, SecretError> {
+    let shown = || format!("{kind} {name}");
+    let found = view.get(&T::key(&format!("kube-system/{name}")), None)?;
+    let found = found.ok_or_else(|| SecretError::Missing(shown()))?;
+    if found.value.starts_with(ENCRYPTED) {
+        return Err(SecretError::Encrypted(shown()));
+    }
+    T::read(&found.value).ok_or_else(|| SecretError::Unreadable(shown()))
+}
+
+/// What the Secret of this name sets, as the configuration would.
+pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, SecretError> {
+    let Secret { mut data } = object(view, "secret", name)?;
+    // K3s' template has all keys, and those that are not needed stay empty.
+    data.retain(|_, value| !value.trim_ascii().is_empty());
+    let mut authorities: Vec<Vec<u8>> = data.remove(AUTHORITY).into_iter().collect();
+    if let Some(name) = data.remove(AUTHORITY_NAME) {
+        let map: ConfigMap = object(view, "configmap", String::from_utf8_lossy(&name).trim())?;
+        authorities.extend(map.data.into_values().chain(map.binary_data.into_values()));
+    }
+    let mut texts: BTreeMap<String, String> = data
+        .into_iter()
+        .map(|(name, value)| (name, String::from_utf8_lossy(&value).into_owned()))
+        .collect();
+    let authorities: Vec<String> = authorities.iter().map(|pem| BASE64.encode(pem)).collect();
+    texts.insert(AUTHORITY.to_owned(), authorities.join(" "));
+    Ok(texts)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::objects::stored;
+    use k3s_server_base::env::host;
+    use k3s_server_store::mvcc::{DrainOn, Options, Store};
+
+    #[test]
+    fn settings_come_from_a_secret_and_its_authority_from_a_config_map() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let store = Store::open(&host::env(), &dir.path().join("state.redb"), &options).unwrap();
+        let rows = [
+            ("secrets/kube-system/s3", stored::SECRET.to_vec()),
+            ("configmaps/kube-system/s3-ca", stored::CONFIG_MAP.to_vec()),
+            ("secrets/kube-system/hidden", b"k8s:enc:aescbc:v1:key:xyz".to_vec()),
+            ("secrets/kube-system/broken", b"{}".to_vec()),
+        ];
+        let written = store.write(|txn| {
+            for (key, value) in rows {
+                let key = format!("/registry/{key}");
+                txn.put(&Bytes::from(key), &Bytes::from(value), 0)?;
+            }
+            txn.end_revision();
+            Ok(())
+        });
+        written.unwrap();
+        let view = store.read().unwrap();
+
+        let found = s3(&view, "s3").unwrap();
+        assert_eq!(found["etcd-s3-bucket"], "backups");
+        assert_eq!(found[AUTHORITY], BASE64.encode("PEM"));
+        assert!(!found.contains_key("etcd-s3-region"), "empty fields name nothing");
+        let error = |name| s3(&view, name).unwrap_err().to_string();
+        assert_eq!(error("other"), "kube-system has no secret other");
+        assert!(error("hidden").contains("only K3s can read it"));
+        assert_eq!(error("broken"), "secret broken cannot be read");
+    }
+}

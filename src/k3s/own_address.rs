@@ -1,0 +1,123 @@
+//! Has K3s restarted when its board has lost the address that it started with.
+//!
+//! The kubelet and flannel keep that address for their whole life. So the handover notes it
+//! ([`note`]), and the daemon watches the board's addresses ([`follow`]). When they have changed
+//! and that one is gone, the daemon asks for the handover, which
+//! restarts K3s ([`has_lost`]). Pods run on meanwhile.
+//!
+//! # Invariants
+//!
+//! - K3s is not restarted while the board has its address, or has no other one to take.
+
+use std::collections::BTreeSet;
+use std::fs::{self};
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+
+use k3s_server_base::duty;
+use k3s_server_base::env::Clock;
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
+use k3s_server_host::requests::Request;
+
+/// In the handover's runtime directory.
+const FILE: &str = "own-address";
+
+/// Between two looks. Addresses count once two looks have found the same.
+const INTERVAL: Duration = Duration::from_secs(3);
+
+type Addresses = BTreeSet<IpAddr>;
+
+/// Those of all interfaces, if they can be found out.
+pub fn addresses() -> Option<BTreeSet<IpAddr>> {
+    let ip = |one: InterfaceAddress| {
+        let address = one.address?;
+        let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
+        four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
+    };
+    Some(getifaddrs().ok()?.filter_map(ip).collect())
+}
+
+/// Whether no interface has the address. What cannot be asked for counts as there.
+pub fn is_gone(address: IpAddr) -> bool {
+    addresses().is_some_and(|all| !all.contains(&address))
+}
+
+fn noted(runtime_dir: &Path) -> Option<IpAddr> {
+    fs::read_to_string(runtime_dir.join(FILE)).ok()?.parse().ok()
+}
+
+/// The address that K3s started with, if the board has lost it.
+pub fn has_lost(runtime_dir: &Path) -> Option<IpAddr> {
+    noted(runtime_dir).filter(|address| is_gone(*address))
+}
+
+/// Notes the address that K3s is about to find; `None` where its owner has written one.
+pub fn note(runtime_dir: &Path, address: Option<IpAddr>) -> io::Result<()> {
+    let text = address.map(|address| address.to_string()).unwrap_or_default();
+    small_file::publish(&runtime_dir.join(FILE), text.as_bytes(), 0o644)
+}
+
+/// Decides when the handover is called: once for each set of addresses that lacks K3s' own.
+#[derive(Default)]
+struct Watch {
+    last: Addresses,
+    told: Option<Addresses>,
+}
+
+impl Watch {
+    fn see(&mut self, noted: IpAddr, now: Addresses) -> bool {
+        let is_steady = self.last == now;
+        self.last = now;
+        if self.last.contains(&noted) {
+            self.told = None;
+            return false;
+        }
+        is_steady && self.told.replace(self.last.clone()).as_ref() != Some(&self.last)
+    }
+}
+
+/// Runs as long as the daemon does. Without systemd it does nothing.
+pub async fn follow(clock: &dyn Clock) {
+    let Some(handover) = run_dir::of_handover() else { return };
+    let mut watch = Watch::default();
+    loop {
+        duty::rest(clock, INTERVAL).await;
+        if let Some(noted) = noted(&handover)
+            && let Some(now) = addresses()
+            && watch.see(noted, now)
+            && let Err(error) = Request::Handover.make()
+        {
+            tracing::warn!(%error, "K3s is not told that this board has lost the address {noted}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The last bytes of the addresses at each look.
+    type Looks = &'static [&'static [u8]];
+
+    #[test]
+    fn handover_is_called_once_for_each_steady_set_of_addresses_without_that_of_k3s() {
+        let ip = |last: &u8| IpAddr::from([10, 0, 0, *last]);
+        let cases: [(&str, Looks, &[usize]); 5] = [
+            ("a second address", &[&[1], &[1, 2], &[1, 2]], &[]),
+            ("another one", &[&[1], &[2], &[2], &[2]], &[2]),
+            ("gone for a moment", &[&[1], &[], &[1], &[1]], &[]),
+            ("none, then another one", &[&[1], &[], &[], &[2], &[2]], &[2, 4]),
+            ("there and back twice", &[&[2], &[2], &[1], &[2], &[2]], &[1, 4]),
+        ];
+        for (what, looks, expected) in cases {
+            let mut watch = Watch::default();
+            let calls = |at: &usize| watch.see(ip(&1), looks[*at].iter().map(ip).collect());
+            assert_eq!((0..looks.len()).filter(calls).collect::<Vec<_>>(), expected, "{what}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The program `k3s` of this board: its version, and the name that it gives its node.
+
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::existing::effective::Effective;
+use super::installation::{Installation, USUAL_PROGRAM};
+use k3s_server_settings::config::Config;
+
+/// The program of this board's K3s, else the place where one is installed.
+pub fn path() -> PathBuf {
+    let found = [false, true].into_iter().filter_map(Installation::of_host);
+    let found = found.min_by_key(|found| !found.is_foreign);
+    found.map_or_else(|| USUAL_PROGRAM.into(), |found| found.program)
+}
+
+/// The release, such as `v1.36.3+k3s1`; `None` where there is no K3s.
+pub fn version() -> Option<String> {
+    version_of(&path())
+}
+
+/// The same of any file. K3s goes by the name that it is called with.
+pub fn version_of(program: &Path) -> Option<String> {
+    let mut command = Command::new(program);
+    let output = command.arg0("k3s").arg("--version").stdin(Stdio::null()).output().ok()?;
+    version_in(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// `k3s version v1.36.3+k3s1 (8f3a2b1c)`
+fn version_in(text: &str) -> Option<String> {
+    let rest = text.lines().next()?.strip_prefix("k3s version ")?;
+    rest.split_whitespace().next().map(str::to_owned)
+}
+
+/// The name of this board's Node. An imported K3s keeps the one that its own file gives it.
+pub fn own_node(config: &Config, effective: &Effective) -> String {
+    let id = fs::read_to_string(NODE_ID).unwrap_or_default();
+    node_name(config, effective.values("node-name").pop().as_deref(), &id)
+}
+
+/// What `with-node-id` appends.
+const NODE_ID: &str = "/etc/rancher/node/id";
+
+fn node_name(config: &Config, theirs: Option<&str>, id: &str) -> String {
+    let is_set = !config.settings().items("node-name").is_empty();
+    let name = match theirs {
+        Some(name) if !is_set => name.to_lowercase(),
+        _ => config.node_name.clone(),
+    };
+    if config.boolean("with-node-id") { format!("{name}-{}", id.trim()) } else { name }
+}
+
+/// Whether there is a K3s at all.
+pub fn is_installed() -> bool {
+    path().exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::handover::settings::tests::config;
+
+    #[test]
+    fn version_is_the_third_word() {
+        assert_eq!(
+            version_in("k3s version v1.36.3+k3s1 (8f3a2b1c)\ngo version go1.26\n").as_deref(),
+            Some("v1.36.3+k3s1")
+        );
+        assert_eq!(version_in("sh: no such command\n"), None);
+    }
+
+    #[test]
+    fn node_has_the_name_that_k3s_gives_it() {
+        assert_eq!(node_name(&config("", &[]), None, "1a2b\n"), "pi-1");
+        assert_eq!(node_name(&config("", &[]), Some("Kitchen"), ""), "kitchen");
+        assert_eq!(node_name(&config("node-name: b\n", &[]), Some("kitchen"), ""), "b");
+        assert_eq!(
+            node_name(&config("with-node-id: true\nnode-name: A\n", &[]), None, "1a2b\n"),
+            "a-1a2b"
+        );
+    }
+}

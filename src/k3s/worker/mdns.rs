@@ -1,0 +1,247 @@
+//! Gives a worker's K3s the address of a server whose name ends in `.local`.
+//!
+//! K3s has Go's resolver, which asks DNS and never avahi. So the handover resolves the name before
+//! each start of K3s ([`look_up`]), and the worker's daemon goes on resolving it ([`follow`]). When
+//! the server appears or moves, the daemon asks for the handover, which
+//! restarts K3s with the new address. Pods run on meanwhile.
+//!
+//! # Invariants
+//!
+//! - A server that is off keeps its last address. K3s remembers the other servers only together
+//!   with the address that it was given, and needs them most then.
+//! - A name that was never resolved is handed over as it is: a DNS server may know it.
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use k3s_server_base::env::{Clock, Env, small_file};
+use k3s_server_cluster::peers::names;
+use k3s_server_settings::config::{Config, ServerUrl};
+use tokio::net::TcpStream;
+
+use crate::Places;
+use crate::handover::settings;
+use k3s_server_base::run_dir;
+use k3s_server_host::requests::Request;
+
+/// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
+const FILE: &str = "server-address";
+
+/// Between two lookups of the daemon.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// For a server on the local network to accept a connection.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Where K3s remembers all servers, below its data directory.
+const BALANCER: &str = "agent/etc/k3s-agent-load-balancer.json";
+
+/// A server's name with its address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResolvedServer {
+    name: String,
+    address: SocketAddr,
+}
+
+impl ResolvedServer {
+    fn note(&self, runtime_dir: &Path) -> io::Result<()> {
+        small_file::publish(&runtime_dir.join(FILE), format!("{self}\n").as_bytes(), 0o644)
+    }
+
+    /// What K3s gets as `server`.
+    pub fn url(&self) -> String {
+        format!("https://{}", self.address)
+    }
+}
+
+impl fmt::Display for ResolvedServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is at {}", self.name, self.address)
+    }
+}
+
+/// The configured server, where its name is one of mDNS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Server {
+    name: String,
+    port: u16,
+}
+
+impl Server {
+    fn of(config: &Config) -> Option<Self> {
+        let mut settings = settings::agent(config, Path::new("")).into_iter();
+        let url = settings.find(|setting| setting.key == "server")?.values.pop()?;
+        let name = ServerUrl::parse(&url).ok()?.host().trim_end_matches('.').to_owned();
+        let port = url.rsplit(':').next()?.parse().ok()?;
+        (config.boolean("agent") && name.ends_with(".local")).then_some(Self { name, port })
+    }
+
+    fn at(&self, ip: IpAddr) -> ResolvedServer {
+        ResolvedServer { name: self.name.clone(), address: SocketAddr::new(ip, self.port) }
+    }
+
+    async fn resolve(&self) -> Option<ResolvedServer> {
+        // A URL cannot name the interface that a link-local IPv6 address needs.
+        let fits = |ip: &IpAddr| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let all = names::addresses(&self.name, self.port).await.ok()?;
+        all.iter().map(SocketAddr::ip).find(fits).map(|ip| self.at(ip))
+    }
+
+    /// What a file says of this server, in a line that [`ResolvedServer`] has printed.
+    fn noted_in(&self, file: &Path) -> Option<ResolvedServer> {
+        let text = fs::read_to_string(file).ok()?;
+        let noted = text.trim_end().strip_prefix(&format!("{} is at ", self.name))?;
+        noted.parse().ok().map(|address: SocketAddr| self.at(address.ip()))
+    }
+}
+
+/// The address for K3s: by a lookup now, else by the daemon's last one, which may have asked DNS
+/// servers that the handover's sandbox hides, else the one that K3s had before.
+pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
+    let server = Server::of(config)?;
+    let found = server.resolve().await;
+    let found = found.or_else(|| server.noted_in(&Path::new(run_dir::DAEMON).join(FILE)));
+    found.or_else(|| server.noted_in(&note(config)))
+}
+
+/// Where the address outlasts a boot.
+fn note(config: &Config) -> PathBuf {
+    config.data_dir.join("agent").join(FILE)
+}
+
+/// Whether K3s was last given something other than this address. It reads its files only when it
+/// starts.
+pub fn has_moved(found: &ResolvedServer, places: &Places) -> bool {
+    let written = fs::read_to_string(places.file());
+    written.is_ok_and(|text| !text.contains(&format!("\"{}\"", found.url())))
+}
+
+/// Stores the address that K3s is about to get, or that it gets none. K3s keeps its list of all
+/// servers, unless that came from another name: it may be another cluster's.
+pub async fn remember(
+    env: &Env,
+    config: &Config,
+    found: Option<&ResolvedServer>,
+) -> io::Result<()> {
+    let note = note(config);
+    let (Some(server), Some(found)) = (Server::of(config), found) else {
+        return if note.exists() { small_file::remove(&*env.disk, &note) } else { Ok(()) };
+    };
+    let before = server.noted_in(&note);
+    let path = config.data_dir.join(BALANCER);
+    let list = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    if let Some(serde_json::Value::Object(mut list)) = list
+        && let Some(url) = list.get_mut("ServerURL").filter(|url| **url != found.url())
+        && (before.is_some() || *url == format!("https://{}:{}", server.name, server.port))
+    {
+        *url = found.url().into();
+        small_file::replace(env, &path, &serde_json::to_vec_pretty(&list)?).await?;
+    }
+    if before.as_ref() == Some(found) {
+        return Ok(());
+    }
+    env.disk.create_dir_all(&config.data_dir.join("agent"))?;
+    small_file::replace(env, &note, format!("{found}\n").as_bytes()).await
+}
+
+/// Tells the daemon what K3s was given.
+pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
+    found.note(Path::new(run_dir::HANDOVER))
+}
+
+/// Resolves the name again and again, until it is dropped. A new address is reported until the
+/// handover confirms it.
+pub async fn follow(config: &Config, clock: &dyn Clock) {
+    let (Some(server), Some(runtime_dir)) = (Server::of(config), run_dir::own()) else { return };
+    let mut last = None;
+    loop {
+        let found = server.resolve().await;
+        if last.replace(found.clone()).as_ref() != Some(&found) {
+            match &found {
+                Some(found) => tracing::info!("{found}"),
+                None => tracing::info!(
+                    "{} is not found: that board is off, or this one resolves no .local names",
+                    server.name
+                ),
+            }
+        }
+        let given = server.noted_in(&Path::new(run_dir::HANDOVER).join(FILE));
+        // A board with cable and Wi-Fi answers with either address, and both work.
+        if let Some(found) = found.filter(|found| given.as_ref() != Some(found))
+            && !accepts(given.as_ref(), clock).await
+            && let Err(error) = found.note(runtime_dir).and_then(|()| Request::Handover.make())
+        {
+            tracing::debug!(%error, "the server's address was not reported");
+        }
+        clock.sleep(INTERVAL).await;
+    }
+}
+
+async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
+    let Some(server) = server else { return false };
+    tokio::select! {
+        connected = TcpStream::connect(server.address) => connected.is_ok(),
+        () = clock.sleep(CONNECT_PATIENCE) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::env::host;
+
+    use super::*;
+    use crate::handover::settings::tests::config;
+
+    fn worker(url: &str, more: &str) -> Config {
+        config(&format!("agent: true\nserver: {url}\ntoken: a-long-random-text\n{more}"), &[])
+    }
+
+    #[test]
+    fn only_names_of_mdns_are_resolved_and_the_port_is_that_of_k3s() {
+        for (url, expected) in [
+            ("https://pi-1.local:6443", Some(6443)),
+            ("https://Pi-1.Local/", Some(6443)),
+            ("https://pi-1.local:2380", Some(6443)),
+            ("https://pi-1.local:7443", Some(7443)),
+            ("https://pi-1.local.example:6443", None),
+            ("https://pi-1:6443", None),
+            ("https://10.0.0.1:6443", None),
+        ] {
+            let expected = expected.map(|port| Server { name: "pi-1.local".to_owned(), port });
+            assert_eq!(Server::of(&worker(url, "")), expected, "{url}");
+        }
+    }
+
+    #[tokio::test]
+    async fn list_of_servers_follows_an_address_but_not_another_name() {
+        for (noted, listed, kept) in [
+            ("pi-1.local is at 10.0.0.1:6443\n", "https://10.0.0.1:6443", true),
+            ("", "https://pi-1.local:6443", true),
+            ("other.local is at 10.0.0.1:6443\n", "https://10.0.0.1:6443", false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let data_dir = format!("data-dir: {}\n", dir.path().display());
+            let config = worker("https://pi-1.local:6443", &data_dir);
+            let list = |url| serde_json::json!({"ServerURL": url, "ServerAddresses": ["b:6443"]});
+            let balancer = dir.path().join(BALANCER);
+            fs::create_dir_all(balancer.parent().unwrap()).unwrap();
+            fs::write(&balancer, list(listed).to_string()).unwrap();
+            fs::write(note(&config), noted).unwrap();
+            let server = Server::of(&config).unwrap();
+            let found = server.at([10, 0, 0, 9].into());
+
+            remember(&host::env(), &config, Some(&found)).await.unwrap();
+
+            let now: serde_json::Value =
+                serde_json::from_slice(&fs::read(balancer).unwrap()).unwrap();
+            assert_eq!(now, list(if kept { "https://10.0.0.9:6443" } else { listed }), "{noted}");
+            assert_eq!(server.noted_in(&note(&config)), Some(found));
+            remember(&host::env(), &worker("https://10.0.0.5", &data_dir), None).await.unwrap();
+            assert!(!note(&config).exists());
+        }
+    }
+}
