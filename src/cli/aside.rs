@@ -12,7 +12,7 @@ use super::options::{AFTER_HELP, Format, formats, with_keys};
 use super::table;
 use k3s_server_appliance::conditions::words::{one_line, size, span, unix};
 use k3s_server_base::env::host;
-use k3s_server_data::aside::{self, Aside};
+use k3s_server_data::recovery::aside::{self, Aside};
 
 pub(super) fn parser() -> clap::Command {
     let command = |name, about| {

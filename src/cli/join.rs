@@ -12,7 +12,7 @@ use super::options::{AFTER_HELP, with_keys};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::join;
-use k3s_server_cluster::recovery;
+use k3s_server_data::recovery;
 
 pub(super) fn parser() -> clap::Command {
     with_keys(clap::Command::new("join"), false)

@@ -3,6 +3,7 @@
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
 pub mod identity;
+pub mod known_resets;
 pub mod pki;
 
 pub mod client;
@@ -15,5 +16,3 @@ pub mod token;
 pub mod start_check;
 
 pub mod join;
-
-pub mod recovery;

@@ -2,11 +2,11 @@
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
-pub mod aside;
 pub mod data_dir;
 pub mod etcd_file;
 
-pub mod healing;
+pub mod recovery;
+
 pub mod import;
 
 pub mod backup;

@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::*;
 use crate::server::restart_loop::RestartLoop;
 use k3s_server_base::systemd::StopReason;
-use k3s_server_cluster::recovery::depart;
+use k3s_server_data::recovery::depart;
 use k3s_server_raft::storage::stored;
 
 /// How many steps of each row are cut; `$CUT_ALL` cuts all.

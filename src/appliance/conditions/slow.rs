@@ -10,7 +10,7 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::Reset;
 use k3s_server_base::timings::Timings;
-use k3s_server_data::aside::{self, Aside};
+use k3s_server_data::recovery::aside::{self, Aside};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;

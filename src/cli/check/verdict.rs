@@ -27,11 +27,11 @@ use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::join::{
     Enrolment, JoinError, Plan, PlanError, has_others, remedy_of_removal, start_plan,
 };
-use k3s_server_cluster::recovery::configured_server::Named;
-use k3s_server_cluster::recovery::reset_flag;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::{EstablishError, ObtainError, obtain};
 use k3s_server_data::import::beside;
+use k3s_server_data::recovery::configured_server::Named;
+use k3s_server_data::recovery::reset_flag;
 use k3s_server_settings::config::{Config, Problem, Problems, Start, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 

@@ -34,7 +34,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{self, Connection, ConnectionError};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_data::aside::{self, Aside};
+use k3s_server_data::recovery::aside::{self, Aside};
 use k3s_server_host::supply::{self, Supply};
 use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;

@@ -11,7 +11,7 @@ use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
 use crate::etcd_file::label::Stamp;
 use crate::etcd_file::origin::{self, Origin};
-use crate::healing::ending::stopped;
+use crate::recovery::ending::stopped;
 use k3s_server_api::etcd::{self, Backup, BackupSource};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::mvccpb::event::EventType;

@@ -15,7 +15,7 @@
 //! - Never faster than [`limits::SCRUB_BYTES_PER_SECOND`], and never in the first minutes of a
 //!   start.
 //! - Damage is reported, with its place. It stops nothing: most blocks are not needed now, and a
-//!   read of a damaged one fails by itself. `healing::resync` has the node resynchronised, if the
+//!   read of a damaged one fails by itself. `recovery::resync` has the node resynchronised, if the
 //!   other members can do that.
 //!
 //! # Not here
@@ -166,7 +166,7 @@ pub struct Scrubber {
     pub progress: Arc<Progress>,
     /// How often, and how long to wait.
     pub timings: Timings,
-    /// Damaged places that the last scrub found; `healing::resync` acts on them.
+    /// Damaged places that the last scrub found; `recovery::resync` acts on them.
     pub damaged: watch::Sender<u64>,
 }
 

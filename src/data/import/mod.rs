@@ -45,7 +45,6 @@ mod hold;
 mod kine;
 pub mod offer;
 mod report;
-pub mod restore;
 mod root_side;
 pub mod source;
 mod sqlite_log;

@@ -48,7 +48,7 @@ impl Request {
         // A file that may not be looked at is told as that, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(places.first().filter(is_hidden));
-        let aside = found.filter(|path| path.is_dir() && crate::aside::is_named_so(path));
+        let aside = found.filter(|path| path.is_dir() && crate::recovery::aside::is_named_so(path));
         let file = match found.filter(|_| aside.is_none()) {
             Some(path) => Some((path.clone(), open(env, path)?)),
             None => None,

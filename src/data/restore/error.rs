@@ -3,9 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::recovery::reset_flag::ResetRefused;
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::pki::PkiError;
-use k3s_server_cluster::recovery::reset_flag::ResetRefused;
 use k3s_server_cluster::token::ObtainError;
 use k3s_server_settings::critical_flags::FlagsError;
 use k3s_server_store::mvcc::StoreError;

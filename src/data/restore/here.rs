@@ -6,7 +6,7 @@ use std::path::Path;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::recovery::known_resets;
+use k3s_server_cluster::known_resets;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::Member;
@@ -15,7 +15,7 @@ use k3s_server_settings::config::Config;
 use super::error::RestoreError;
 use super::former::Former;
 use crate::data_dir::{Locked, medium_of, tuning};
-use crate::healing::damaged;
+use crate::recovery::damaged;
 use k3s_server_k3s::token::take;
 
 /// What this server's data directory holds before a restore. The default is a new card.

@@ -5,7 +5,7 @@
 //! `backup` finds the file, reads all of it and finds its token. `here` reads what this server has,
 //! `others` asks the servers that answer. [`former`] gathers from all three what the restored data
 //! must remember, `cluster` decides whose authority goes on, and `run` puts these steps in order;
-//! `import::restore` replaces the files. [`unit`] stops and starts the service for
+//! `replace_files` replaces the files. [`unit`] stops and starts the service for
 //! `k3s-server restore`. `from_aside` makes a backup of data that was set aside, and [`yielding`]
 //! ends a split.
 //!
@@ -25,6 +25,7 @@ pub mod former;
 mod from_aside;
 mod here;
 mod others;
+pub mod replace_files;
 mod run;
 pub mod unit;
 pub mod yielding;

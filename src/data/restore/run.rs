@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::recovery::depart::{self, Successor};
+use crate::recovery::reset_flag;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{LOCK, TLS};
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
@@ -11,8 +13,6 @@ use k3s_server_base::proto::node::{Credentials, Reset};
 use k3s_server_base::types::{ClusterId, NodeId, unix_millis};
 use k3s_server_cluster::identity::{self, Identity, Phase};
 use k3s_server_cluster::pki::{Names, Owner, Pki};
-use k3s_server_cluster::recovery::depart::{self, Successor};
-use k3s_server_cluster::recovery::reset_flag;
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::Member;
@@ -25,10 +25,11 @@ use super::error::RestoreError;
 use super::former::Former;
 use super::here::Here;
 use super::others::{Answers, Others};
+use super::replace_files;
 use crate::data_dir::Locked;
 use crate::import::convert::{Heir, Summary};
 use crate::import::source::Source;
-use crate::import::{ImportError, Progress, restore, stage};
+use crate::import::{ImportError, Progress, stage};
 
 /// Room that a node needs beside its state: its log, and the ballast.
 const ROOM_BESIDE: u64 = 96 << 20;
@@ -237,7 +238,7 @@ impl Restore<'_> {
         let prepared = self.prepare(&here, progress).await;
         if prepared.is_err() {
             // The error that led here is the one to tell.
-            drop(restore::remove_scratch(dir));
+            drop(replace_files::remove_scratch(dir));
             if was_empty {
                 drop(env.disk.remove(&dir.join(LOCK)));
             }
@@ -260,7 +261,7 @@ impl Restore<'_> {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Done, RestoreError> {
         let Self { config, env, request, reach } = *self;
-        let scratch = restore::scratch(env, &config.db_dir)?;
+        let scratch = replace_files::scratch(env, &config.db_dir)?;
         let mut backup = Backup::read(config, env, request, &scratch).await?;
         let is_new = here.identity.is_none() && request.given.is_some();
         backup.check(config, reach != Reach::Alone || is_new)?;
@@ -295,7 +296,7 @@ impl Restore<'_> {
         let heir = Heir { identity, name: &server.name, succession: Some(&succession) };
         let heir = (&heir, stage::Credentials::new(&authority, &password));
         let source = (&*backup.path, &mut backup.database as &mut dyn Source);
-        let summary = restore::prepare(env, &config.db_dir, source, heir, progress).await?;
+        let summary = replace_files::prepare(env, &config.db_dir, source, heir, progress).await?;
         let token = about_token(here, &backup, &password);
         let left = former.left(&server);
         let others = about_others(&left, &former, &answers, &backup);

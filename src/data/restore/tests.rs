@@ -13,9 +13,9 @@ use k3s_server_settings::config::{self, Config, Host, Paths, Problems, Source};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{DrainOn, Options, Store};
 
+use super::replace_files;
 use super::{Reach, Request, replace};
 use crate::etcd_file::snapshot::tests::with_sum;
-use crate::import::restore;
 use crate::import::tests::{database, ending_after};
 
 fn config(place: &Path) -> Config {
@@ -39,7 +39,7 @@ async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
 /// What the next start finds: how many restores its data has gone through.
 async fn next_start(dir: &Path) -> usize {
     let env = host::env();
-    restore::finish(&env, dir).await.unwrap();
+    replace_files::finish(&env, dir).await.unwrap();
     assert!(!dir.join(RESTORING).exists());
     if Identity::load(&env, dir).unwrap().is_none() {
         assert!(!dir.join(STATE).exists() && token::load(&env, dir).unwrap().is_none());

@@ -30,7 +30,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::layout::TLS;
 use k3s_server_cluster::client::Connection;
 use k3s_server_cluster::join::flags;
-use k3s_server_cluster::recovery::known_resets;
+use k3s_server_cluster::known_resets;
 use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::ClusterFlags;

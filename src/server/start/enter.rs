@@ -55,7 +55,6 @@ use k3s_server_cluster::listen::{InboundPeers, Listeners, PeersIncoming, Presenc
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{self, CallMetadata, Peers};
 use k3s_server_cluster::pki::{Names, Owner, Pki, Port};
-use k3s_server_cluster::recovery::{depart, former_cluster, quarantine};
 use k3s_server_cluster::start_check::verdict::Own;
 use k3s_server_cluster::start_check::{
     self, Answerer, Asked, Finder, Hello, HelloBook, Verdict, Witness,
@@ -64,11 +63,12 @@ use k3s_server_cluster::token::EstablishError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
 use k3s_server_data::data_dir::{DataDir, Locked, Tuning, medium_of, served, tuning};
-use k3s_server_data::healing::damaged;
-use k3s_server_data::healing::ending::{Next, stopped};
-use k3s_server_data::healing::named_server::{self, Placed};
-use k3s_server_data::healing::rejoin::Rejoin;
-use k3s_server_data::healing::restored::follow;
+use k3s_server_data::recovery::damaged;
+use k3s_server_data::recovery::ending::{Next, stopped};
+use k3s_server_data::recovery::named_server::{self, Placed};
+use k3s_server_data::recovery::rejoin::Rejoin;
+use k3s_server_data::recovery::restored::follow;
+use k3s_server_data::recovery::{depart, former_cluster, quarantine};
 use k3s_server_data::{import, restore};
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
@@ -326,11 +326,11 @@ async fn identify(
 ) -> Result<ControlFlow<Next, Identity>, RunError> {
     let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
     if matches!(config.start, Start::Reset { .. }) {
-        k3s_server_cluster::recovery::reset_flag::check(env, path)?;
+        k3s_server_data::recovery::reset_flag::check(env, path)?;
     } else {
-        k3s_server_cluster::recovery::reset_flag::forget(env, path)?;
+        k3s_server_data::recovery::reset_flag::forget(env, path)?;
     }
-    if let Some(aside) = import::restore::finish(env, path).await? {
+    if let Some(aside) = k3s_server_data::restore::replace_files::finish(env, path).await? {
         announce!(
             EventId::SetAside,
             "a restore was finished; the old data is in {}",
@@ -561,7 +561,7 @@ impl Ties {
             transport: Arc::clone(&self.transport),
         };
         let there = finder.answering(&members).await;
-        Ok(k3s_server_cluster::recovery::reset_flag::check_others(
+        Ok(k3s_server_data::recovery::reset_flag::check_others(
             dir.identity.node,
             &members,
             &there,
@@ -657,6 +657,6 @@ impl Ties {
 async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunError> {
     let left = reset::only_member(&dir.wal, &dir.store, member, env.clock.wall());
     let left = left.await.map_err(RunError::Reset)?;
-    k3s_server_cluster::recovery::reset_flag::done(env, &dir.path).await?;
-    Ok(Next::Done(k3s_server_cluster::recovery::reset_flag::guidance(&left, &dir.path)))
+    k3s_server_data::recovery::reset_flag::done(env, &dir.path).await?;
+    Ok(Next::Done(k3s_server_data::recovery::reset_flag::guidance(&left, &dir.path)))
 }

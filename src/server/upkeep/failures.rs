@@ -9,7 +9,7 @@ use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::systemd::{Shutdown, StopReason};
-use k3s_server_data::healing::resync;
+use k3s_server_data::recovery::resync;
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::{Failure, Fault};
 

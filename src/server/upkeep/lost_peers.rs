@@ -12,11 +12,11 @@ use k3s_server_cluster::join::Network;
 use k3s_server_cluster::join::enrol::Dial;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::peers::address::Location;
-use k3s_server_cluster::recovery::former_cluster;
 use k3s_server_cluster::start_check::Finder;
 use k3s_server_cluster::start_check::seeker::Seeker;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_data::recovery::former_cluster;
 use k3s_server_raft::Node;
 
 /// Between two rounds of asking for members that cannot be found.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use k3s_server_k3s::installer::release::Checksum;
-use k3s_server_platform::stored_as_text;
+use k3s_server_k3s::stored_as_text;
 
 /// Begins what is signed. A change of [`Statement`] needs another one.
 const PURPOSE: &str = "k3s-server upgrade file 1";

@@ -23,13 +23,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::quarantine::move_files;
-use super::{known_resets, reset_flag};
-use crate::identity;
-use crate::identity::Identity;
-use crate::join::adopt::AdoptError;
+use super::reset_flag;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::{FORMER, FORMER_TOKENS, LOG, STATE, TLS, TOKEN};
+use k3s_server_cluster::identity;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::adopt::AdoptError;
+use k3s_server_cluster::known_resets;
 
 /// The request, in the data directory.
 pub const REQUEST: &str = "leaving";
@@ -147,11 +148,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::identity::Phase;
     use k3s_server_base::env::Open;
     use k3s_server_base::testkit::disk::{Fate, Fault, random};
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
     use k3s_server_base::types::{ClusterId, NodeId};
+    use k3s_server_cluster::identity::Phase;
 
     const DIR: &str = "db";
     const OLD: [&str; 6] =

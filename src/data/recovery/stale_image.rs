@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::watch;
 
+use super::diverged_writes;
 use super::ending::HealError;
 use super::ending::{Next, stopped};
 use super::rejoin::Rejoin;
@@ -16,7 +17,6 @@ use super::restored;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::recovery::diverged_writes;
 use k3s_server_cluster::start_check::{Finding, Inquirer, Outdated};
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::Store;

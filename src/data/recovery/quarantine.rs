@@ -26,12 +26,12 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::identity::{Identity, Phase, random_node};
-use crate::join::adopt::{self, AdoptError};
-use crate::pki::Role;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{GIVEN_UP, LOG, QUARANTINE, STATE, TLS};
 use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_cluster::identity::{Identity, Phase, random_node};
+use k3s_server_cluster::join::adopt::{self, AdoptError};
+use k3s_server_cluster::pki::Role;
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     let path = path.to_owned();

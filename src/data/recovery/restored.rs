@@ -12,7 +12,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Reset;
-use k3s_server_cluster::recovery::known_resets;
+use k3s_server_cluster::known_resets;
 use k3s_server_cluster::start_check::Restored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;

@@ -11,17 +11,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::recovery::depart::{self, Successor};
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::recovery::depart::{self, Successor};
 use k3s_server_store::mvcc::DrainOn;
 
-use super::convert::{self, Heir, Summary};
-use super::offer::{Kind, Offer};
-use super::source::Source;
-use super::stage::{self, Converted, Credentials, Stage};
-use super::{ImportError, Progress};
+use crate::import::convert::{self, Heir, Summary};
+use crate::import::offer::{Kind, Offer};
+use crate::import::source::Source;
+use crate::import::stage::{self, Converted, Credentials, Stage};
+use crate::import::{ImportError, Progress};
 
 /// Makes an empty directory for everything that a restore writes before it is sure to succeed.
 pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ImportError> {

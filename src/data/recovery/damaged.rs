@@ -11,6 +11,7 @@ use nix::errno::Errno;
 
 use super::ending::HealError;
 use super::ending::Next;
+use super::quarantine;
 use crate::data_dir::DataDirError;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -18,7 +19,6 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::layout::{STATE, log_dir};
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::recovery::quarantine;
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::backend::OpenError;

@@ -7,9 +7,9 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use crate::join::enrol::{Dial, is_own};
-use crate::pki;
 use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_cluster::join::enrol::{Dial, is_own};
+use k3s_server_cluster::pki;
 use k3s_server_settings::config::{Config, ServerUrl, Start};
 
 /// How long one address may take. Nothing waits for it but the question itself.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::configured_server::{Named, Question};
+use super::depart;
 use super::ending::HealError;
 use super::ending::{Next, stopped};
 use crate::data_dir::DataDir;
@@ -15,8 +17,6 @@ use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::Network;
 use k3s_server_cluster::pki::Owner;
-use k3s_server_cluster::recovery::configured_server::{Named, Question};
-use k3s_server_cluster::recovery::depart;
 use k3s_server_raft::{Node, Status};
 use k3s_server_settings::config::Config;
 use k3s_server_store::apply;

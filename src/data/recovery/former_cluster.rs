@@ -13,12 +13,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::join::enrol::{Dial, Enrolment};
-use crate::start_check::HelloBook;
-use crate::start_check::seeker::{Former, Seeker};
-use crate::token::{Password, Token};
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::timings::Timings;
+use k3s_server_cluster::join::enrol::{Dial, Enrolment};
+use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_cluster::start_check::seeker::{Former, Seeker};
+use k3s_server_cluster::token::{Password, Token};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::ServerUrl;
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use thiserror::Error;
 
 use super::depart;
-use crate::client;
-use crate::identity::{Identity, IdentityError};
-use crate::join::AdoptError;
-use crate::join::plan::{self, Plan, PlanError};
 use k3s_server_base::env::Env;
+use k3s_server_cluster::client;
+use k3s_server_cluster::identity::{Identity, IdentityError};
+use k3s_server_cluster::join::AdoptError;
+use k3s_server_cluster::join::plan::{self, Plan, PlanError};
 use k3s_server_settings::config::Config;
 
 /// Why nothing was asked for.

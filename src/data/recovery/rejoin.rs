@@ -7,12 +7,12 @@ use tokio::sync::OnceCell;
 
 use super::ending::HealError;
 use super::ending::Next;
+use super::quarantine;
 use crate::data_dir::DataDir;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join;
-use k3s_server_cluster::recovery::quarantine;
 use k3s_server_raft::Leaving;
 use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::Store;
