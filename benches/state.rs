@@ -19,7 +19,7 @@ use k3s_server::apply;
 use k3s_server::command::Command;
 use k3s_server::env::host;
 use k3s_server::limits::STATE_CACHE_BYTES;
-use k3s_server::mvcc::{DrainOn, KeyRange, Options, Store, View};
+use k3s_server::mvcc::{DrainOn, KeyRange, Store, StoreOptions, StoreView};
 use k3s_server::proto::etcdserverpb as pb;
 use k3s_server::testkit::wait;
 use k3s_server::types::{LogId, LogIndex, Revision};
@@ -195,7 +195,7 @@ fn open(path: &Path) -> Store {
     Store::open(
         &host::env(),
         path,
-        &Options { cache_bytes: STATE_CACHE_BYTES, drain: DrainOn::Thread },
+        &StoreOptions { cache_bytes: STATE_CACHE_BYTES, drain: DrainOn::Thread },
     )
     .unwrap()
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use k3s_server::env::host;
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term};
-use k3s_server::wal::{Identity, Options, Record, Stats, Urgency, Wal};
+use k3s_server::wal::{LogIdentity, LogRecord, Urgency, Wal, WalOptions, WalStats};
 use tokio::sync::{Mutex, oneshot};
 
 /// About what a lease renewal is on the wire.
@@ -48,8 +48,8 @@ fn main() {
 }
 
 async fn row(path: &Path, writers: u64, writes: u64) {
-    let identity = Identity { cluster: ClusterId::new(1), node: NodeId::new(1) };
-    let opened = Wal::open(&host::env(), path, identity, Options::default()).await;
+    let identity = LogIdentity { cluster: ClusterId::new(1), node: NodeId::new(1) };
+    let opened = Wal::open(&host::env(), path, identity, WalOptions::default()).await;
     let (wal, _, writer) = opened.unwrap();
     let thread = writer.spawn_thread().unwrap();
     // Filling slots ahead is not what is measured.
@@ -84,7 +84,7 @@ async fn write(wal: Wal, left: Arc<AtomicU64>, next: Arc<Mutex<u64>>) {
                 LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(*next) };
             // Not compressible, so that the figures do not flatter.
             let payload = noise(*next);
-            let record = Record::Entry { id, payload: payload.into() };
+            let record = LogRecord::Entry { id, payload: payload.into() };
             let done = move |result| drop(sender.send(result));
             wal.append(vec![record], Urgency::Urgent, done).unwrap();
             *next += 1;
@@ -99,7 +99,7 @@ fn noise(seed: u64) -> Vec<u8> {
     payload
 }
 
-fn print_row(writers: u64, writes: u64, elapsed: Duration, before: &Stats, after: &Stats) {
+fn print_row(writers: u64, writes: u64, elapsed: Duration, before: &WalStats, after: &WalStats) {
     let barriers = after.barriers - before.barriers;
     let bytes = after.bytes_written - before.bytes_written;
     let per_write = |value: u64| value as f64 / writes as f64;

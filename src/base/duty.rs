@@ -23,7 +23,7 @@ tokio::task_local! {
 
 /// A duty that does not do its job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ailment {
+pub struct TaskFailure {
     /// What it is for, in a few words.
     pub duty: String,
     /// Why its last round has failed. `None`: a round does not end.
@@ -53,12 +53,12 @@ impl Pulse {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ailment(&self) -> Option<Ailment> {
+    fn ailment(&self) -> Option<TaskFailure> {
         let (state, now) = (self.state(), self.clock.now());
         let failing = state.failing.as_ref().filter(|(since, _)| *since + self.patience <= now);
         let why = failing.map(|(_, why)| why.clone());
         let hangs = state.due.is_some_and(|due| due <= now);
-        (hangs || why.is_some()).then(|| Ailment { duty: self.name.to_owned(), why })
+        (hangs || why.is_some()).then(|| TaskFailure { duty: self.name.to_owned(), why })
     }
 }
 
@@ -84,9 +84,9 @@ impl Drop for Rest {
 
 /// The duties of a process. Clones share everything.
 #[derive(Clone, Default)]
-pub struct Duties(Arc<Mutex<Vec<Weak<Pulse>>>>);
+pub struct TaskHealth(Arc<Mutex<Vec<Weak<Pulse>>>>);
 
-impl Duties {
+impl TaskHealth {
     /// Makes a duty of this work, for as long as it lasts.
     pub fn watch<F: Future>(
         &self,
@@ -103,7 +103,7 @@ impl Duties {
     }
 
     /// Those that hang, or have been failing for a while.
-    pub fn ailing(&self) -> Vec<Ailment> {
+    pub fn ailing(&self) -> Vec<TaskFailure> {
         let mut all = self.all();
         all.retain(|pulse| 0 < pulse.strong_count());
         all.iter().filter_map(|pulse| pulse.upgrade()?.ailment()).collect()
@@ -194,7 +194,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn duty_ails_while_a_round_does_not_end_or_all_fail_and_never_while_it_waits() {
-        let (duties, clock) = (Duties::default(), host::env().clock);
+        let (duties, clock) = (TaskHealth::default(), host::env().clock);
         let (long, hour) = (Timings::usual().duty_patience, Duration::from_hours(1));
         let whys = || duties.ailing().into_iter().map(|one| one.why).collect::<Vec<_>>();
         let rounds = async {
@@ -219,7 +219,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn duties_wake_together_and_none_later_than_it_asked() {
-        let (duties, clock) = (Duties::default(), crate::env::host::env().clock);
+        let (duties, clock) = (TaskHealth::default(), crate::env::host::env().clock);
         let begin = clock.now();
         let wakes = |work_ms, pause_ms| {
             let clock = &clock;

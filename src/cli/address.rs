@@ -8,17 +8,17 @@ use std::time::Duration;
 use clap::Arg;
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::with_keys;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::record::{self};
-use k3s_server_appliance::cluster_address::setting::Setting;
-use k3s_server_appliance::cluster_address::{self, Overview, session, unit};
+use k3s_server_appliance::cluster_address::setting::AddressSetting;
+use k3s_server_appliance::cluster_address::{self, AddressOverview, session, unit};
 use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
-use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl;
-use k3s_server_k3s::{Places, units};
+use k3s_server_k3s::{K3sPaths, units};
 use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
 /// How often `set` looks for a holder, and the pause in between.
@@ -55,7 +55,7 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// The units' commands read no configuration.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     match (call.subcommand(), call.value("address")) {
         (_, Some(address)) => block_on(set(&call.config()?, address, call.out))?,
         (Some("remove"), _) => block_on(remove(&call.config()?, call.out))?,
@@ -64,21 +64,21 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             Ok(())
         }
         (Some(_), _) => block_on(unit::run())?
-            .map_err(|error| Failure::failed(format!("the cluster address: {error}"))),
+            .map_err(|error| CommandFailure::failed(format!("the cluster address: {error}"))),
         (None, _) => block_on(show(&call.config()?, call.out))?,
     }
 }
 
-async fn overview(connection: &Connection) -> Result<Option<Overview>, Failure> {
-    Ok(Overview::of(&boards::ask(connection).await?))
+async fn overview(connection: &ClientTarget) -> Result<Option<AddressOverview>, CommandFailure> {
+    Ok(AddressOverview::of(&boards::ask(connection).await?))
 }
 
-async fn show(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
-    print(overview(&Connection::of(config)).await?.as_ref(), out)
+async fn show(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailure> {
+    print(overview(&ClientTarget::of(config)).await?.as_ref(), out)
 }
 
 /// Fails if there is an address and no holder.
-fn print(overview: Option<&Overview>, out: &mut dyn Write) -> Result<(), Failure> {
+fn print(overview: Option<&AddressOverview>, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let Some(overview) = overview else { return Ok(writeln!(out, "the cluster has no address")?) };
     writeln!(out, "{overview}")?;
     for (server, obstacle) in &overview.obstacles {
@@ -89,18 +89,19 @@ fn print(overview: Option<&Overview>, out: &mut dyn Write) -> Result<(), Failure
     }
     let conflict = overview.conflict.and(EventId::ClusterAddressConflict.remedy());
     let obstacle = overview.obstacles.first().map(|(_, obstacle)| obstacle.remedy());
-    Err(Failure::failed("no server holds the cluster address").remedied(conflict.or(obstacle)))
+    Err(CommandFailure::failed("no server holds the cluster address")
+        .remedied(conflict.or(obstacle)))
 }
 
-async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<(), Failure> {
+async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let address =
         usable_as_cluster_address(address, &config.node_ips, &config.network).map_err(|what| {
-            Failure::failed(format!("{address} {what}; expected a free IPv4 address"))
+            CommandFailure::failed(format!("{address} {what}; expected a free IPv4 address"))
                 .remedied(EventId::ClusterAddressUnusable.remedy())
         })?;
-    let connection = Connection::of(config);
-    let found = record::get_through::<Setting>(&connection).await?;
-    let wanted = Setting { address: Some(address) };
+    let connection = ClientTarget::of(config);
+    let found = record::get_through::<AddressSetting>(&connection).await?;
+    let wanted = AddressSetting { address: Some(address) };
     if found.value != Some(wanted) {
         refuse_if_taken(address).await?;
         swap(&connection, found.revision, wanted).await?;
@@ -117,33 +118,37 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
     print(seen.as_ref(), out)
 }
 
-async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), Failure> {
+async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFailure> {
     match session::probe(address).await {
         Ok(None) => Ok(()),
-        Ok(Some(mac)) => Err(Failure::failed(format!("the device {mac} has {address}"))
+        Ok(Some(mac)) => Err(CommandFailure::failed(format!("the device {mac} has {address}"))
             .remedied(EventId::ClusterAddressConflict.remedy())),
         Err(obstacle) => {
-            Err(Failure::failed(format!("{address} {obstacle}")).fix(obstacle.remedy()))
+            Err(CommandFailure::failed(format!("{address} {obstacle}")).fix(obstacle.remedy()))
         }
     }
 }
 
-async fn swap(connection: &Connection, revision: i64, setting: Setting) -> Result<(), Failure> {
+async fn swap(
+    connection: &ClientTarget,
+    revision: i64,
+    setting: AddressSetting,
+) -> Result<(), CommandFailure> {
     if record::swap_through(connection, revision, Some(&setting)).await? {
         return Ok(());
     }
-    Err(Failure::failed("another command has changed the cluster address meanwhile"))
+    Err(CommandFailure::failed("another command has changed the cluster address meanwhile"))
 }
 
 /// K3s' servers share one certificate, which gets the address when one of them starts with it.
-fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), Failure> {
-    if !Places::default().is_handed_over() {
+fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), CommandFailure> {
+    if !K3sPaths::default().is_handed_over() {
         writeln!(
             out,
             "k3s-server configures no K3s here; one that has its own configuration needs {address} in `tls-san`"
         )?;
     } else if units::runs(systemctl::K3S) {
-        units::hand_over_again().map_err(|error| Failure::failed(error.to_string()))?;
+        units::hand_over_again().map_err(|error| CommandFailure::failed(error.to_string()))?;
     } else {
         writeln!(
             out,
@@ -153,13 +158,13 @@ fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), Failure> {
-    let connection = Connection::of(config);
-    let found = record::get_through::<Setting>(&connection).await?;
+async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailure> {
+    let connection = ClientTarget::of(config);
+    let found = record::get_through::<AddressSetting>(&connection).await?;
     let Some(address) = found.value.and_then(|setting| setting.address) else {
         return print(None, out);
     };
-    swap(&connection, found.revision, Setting::default()).await?;
+    swap(&connection, found.revision, AddressSetting::default()).await?;
     Ok(writeln!(
         out,
         "the cluster has given up {address}; kubeconfigs and `server` lines with it lead nowhere now"

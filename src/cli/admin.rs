@@ -7,7 +7,7 @@ use thiserror::Error;
 use tonic::Response;
 use tonic::transport::Channel;
 
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
@@ -97,7 +97,7 @@ pub(super) async fn majority(channel: &Channel) -> Result<(), AdminError> {
     }
 }
 
-impl From<AdminError> for Failure {
+impl From<AdminError> for CommandFailure {
     fn from(error: AdminError) -> Self {
         if let AdminError::Io(error) = error {
             return error.into();

@@ -7,12 +7,12 @@ use clap::{Arg, ArgAction};
 use serde_json::{Value as Json, json};
 
 use super::call::{Call, confirm};
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, Format, formats, with_keys};
 use super::table;
 use k3s_server_appliance::conditions::words::{one_line, size, span, unix};
 use k3s_server_base::env::host;
-use k3s_server_data::recovery::aside::{self, Aside};
+use k3s_server_data::recovery::aside::{self, QuarantineDirectory};
 
 pub(super) fn parser() -> clap::Command {
     let command = |name, about| {
@@ -35,7 +35,7 @@ pub(super) fn parser() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let dir = &call.config()?.db_dir;
     let all = match aside::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -44,7 +44,9 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     if call.subcommand() == Some("delete") {
         return delete(call, dir, &all);
     }
-    let row = |one: &Aside| [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()];
+    let row = |one: &QuarantineDirectory| {
+        [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()]
+    };
     let rows: Vec<_> = all.iter().map(row).collect();
     match call.format() {
         Format::Json | Format::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
@@ -54,9 +56,13 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn delete(call: &mut Call<'_>, dir: &Path, all: &[Aside]) -> Result<(), Failure> {
+fn delete(
+    call: &mut Call<'_>,
+    dir: &Path,
+    all: &[QuarantineDirectory],
+) -> Result<(), CommandFailure> {
     let names: Vec<String> = call.values("names");
-    let is_named = |name: &String, one: &Aside| dir.join(name) == dir.join(&one.name);
+    let is_named = |name: &String, one: &QuarantineDirectory| dir.join(name) == dir.join(&one.name);
     if let Some(name) = names.iter().find(|name| !all.iter().any(|one| is_named(name, one))) {
         let known: Vec<_> = all.iter().map(|one| one_line(&one.name)).collect();
         let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
@@ -80,16 +86,16 @@ fn delete(call: &mut Call<'_>, dir: &Path, all: &[Aside]) -> Result<(), Failure>
     Ok(())
 }
 
-fn age(one: &Aside) -> String {
+fn age(one: &QuarantineDirectory) -> String {
     span(one.age(host::env().clock.wall()).as_secs())
 }
 
 /// In one line.
-pub(super) fn sentence(one: &Aside) -> String {
+pub(super) fn sentence(one: &QuarantineDirectory) -> String {
     format!("{}, {}, for {}", one_line(&one.name), size(one.bytes), age(one))
 }
 
-pub(super) fn as_json(all: &[Aside]) -> Json {
+pub(super) fn as_json(all: &[QuarantineDirectory]) -> Json {
     all.iter()
         .map(|one| json!({ "name": one.name, "bytes": one.bytes, "since": unix(one.since) }))
         .collect()

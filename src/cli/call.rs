@@ -5,29 +5,33 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::{Format, SERVER, given, without_supervisor};
-use super::world::World;
-use k3s_server_cluster::client::Connection;
-use k3s_server_cluster::pki::Paths;
-use k3s_server_k3s::Places;
+use super::world::CommandEnvironment;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::pki::ClientPaths;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_settings::config::{self, Config, Given, Loaded, Request};
+use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, Loaded};
 
 /// What every command gets.
 pub(super) struct Call<'a> {
-    pub(super) world: &'a World,
+    pub(super) world: &'a CommandEnvironment,
     /// The words after the program's name: `["member", "remove"]`.
     pub(super) path: Vec<&'a str>,
     /// The arguments of the last of them.
     pub(super) matches: &'a ArgMatches,
     /// The keys that were given as flags. `token --config FILE rotate` means that file, too.
-    pub(super) given: Vec<Given>,
+    pub(super) given: Vec<CommandLineArgument>,
     pub(super) out: &'a mut dyn Write,
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn new(world: &'a World, all: &'a ArgMatches, out: &'a mut dyn Write) -> Self {
+    pub(super) fn new(
+        world: &'a CommandEnvironment,
+        all: &'a ArgMatches,
+        out: &'a mut dyn Write,
+    ) -> Self {
         let mut call = Self { world, path: Vec::new(), matches: all, given: Vec::new(), out };
         while let Some((name, matches)) = call.matches.subcommand() {
             call.path.push(name);
@@ -74,8 +78,8 @@ impl<'a> Call<'a> {
     }
 
     /// Where the configuration comes from.
-    pub(super) fn request(&self) -> Request {
-        Request {
+    pub(super) fn request(&self) -> ConfigSources {
+        ConfigSources {
             command_line: self.given.clone(),
             environment: self.world.variables.clone(),
             host: self.world.host.clone(),
@@ -84,28 +88,28 @@ impl<'a> Call<'a> {
     }
 
     /// The configuration as the daemon runs with it.
-    pub(super) fn load(&self) -> Result<Loaded, Failure> {
+    pub(super) fn load(&self) -> Result<Loaded, CommandFailure> {
         config::load_to_run(&self.request())
-            .map_err(|problems| Failure::configuration(problems.to_string()))
+            .map_err(|problems| CommandFailure::configuration(problems.to_string()))
     }
 
-    pub(super) fn config(&self) -> Result<Config, Failure> {
+    pub(super) fn config(&self) -> Result<Config, CommandFailure> {
         Ok(self.load()?.config)
     }
 
     /// The configuration with the data directory that this board's K3s has.
-    pub(super) fn config_of_k3s(&self) -> Result<Config, Failure> {
+    pub(super) fn config_of_k3s(&self) -> Result<Config, CommandFailure> {
         let config = self.config()?;
         Ok(Effective::of(&config, &self.places()).with_data_dir(&config))
     }
 
-    pub(super) fn places(&self) -> Places {
-        Places { k3s_file: self.world.paths.upstream_file.clone(), ..Places::default() }
+    pub(super) fn places(&self) -> K3sPaths {
+        K3sPaths { k3s_file: self.world.paths.upstream_file.clone(), ..K3sPaths::default() }
     }
 
     /// The server to ask, and with which files. A configuration that is wrong is no obstacle if
     /// everything was named.
-    pub(super) fn connection(&self) -> Result<Connection, Failure> {
+    pub(super) fn connection(&self) -> Result<ClientTarget, CommandFailure> {
         let named = [self.values::<String>("endpoint"), self.values(SERVER)].concat();
         let named = named.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
         let endpoints: Vec<String> = named.map(without_supervisor).collect();
@@ -113,10 +117,13 @@ impl<'a> Call<'a> {
         if let (false, [Some(authority), Some(certificate), Some(key)]) =
             (endpoints.is_empty(), files.clone())
         {
-            return Ok(Connection { endpoints, files: Paths { authority, certificate, key } });
+            return Ok(ClientTarget {
+                endpoints,
+                files: ClientPaths { authority, certificate, key },
+            });
         }
-        let mut connection = Connection::of(&self.config()?);
-        let Paths { authority, certificate, key } = &mut connection.files;
+        let mut connection = ClientTarget::of(&self.config()?);
+        let ClientPaths { authority, certificate, key } = &mut connection.files;
         for (file, named) in [authority, certificate, key].into_iter().zip(files) {
             if let Some(named) = named {
                 *file = named;
@@ -150,16 +157,17 @@ mod tests {
     use k3s_server_settings::config::Host;
 
     /// The server that a line asks, and its files.
-    fn asked(file: &str, line: &str) -> Result<String, Failure> {
+    fn asked(file: &str, line: &str) -> Result<String, CommandFailure> {
         let dir = tempfile::tempdir().unwrap();
         let default_file = dir.path().join("config.yaml");
         std::fs::write(&default_file, file).unwrap();
-        let paths = config::Paths { default_file, upstream_file: dir.path().join("none") };
+        let paths = config::ConfigPaths { default_file, upstream_file: dir.path().join("none") };
         let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
         let variables = config::Variables::new();
-        let world = World { arguments: Vec::new(), variables, host, paths, width: None };
+        let world =
+            CommandEnvironment { arguments: Vec::new(), variables, host, paths, width: None };
         let matches = parser(None).get_matches_from(format!("k3s-server {line}").split(' '));
-        let Connection { endpoints, files } =
+        let ClientTarget { endpoints, files } =
             Call::new(&world, &matches, &mut io::sink()).connection()?;
         let files = [files.authority, files.certificate, files.key];
         let files = files.map(|path| path.display().to_string());

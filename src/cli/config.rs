@@ -8,19 +8,19 @@ use serde_json::{Value as Json, json};
 
 use super::call::Call;
 use super::check::origin;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::flags;
 use super::options::{Format, output, with_keys};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
-use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::nodes::new_board::NewBoard;
 use k3s_server_k3s::owner_file::problems_of;
 use k3s_server_k3s::server_file;
 use k3s_server_k3s::token::take;
 use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{Config, Key, Kind, REDACTED, Role, ServerUrl};
+use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
 
 /// Arguments of `config new-board`.
 struct Order {
@@ -77,7 +77,7 @@ fn new_board_parser() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if call.subcommand() == Some("show") {
         return Ok(show(&call.config()?, call.format(), call.flag("all"), call.out)?);
     }
@@ -91,13 +91,13 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     new_board(&call.config_of_k3s()?, &Order { name, host, is_worker }, call.out)
 }
 
-fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), Failure> {
+fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let failed = |error: &dyn std::fmt::Display| {
-        Failure::failed(error.to_string())
+        CommandFailure::failed(error.to_string())
             .fix("run this as root, on a server where k3s-server and K3s are running")
     };
     let taken = take::take(&config.db_dir).map_err(|error| failed(&error))?;
-    let connection = Connection::of(config);
+    let connection = ClientTarget::of(config);
     let known = client::block_on(async { flags::ask(connection.open().await?).await })?;
     let known = known.map_err(|error| failed(&error))?;
     // A K3s that has run before this datastore has a CA of its own, which the token does not name.
@@ -109,13 +109,15 @@ fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), 
     let file =
         NewBoard { name: order.name.as_deref(), server: &server, token: &token, flags }.file();
     if let Some(problems) = problems_of(&[("the new file".into(), file.clone())]) {
-        return Err(Failure::failed(format!("no board would start with this file:\n{problems}")));
+        return Err(CommandFailure::failed(format!(
+            "no board would start with this file:\n{problems}"
+        )));
     }
     Ok(out.write_all(file.as_bytes())?)
 }
 
 /// The cluster address, else this server's, unless the new card is for this very board.
-fn server_url(config: &Config, order: &Order) -> Result<String, Failure> {
+fn server_url(config: &Config, order: &Order) -> Result<String, CommandFailure> {
     let is_own =
         order.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
     let shared = client::block_on(setting::ask(config))?.ok().flatten();
@@ -129,7 +131,8 @@ fn server_url(config: &Config, order: &Order) -> Result<String, Failure> {
         config.node_ips.first().map(IpAddr::to_string)
     };
     let host = order.host.clone().or(found).ok_or_else(|| {
-        Failure::failed("no address of a server is known for this board").fix("name it with --host")
+        CommandFailure::failed("no address of a server is known for this board")
+            .fix("name it with --host")
     })?;
     let host =
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
@@ -140,9 +143,9 @@ fn server_url(config: &Config, order: &Order) -> Result<String, Failure> {
 
 /// The merged configuration. Its text form is itself a configuration file, apart from the secrets.
 fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::Result<()> {
-    let rows: Vec<(&'static Key, Json)> = KEYS
+    let rows: Vec<(&'static ConfigKey, Json)> = KEYS
         .iter()
-        .filter(|key| !matches!(key.role, Role::Renamed(_)) && key.name != "config")
+        .filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
         .filter(|key| all || !config.settings().items(key.name).is_empty())
         .map(|key| (key, value(key, config)))
         .collect();
@@ -170,13 +173,13 @@ fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::
     }
 }
 
-fn value(key: &Key, config: &Config) -> Json {
+fn value(key: &ConfigKey, config: &Config) -> Json {
     let one = |text: &str| {
         if key.is_secret() && !text.is_empty() {
             json!(REDACTED)
-        } else if key.kind == Kind::Bool {
+        } else if key.kind == ValueKind::Bool {
             json!(config.boolean(key.name))
-        } else if let (Kind::Int(..), Ok(number)) = (key.kind, text.parse::<i64>()) {
+        } else if let (ValueKind::Int(..), Ok(number)) = (key.kind, text.parse::<i64>()) {
             json!(number)
         } else {
             json!(text)

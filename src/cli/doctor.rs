@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Arg;
-use k3s_server_appliance::doctor::{self, LENGTH_MAX, Verdict};
+use k3s_server_appliance::doctor::{self, LENGTH_MAX, TestResult};
 use k3s_server_base::env::host;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::Format;
 use super::options::{output, with_keys};
 
@@ -37,7 +37,7 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// Text is printed test by test, so that a board that dies under one has shown the others.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = call.config().ok();
     let is_worker = config.as_ref().is_some_and(worker::is_worker);
     let db_dir = config.map(|config| config.db_dir.clone());
@@ -45,7 +45,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         (db_dir.as_deref(), call.value("seconds").map_or(LENGTH_MAX, Duration::from_secs));
     let (format, out) = (call.format(), &mut *call.out);
     let (mut findings, mut printed) = (Vec::new(), Ok(()));
-    let mut tell = |finding: doctor::Finding| {
+    let mut tell = |finding: doctor::DoctorFinding| {
         if format == Format::Text && printed.is_ok() {
             printed = write!(out, "{finding}").and_then(|()| out.flush());
         }
@@ -55,9 +55,9 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     doctor::run(&host::env(), directory, is_worker, length, &mut tell);
     if db_dir.is_none() {
         // The errors themselves quote the file.
-        tell(doctor::Finding {
+        tell(doctor::DoctorFinding {
             test: "settings",
-            verdict: Verdict::Warning,
+            verdict: TestResult::Warning,
             found: "they cannot be read or have errors, so the default db-dir was tested"
                 .to_owned(),
             fix: Some("run `k3s-server check` as root".to_owned()),
@@ -70,6 +70,6 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?
         }
     }
-    let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Failed);
-    if has_failed { Err(Failure::failed("")) } else { Ok(()) }
+    let has_failed = findings.iter().any(|finding| finding.verdict == TestResult::Failed);
+    if has_failed { Err(CommandFailure::failed("")) } else { Ok(()) }
 }

@@ -9,7 +9,7 @@ pub use k3s_server_base::systemd::Exit;
 /// Why a command did not do what it should.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Failure {
+pub struct CommandFailure {
     /// Whether starting again could help.
     pub exit: Exit,
     /// What is wrong.
@@ -18,7 +18,7 @@ pub struct Failure {
     pub fix: Option<String>,
 }
 
-impl Failure {
+impl CommandFailure {
     /// Something went wrong that may go right next time.
     pub fn failed(text: impl Into<String>) -> Self {
         Self { exit: Exit::Failed, text: text.into(), fix: None }
@@ -50,7 +50,7 @@ impl Failure {
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CommandFailure {
     /// An output that cannot be written.
     fn from(error: io::Error) -> Self {
         // `| head` has seen enough; that is no failure.
@@ -61,17 +61,17 @@ impl From<io::Error> for Failure {
 }
 
 /// A failure with this text, and no remedy.
-pub(super) fn failed(error: impl ToString) -> Failure {
-    Failure::failed(error.to_string())
+pub(super) fn failed(error: impl ToString) -> CommandFailure {
+    CommandFailure::failed(error.to_string())
 }
 
-impl From<RecordError> for Failure {
+impl From<RecordError> for CommandFailure {
     fn from(error: RecordError) -> Self {
         RolloutError::Record(error).into()
     }
 }
 
-impl From<RolloutError> for Failure {
+impl From<RolloutError> for CommandFailure {
     fn from(error: RolloutError) -> Self {
         if let RolloutError::Io(error) = error {
             return error.into();

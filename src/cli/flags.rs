@@ -9,23 +9,23 @@ use tonic::transport::Channel;
 
 use super::admin::{AdminError, majority};
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::Format;
 use super::options::{AFTER_HELP, AnyText, formats, on_server};
 use super::rollout;
 use super::table;
 use k3s_server_appliance::boards;
-use k3s_server_appliance::reconfigure::{self, Left, plans};
-use k3s_server_appliance::rollout::{RolloutError, State, command};
+use k3s_server_appliance::reconfigure::{self, RemainingSecrets, plans};
+use k3s_server_appliance::rollout::{RolloutError, RolloutState, command};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsReply, FlagsRequest};
 use k3s_server_base::wrap::hanging;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
-use k3s_server_k3s::Places;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_settings::critical_flags::{
-    Change, ChangeRefused, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
+    ChangeRefused, Changeability, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
 };
 
 /// For the shell to offer.
@@ -62,7 +62,7 @@ pub(super) fn parser() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let connection = call.connection()?;
     if call.subcommand() == Some("show") {
         return Ok(block_on(show(&connection, call.format(), call.out))??);
@@ -72,7 +72,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 }
 
 /// What a server knows of the flags.
-pub struct Known {
+pub struct KnownFlags {
     /// The cluster's record.
     pub record: ClusterFlags,
     /// The answering server's own.
@@ -84,7 +84,7 @@ pub struct Known {
 }
 
 /// Asks for the newest record, and for the server's own copy if there is no leader.
-pub async fn ask(channel: Channel) -> Result<Known, AdminError> {
+pub async fn ask(channel: Channel) -> Result<KnownFlags, AdminError> {
     let waits = majority(&channel).await.is_err();
     let mut client = AdminClient::new(channel);
     let newest = client.flags(FlagsRequest { local: waits }).await;
@@ -104,12 +104,12 @@ pub async fn ask(channel: Channel) -> Result<Known, AdminError> {
     let decode = |bytes: &[u8]| {
         ClusterFlags::decode(bytes).map_err(|error| AdminError::Refused(error.to_string()))
     };
-    Ok(Known { record: decode(&record)?, own: decode(&own)?, name, may_be_old })
+    Ok(KnownFlags { record: decode(&record)?, own: decode(&own)?, name, may_be_old })
 }
 
 /// `flags show`
 async fn show(
-    connection: &Connection,
+    connection: &ClientTarget,
     format: Format,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
@@ -117,7 +117,7 @@ async fn show(
     Ok(print(&known, format, out)?)
 }
 
-fn print(known: &Known, format: Format, out: &mut dyn Write) -> io::Result<()> {
+fn print(known: &KnownFlags, format: Format, out: &mut dyn Write) -> io::Result<()> {
     match format {
         Format::Text => print_table(known, out),
         Format::Json => writeln!(out, "{:#}", as_json(known)),
@@ -139,7 +139,7 @@ fn since(side: &ClusterSide) -> String {
     }
 }
 
-fn print_table(known: &Known, out: &mut dyn Write) -> io::Result<()> {
+fn print_table(known: &KnownFlags, out: &mut dyn Write) -> io::Result<()> {
     let row = |(flag, side): (Flag, ClusterSide)| {
         let own = known.own.value(flag);
         let here = match own {
@@ -157,7 +157,7 @@ fn print_table(known: &Known, out: &mut dyn Write) -> io::Result<()> {
     let rows: Vec<_> = known.record.sides().map(row).collect();
     let here = format!("ON {}", known.name);
     table::draw(["FLAG", "CLUSTER", "SINCE", "SET BY", &here], &rows, out)?;
-    let fixed = Flag::ALL.iter().filter(|flag| matches!(flag.change(), Change::Never(_)));
+    let fixed = Flag::ALL.iter().filter(|flag| matches!(flag.change(), Changeability::Never(_)));
     let fixed: Vec<&str> = fixed.map(|flag| flag.name()).collect();
     writeln!(out, "{}", hanging("these never change: ", &fixed.join(", ")))?;
     if known.record.unknown_count() > 0 {
@@ -170,11 +170,11 @@ fn print_table(known: &Known, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-fn as_json(known: &Known) -> serde_json::Value {
+fn as_json(known: &KnownFlags) -> serde_json::Value {
     let flags = known.record.sides().map(|(flag, side)| {
         let reason = match flag.change() {
-            Change::WithRestart => None,
-            Change::Never(reason) => Some(reason),
+            Changeability::WithRestart => None,
+            Changeability::Never(reason) => Some(reason),
         };
         let own = known.own.value(flag);
         json!({
@@ -182,7 +182,7 @@ fn as_json(known: &Known) -> serde_json::Value {
             "cluster": side.value().text(),
             "since": side.since(),
             "set_by": side.set_by(),
-            "here": own.as_ref().map(k3s_server_settings::critical_flags::Value::text),
+            "here": own.as_ref().map(k3s_server_settings::critical_flags::FlagValue::text),
             "equal": own.as_ref() == Some(side.value()),
             "changeable": reason.is_none(),
             "reason": reason,
@@ -198,7 +198,7 @@ fn as_json(known: &Known) -> serde_json::Value {
 
 /// `flags set`
 async fn set(
-    connection: &Connection,
+    connection: &ClientTarget,
     flag: &str,
     value: &str,
     waits: bool,
@@ -206,7 +206,7 @@ async fn set(
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
-    let by_rollout = match reconfigure::is_by_rollout(connection, &Places::default()).await {
+    let by_rollout = match reconfigure::is_by_rollout(connection, &K3sPaths::default()).await {
         // By hand the first K3s that restarts would make a key of its own.
         Err(RolloutError::Older(_)) if flag != Flag::SecretsEncryption.name() => false,
         found => found?,
@@ -246,7 +246,7 @@ async fn record(
 }
 
 async fn roll_out(
-    connection: &Connection,
+    connection: &ClientTarget,
     channel: Channel,
     name: &str,
     value: &str,
@@ -280,18 +280,23 @@ async fn roll_out(
     Ok(command::follow(connection, &env, rollout.id, out).await?)
 }
 
-async fn left(connection: &Connection, record: &ClusterFlags) -> Result<Left, AdminError> {
-    Left::of(connection, record).await.map_err(|error| AdminError::Refused(error.to_string()))
+async fn left(
+    connection: &ClientTarget,
+    record: &ClusterFlags,
+) -> Result<RemainingSecrets, AdminError> {
+    RemainingSecrets::of(connection, record)
+        .await
+        .map_err(|error| AdminError::Refused(error.to_string()))
 }
 
 /// Whether a change was cut off or cancelled, or was made before there were rollouts.
 async fn is_unfinished(
-    connection: &Connection,
+    connection: &ClientTarget,
     record: &ClusterFlags,
     flag: Flag,
 ) -> Result<bool, AdminError> {
     let (last, _) = command::look(connection).await?;
-    if last.is_some_and(|last| last.name == plans::name(flag) && last.state != State::Done) {
+    if last.is_some_and(|last| last.name == plans::name(flag) && last.state != RolloutState::Done) {
         return Ok(true);
     }
     if plans::records_itself(flag) && 0 < left(connection, record).await?.plain {
@@ -315,21 +320,22 @@ mod tests {
 
     use super::*;
     use k3s_server_base::wrap::COLUMNS;
-    use k3s_server_settings::critical_flags::Value;
+    use k3s_server_settings::critical_flags::FlagValue;
 
-    fn known() -> Known {
+    fn known() -> KnownFlags {
         let mut record = ClusterFlags::default();
         let at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
-        let network =
-            |text| Value::Networks(vec![k3s_server_settings::config::Cidr::parse(text).unwrap()]);
+        let network = |text| {
+            FlagValue::Networks(vec![k3s_server_settings::config::Cidr::parse(text).unwrap()])
+        };
         record.set(Flag::ClusterCidr, network("10.42.0.0/16"), at, "pi-1");
         record.set(Flag::ServiceCidr, network("10.43.0.0/16"), at, "pi-1");
-        let dns = Value::Addresses(vec!["10.43.0.10".parse().unwrap()]);
+        let dns = FlagValue::Addresses(vec!["10.43.0.10".parse().unwrap()]);
         record.set(Flag::ClusterDns, dns, at, "pi-1");
         let own = record.clone();
-        let set = Value::Set(["traefik".to_owned()].into());
+        let set = FlagValue::Set(["traefik".to_owned()].into());
         record.set(Flag::Disable, set, at + Duration::from_secs(86_400), "pi-3");
-        Known { record, own, name: "pi-2".to_owned(), may_be_old: true }
+        KnownFlags { record, own, name: "pi-2".to_owned(), may_be_old: true }
     }
 
     fn printed(format: Format) -> String {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Arg;
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
-use k3s_server_base::systemd::health::{self, Health};
+use k3s_server_base::systemd::health::{self, ReleaseHealth};
 use k3s_server_cluster::client::block_on;
 
 pub(super) fn parser() -> clap::Command {
@@ -39,12 +39,12 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// Exit status 0: this release may stay on this server. 1: it is what is broken.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let directory: PathBuf = call.value("runtime-dir").unwrap_or_else(|| run_dir::DAEMON.into());
     let patience = call.value("timeout").map_or(health::PATIENCE, Duration::from_secs);
     match block_on(health::watch(&directory, &*host::env().clock, patience))? {
-        Health::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
-        Health::Broken(why) => Err(Failure::failed(format!("broken: {why}"))
+        ReleaseHealth::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
+        ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}"))
             .fix("`journalctl -u k3s-server -b` has the details; an image with two slots goes back to the other one")),
     }
 }

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use clap::Arg;
 
 use super::call::Call;
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, directory_argument, switch, with_keys};
-use k3s_server_data::import::offer::Refusal;
-use k3s_server_data::import::{self, CommandError, Request, TAKE};
+use k3s_server_data::import::offer::ImportRefusal;
+use k3s_server_data::import::{self, ImportCommandError, ImportRequest, TAKE};
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::existing::{carry, differences};
 use k3s_server_settings::config::{Config, Loaded};
@@ -47,38 +47,42 @@ pub(super) fn take_parser() -> clap::Command {
         .arg(directory_argument())
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let request = match call.value("source") {
-        _ if call.flag("before-start") => Request::BeforeStart,
-        _ if call.flag("after-start") => Request::AfterStart,
-        _ if call.flag("back") => Request::Back,
-        source if call.flag("dry-run") => Request::DryRun(source),
-        source => Request::Import(source),
+        _ if call.flag("before-start") => ImportRequest::BeforeStart,
+        _ if call.flag("after-start") => ImportRequest::AfterStart,
+        _ if call.flag("back") => ImportRequest::Back,
+        source if call.flag("dry-run") => ImportRequest::DryRun(source),
+        source => ImportRequest::Import(source),
     };
     let config = match call.load() {
         Ok(loaded) => carry_over(loaded, &request, call)?,
         // The start says it.
-        Err(_) if matches!(request, Request::BeforeStart) => return Ok(()),
+        Err(_) if matches!(request, ImportRequest::BeforeStart) => return Ok(()),
         Err(refusal) => return Err(refusal),
     };
     let objection = differences::objection(&config, &Effective::read(&call.places()));
-    let objection = objection.map(|(why, fix)| Refusal { why, fix, again: false });
+    let objection = objection.map(|(why, fix)| ImportRefusal { why, fix, again: false });
     import::run(&config, &request, objection, call.out).map_err(not_imported)
 }
 
 /// Converts what root hands over by the pipes of this process.
-pub(super) fn take(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn take(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     import::take(&call.directory()).map_err(not_imported)
 }
 
 /// The configuration for an import: with K3s' settings, which are kept unless it is a dry run.
-fn carry_over(loaded: Loaded, request: &Request, call: &mut Call<'_>) -> Result<Config, Failure> {
+fn carry_over(
+    loaded: Loaded,
+    request: &ImportRequest,
+    call: &mut Call<'_>,
+) -> Result<Config, CommandFailure> {
     let (places, out) = (call.places(), &mut *call.out);
     let Some(carried) = carry::plan(&loaded, &places) else { return Ok(loaded.config) };
     match request {
-        Request::Back | Request::AfterStart => return Ok(loaded.config),
-        Request::DryRun(_) => carried.show(out)?,
-        Request::Import(_) | Request::BeforeStart => {
+        ImportRequest::Back | ImportRequest::AfterStart => return Ok(loaded.config),
+        ImportRequest::DryRun(_) => carried.show(out)?,
+        ImportRequest::Import(_) | ImportRequest::BeforeStart => {
             if let Err(error) = carried.keep(&places, out) {
                 // The import then refuses where the cluster would have other settings.
                 writeln!(out, "these settings cannot be written, and do not count: {error}")?;
@@ -90,14 +94,14 @@ fn carry_over(loaded: Loaded, request: &Request, call: &mut Call<'_>) -> Result<
     Ok(carried.loaded.config)
 }
 
-fn not_imported(error: CommandError) -> Failure {
+fn not_imported(error: ImportCommandError) -> CommandFailure {
     let remedy = error.remedy();
     let failure = match error {
         // Decides itself whether that is one: `| head` has seen enough.
-        CommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            Failure::from(error)
+        ImportCommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            CommandFailure::from(error)
         }
-        CommandError::Io(_) | CommandError::Refused(_) => failed(error),
+        ImportCommandError::Io(_) | ImportCommandError::Refused(_) => failed(error),
     };
     failure.remedied(remedy)
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Arg;
 
 use super::call::Call;
-use super::failure::{Exit, Failure, failed};
+use super::failure::{CommandFailure, Exit, failed};
 use super::k3s::install::{ON_BOOT_PARTITION, finish, teller};
 use super::options::{AFTER_HELP, given, switch, with_keys, with_two_dashes};
 use k3s_server_base::env::host;
@@ -25,14 +25,15 @@ use k3s_server_host::systemctl;
 use k3s_server_k3s::existing::differences::same;
 use k3s_server_k3s::existing::effective::{Effective, texts};
 use k3s_server_k3s::handover::config_owner;
-use k3s_server_k3s::handover::settings::{self, Setting};
+use k3s_server_k3s::handover::settings::{self, K3sSetting};
 use k3s_server_k3s::installation::Installation;
-use k3s_server_k3s::installer::release::{CHANNELS, RELEASES, Version};
-use k3s_server_k3s::installer::{self, Change, InstallError};
-use k3s_server_k3s::{Places, grant, program, worker};
+use k3s_server_k3s::installer::release::{CHANNELS, K3sVersion, RELEASES};
+use k3s_server_k3s::installer::{self, BinaryChange, InstallError};
+use k3s_server_k3s::{K3sPaths, grant, program, worker};
 use k3s_server_settings::config::keys::{self, KEYS};
 use k3s_server_settings::config::{
-    self, Config, Given, Item, Key, Request, Settings, Severity, TokenSource, Variables, kinds,
+    self, CommandLineArgument, Config, ConfigKey, ConfigSources, Item, ProblemSeverity, Settings,
+    TokenSource, Variables, kinds,
 };
 
 const VERSION: &str = "INSTALL_K3S_VERSION";
@@ -78,11 +79,11 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let line = Line::read(&call.values("arguments"), &call.world.variables)?;
     // The unit has neither the flags nor the variables.
     let files =
-        Request { command_line: Vec::new(), environment: Variables::new(), ..call.request() };
+        ConfigSources { command_line: Vec::new(), environment: Variables::new(), ..call.request() };
     let Plan { config, file } = plan(&line, files.clone())?;
     beside_k3s(&config, &call.places())?;
     let download = download(&line, &config)?;
@@ -94,7 +95,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     // K3s first: a board with a configuration founds or joins a cluster at its next boot.
     let change = match download {
         Some(request) => block_on(installer::install(&host::env(), &request, &mut say))?,
-        None => Ok(Change::Kept),
+        None => Ok(BinaryChange::Kept),
     };
     let change = change.map_err(not_installed)?;
     if let Some(text) = file {
@@ -115,21 +116,21 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 /// What the arguments and variables ask for.
 struct Line {
     /// With old names followed, and without what is left out.
-    settings: Vec<Given>,
+    settings: Vec<CommandLineArgument>,
     /// What has no effect.
     left_out: Vec<String>,
-    version: Option<Version>,
+    version: Option<K3sVersion>,
     channel: Option<String>,
     skips_download: bool,
     skips_start: bool,
 }
 
-fn usage(text: impl Into<String>) -> Failure {
-    Failure { exit: Exit::Usage, ..Failure::failed(text) }
+fn usage(text: impl Into<String>) -> CommandFailure {
+    CommandFailure { exit: Exit::Usage, ..CommandFailure::failed(text) }
 }
 
 impl Line {
-    fn read(arguments: &[String], variables: &Variables) -> Result<Self, Failure> {
+    fn read(arguments: &[String], variables: &Variables) -> Result<Self, CommandFailure> {
         // As in K3s' installer, an empty one is not set.
         let mut variables = variables.clone();
         variables.retain(|name, value| !value.is_empty() && !name.starts_with("AWS_"));
@@ -180,7 +181,7 @@ impl Line {
 }
 
 /// Splits as K3s' installer does: at white space outside of quotes, and nothing is expanded.
-fn words(text: &str) -> Result<Vec<String>, Failure> {
+fn words(text: &str) -> Result<Vec<String>, CommandFailure> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for one in text.chars() {
         match quote {
@@ -202,7 +203,10 @@ fn words(text: &str) -> Result<Vec<String>, Failure> {
 }
 
 /// The settings of `[server|agent] FLAGS…` and of the variables, and what a worker has no use for.
-fn settings(words: &[String], variables: &Variables) -> Result<(Vec<Given>, Vec<String>), Failure> {
+fn settings(
+    words: &[String],
+    variables: &Variables,
+) -> Result<(Vec<CommandLineArgument>, Vec<String>), CommandFailure> {
     let (is_agent, flags) = match words.split_first() {
         Some((first, flags)) if first == "server" || first == "agent" => (first == "agent", flags),
         Some((first, _)) if !first.starts_with('-') => {
@@ -236,7 +240,7 @@ fn settings(words: &[String], variables: &Variables) -> Result<(Vec<Given>, Vec<
         } else if is_worker && !key.agent && !OF_A_WORKER.contains(&name) {
             left_out.push(format!("{name}: a worker has no use for it"));
         } else {
-            settings.push(Given { key, items: items.iter().map(trimmed).collect() });
+            settings.push(CommandLineArgument { key, items: items.iter().map(trimmed).collect() });
         }
     }
     Ok((settings, left_out))
@@ -250,9 +254,9 @@ struct Plan {
     file: Option<String>,
 }
 
-fn plan(line: &Line, mut request: Request) -> Result<Plan, Failure> {
+fn plan(line: &Line, mut request: ConfigSources) -> Result<Plan, CommandFailure> {
     let (written, path) = (config::written(&request), request.paths.default_file.clone());
-    let theirs = |key: &Key| texts(written.items(key.name));
+    let theirs = |key: &ConfigKey| texts(written.items(key.name));
     let mut new = line.settings.clone();
     new.retain(|one| !same(one.key, &texts(&one.items), &theirs(one.key)));
     // A drop-in would win over the new file.
@@ -260,7 +264,7 @@ fn plan(line: &Line, mut request: Request) -> Result<Plan, Failure> {
     let differing: Vec<&str> = differing.map(|one| one.key.name).collect();
     if !differing.is_empty() {
         let (path, keys) = (path.display(), differing.join(", "));
-        return Err(Failure::configuration(format!(
+        return Err(CommandFailure::configuration(format!(
             "this board is configured already, and differs from this line in: {keys}"
         ))
         .fix(format!(
@@ -269,15 +273,17 @@ fn plan(line: &Line, mut request: Request) -> Result<Plan, Failure> {
     }
     request.command_line.clone_from(&new);
     let loaded = config::load(&request).map_err(|all| {
-        let errors = all.iter().filter(|problem| problem.severity == Severity::Error);
-        Failure::configuration(errors.map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+        let errors = all.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
+        CommandFailure::configuration(
+            errors.map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+        )
     });
     let config = loaded?.config;
     let is_member = config.db_dir.join(identity::FILE).exists();
     if let Some(problem) =
         worker::obstacle(&config, is_member).filter(|_| worker::is_worker(&config))
     {
-        return Err(Failure::configuration(problem.to_string()));
+        return Err(CommandFailure::configuration(problem.to_string()));
     }
     check_token(&config)?;
     let file = if path.exists() { None } else { Some(file(&new)?) };
@@ -285,7 +291,7 @@ fn plan(line: &Line, mut request: Request) -> Result<Plan, Failure> {
 }
 
 /// The daemon would say the same, but only after the packages are installed.
-fn check_token(config: &Config) -> Result<(), Failure> {
+fn check_token(config: &Config) -> Result<(), CommandFailure> {
     let text = match &config.token {
         Some(TokenSource::Inline(secret)) => Some(secret.expose().to_owned()),
         // It may appear later.
@@ -294,16 +300,16 @@ fn check_token(config: &Config) -> Result<(), Failure> {
     };
     match text.and_then(|text| Token::parse(&text).err()) {
         Some(TokenError::Agent | TokenError::Bootstrap) if worker::is_worker(config) => Ok(()),
-        Some(error) => Err(Failure::configuration(error.to_string()).fix(error.remedy())),
+        Some(error) => Err(CommandFailure::configuration(error.to_string()).fix(error.remedy())),
         None => Ok(()),
     }
 }
 
 /// The text of the file, if every value reads back as it was given.
-fn file(given: &[Given]) -> Result<String, Failure> {
+fn file(given: &[CommandLineArgument]) -> Result<String, CommandFailure> {
     let mut all = Vec::new();
-    for Given { key, items } in given {
-        let setting = [Setting::new(key.name, texts(items))];
+    for CommandLineArgument { key, items } in given {
+        let setting = [K3sSetting::new(key.name, texts(items))];
         let (layer, _) = config::read_layer("", settings::file(&[], &setting).as_bytes());
         if texts(Settings::merge(&[layer], &[], &Variables::new()).items(key.name)) != texts(items)
         {
@@ -319,7 +325,7 @@ fn file(given: &[Given]) -> Result<String, Failure> {
 }
 
 /// Refuses a board whose K3s, or whose boot partition, has other plans.
-fn beside_k3s(config: &Config, places: &Places) -> Result<(), Failure> {
+fn beside_k3s(config: &Config, places: &K3sPaths) -> Result<(), CommandFailure> {
     if places.is_handed_over() {
         return Ok(());
     }
@@ -342,7 +348,7 @@ fn beside_k3s(config: &Config, places: &Places) -> Result<(), Failure> {
         |key: &&str| effective.files.one(key).is_some() && config.settings().one(key).is_none();
     let other = FOUNDING.into_iter().find(is_lost).map(|key| effective.source(key));
     match other.or(is_unadopted.then(|| ON_BOOT_PARTITION.into())) {
-        Some(file) => Err(Failure::configuration(format!(
+        Some(file) => Err(CommandFailure::configuration(format!(
             "{} also says which cluster this board belongs to",
             file.display()
         ))
@@ -352,7 +358,10 @@ fn beside_k3s(config: &Config, places: &Places) -> Result<(), Failure> {
 }
 
 /// The K3s to install; `None` for the one that is there.
-fn download(line: &Line, config: &Config) -> Result<Option<installer::Request>, Failure> {
+fn download(
+    line: &Line,
+    config: &Config,
+) -> Result<Option<installer::InstallRequest>, CommandFailure> {
     if line.skips_download {
         let path = program::path();
         let lacks =
@@ -365,11 +374,17 @@ fn download(line: &Line, config: &Config) -> Result<Option<installer::Request>, 
     let newest = channel.map(|name| installer::newest_in(mirror.unwrap_or(CHANNELS), name));
     let version = newest.transpose().map_err(not_installed)?.or(line.version);
     let releases = mirror.unwrap_or(RELEASES).to_owned();
-    Ok(Some(installer::Request { file: None, version, checksum: None, releases, replace: false }))
+    Ok(Some(installer::InstallRequest {
+        file: None,
+        version,
+        checksum: None,
+        releases,
+        replace: false,
+    }))
 }
 
 /// The error's own remedy names flags of `k3s install`, which this line does not have.
-fn not_installed(error: InstallError) -> Failure {
+fn not_installed(error: InstallError) -> CommandFailure {
     failed(error).fix(
         "run the line again as root, with a release that exists; or put K3s in place with \
          `k3s-server k3s install`, and add INSTALL_K3S_SKIP_DOWNLOAD=true",
@@ -381,7 +396,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use k3s_server_settings::config::{Host, Paths};
+    use k3s_server_settings::config::{ConfigPaths, Host};
 
     const TOKEN: (&str, &str) = ("K3S_TOKEN", "a-long-random-text");
     const URL: (&str, &str) = ("K3S_URL", "https://pi-0:6443");
@@ -399,11 +414,11 @@ mod tests {
             .unwrap();
         }
         let default_file = dir.path().join("config.yaml");
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: Variables::new(),
             host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-            paths: Paths { default_file, upstream_file: dir.path().join("none") },
+            paths: ConfigPaths { default_file, upstream_file: dir.path().join("none") },
         };
         let arguments: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
         let variables =

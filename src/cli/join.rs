@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction};
 
 use super::call::{Call, confirm};
 use super::check::refusal;
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, with_keys};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
@@ -32,10 +32,10 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
-    let refusal = || match refusal(config, Arc::new(join::Network)) {
+    let refusal = || match refusal(config, Arc::new(join::NetworkDialer)) {
         Some(refusal) if refusal.certain => Some(refusal.text),
         Some(doubt) => {
             // It may be there when this server starts.

@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use clap::Arg;
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::with_keys;
-use k3s_server_appliance::boards::{self, Board};
+use k3s_server_appliance::boards::{self, ReportedBoard};
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
@@ -25,23 +25,24 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// For `--host` if it is given, else for the cluster address, else for this board and every server.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, host) = (&call.config_of_k3s()?, call.value::<String>("host"));
     let out = &mut *call.out;
     let path = kubeconfig::path(config);
     let text = fs::read_to_string(&path).map_err(|error| {
-        Failure::failed(format!("{}: {error}", path.display()))
+        CommandFailure::failed(format!("{}: {error}", path.display()))
             .fix("run this as root, on a server where K3s has started")
     })?;
     let (host, boards) = match host {
         Some(host) => (Some(host), Vec::new()),
         None => block_on(hosts(config))?,
     };
-    let server = kubeconfig::server(config, host.as_deref())
-        .ok_or_else(|| Failure::failed("this board has no address").fix("name it with --host"))?;
+    let server = kubeconfig::server(config, host.as_deref()).ok_or_else(|| {
+        CommandFailure::failed("this board has no address").fix("name it with --host")
+    })?;
     let mut file = Kubeconfig::with_server(&text, &server)
-        .ok_or_else(|| Failure::failed(format!("{} names no server", path.display())))?;
-    for Board { member, is_own, .. } in &boards {
+        .ok_or_else(|| CommandFailure::failed(format!("{} names no server", path.display())))?;
+    for ReportedBoard { member, is_own, .. } in &boards {
         let url = member.peer_urls.first().and_then(|url| url.parse::<http::Uri>().ok());
         let host = url.as_ref().and_then(http::Uri::host).filter(|_| !is_own);
         if let Some(server) = kubeconfig::server(config, host) {
@@ -59,10 +60,10 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 }
 
 /// The cluster address, or the servers. Without the datastore only this board is known.
-async fn hosts(config: &Config) -> (Option<String>, Vec<Board>) {
+async fn hosts(config: &Config) -> (Option<String>, Vec<ReportedBoard>) {
     let found = match setting::ask(config).await {
         Ok(Some(address)) => Ok((Some(address.to_string()), Vec::new())),
-        Ok(None) => boards::ask(&Connection::of(config)).await.map(|boards| (None, boards)),
+        Ok(None) => boards::ask(&ClientTarget::of(config)).await.map(|boards| (None, boards)),
         Err(error) => Err(error),
     };
     found.unwrap_or_else(|error| {

@@ -13,7 +13,7 @@ use clap_mangen::Man;
 
 use k3s_server_host::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
-use k3s_server_settings::config::{Group, Key, Role};
+use k3s_server_settings::config::{ConfigKey, Group, KeyRole};
 
 /// Name of the file, and its text.
 type Page = (String, String);
@@ -141,7 +141,7 @@ fn keys_page() -> String {
     let _always = write!(text, ".SH SYNOPSIS\n{0}\n.br\n{0}.d/*.yaml\n", escape(DEFAULT_FILE));
     text.push_str(KEYS_DESCRIPTION);
     let mut group: Option<Group> = None;
-    for key in KEYS.iter().filter(|key| !key.hidden && !matches!(key.role, Role::Renamed(_))) {
+    for key in KEYS.iter().filter(|key| !key.hidden && !matches!(key.role, KeyRole::Renamed(_))) {
         if group != Some(key.group) {
             group = Some(key.group);
             let _always = writeln!(text, ".SH {}", escape(&key.group.heading().to_uppercase()));
@@ -153,7 +153,7 @@ fn keys_page() -> String {
     text
 }
 
-fn key_text(key: &Key) -> String {
+fn key_text(key: &ConfigKey) -> String {
     let mut text = format!("{}.", key.help);
     let default = if key.default_note.is_empty() { key.default } else { key.default_note };
     if !default.is_empty() {

@@ -1,6 +1,6 @@
 //! The command line: each command has a file with its arguments, its action and its output.
 //!
-//! [`COMMANDS`] lists them. A command gets a [`Call`], and ends well or with a [`Failure`].
+//! [`COMMANDS`] lists them. A command gets a [`Call`], and ends well or with a [`CommandFailure`].
 //!
 //! # Invariants
 //!
@@ -46,10 +46,10 @@ use clap::error::ErrorKind;
 use clap_complete::Shell;
 
 use self::call::Call;
+use self::failure::CommandFailure;
 pub use self::failure::Exit;
-use self::failure::Failure;
 use self::options::{AFTER_HELP, directory_argument, with_two_dashes};
-pub use self::world::World;
+pub use self::world::CommandEnvironment;
 use k3s_server_base::wrap::hanging;
 
 const NAME: &str = "k3s-server";
@@ -58,7 +58,7 @@ const NAME: &str = "k3s-server";
 const WIDTH_MAX: usize = 100;
 
 /// A command's parser, and what carries it out.
-type Command = (fn() -> clap::Command, fn(&mut Call<'_>) -> Result<(), Failure>);
+type Command = (fn() -> clap::Command, fn(&mut Call<'_>) -> Result<(), CommandFailure>);
 
 /// All commands, in the groups and the order of `help`.
 const COMMANDS: [(&str, &[Command]); 5] = [
@@ -121,11 +121,11 @@ const COMMANDS: [(&str, &[Command]); 5] = [
 
 /// Runs the program with the arguments, environment and streams of this process.
 pub fn run() -> ExitCode {
-    run_in(&World::of_process(), &mut io::stdout(), &mut io::stderr()).into()
+    run_in(&CommandEnvironment::of_process(), &mut io::stdout(), &mut io::stderr()).into()
 }
 
 /// Runs the program in a world of the caller's choice.
-pub fn run_in(world: &World, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
+pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
     let Err(failure) = carry_out(world, out).and_then(|()| Ok(out.flush()?)) else {
         return Exit::Done;
     };
@@ -137,7 +137,7 @@ pub fn run_in(world: &World, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
     failure.exit
 }
 
-fn carry_out(world: &World, out: &mut dyn Write) -> Result<(), Failure> {
+fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let mut parser = parser(world.width);
     let matches = match parser.try_get_matches_from_mut(with_two_dashes(&world.arguments)) {
         Ok(matches) => matches,
@@ -147,7 +147,7 @@ fn carry_out(world: &World, out: &mut dyn Write) -> Result<(), Failure> {
         }
         Err(error) => {
             let text = error.render().to_string().trim_end().to_owned();
-            return Err(Failure { exit: Exit::Usage, text, fix: None });
+            return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
         }
     };
     let is_meant = |one: &clap::Command| Some(one.get_name()) == matches.subcommand_name();
@@ -190,7 +190,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
     }
 }
 
-fn version(out: &mut dyn Write) -> Result<(), Failure> {
+fn version(out: &mut dyn Write) -> Result<(), CommandFailure> {
     Ok(writeln!(out, "{NAME} version {}", env!("CARGO_PKG_VERSION"))?)
 }
 
@@ -206,7 +206,7 @@ fn completion_parser() -> clap::Command {
         .arg(shell.value_parser(["bash", "zsh", "fish"]))
 }
 
-fn completion(call: &mut Call<'_>) -> Result<(), Failure> {
+fn completion(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (shell, mut script) = (call.word("shell").parse().unwrap_or(Shell::Bash), Vec::new());
     clap_complete::generate(shell, &mut parser(None), NAME, &mut script);
     let script = if shell == Shell::Bash { with_one_name(&script) } else { script };

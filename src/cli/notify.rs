@@ -6,11 +6,11 @@ use k3s_server_appliance::boards;
 use k3s_server_appliance::notify::{self, trial};
 use k3s_server_base::proto::node::TestMessagesReply;
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_settings::config::{Config, MessageFormat, Receiver};
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::with_keys;
 
 pub(super) fn parser() -> clap::Command {
@@ -30,11 +30,11 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// Tries both URLs, whatever becomes of the first.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, out) = (&call.config()?, &mut *call.out);
     let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
     if receiver.is_none() && heartbeat.is_none() {
-        return Err(Failure::configuration("neither notify-url nor heartbeat-url is set").fix(
+        return Err(CommandFailure::configuration("neither notify-url nor heartbeat-url is set").fix(
             "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
         ));
     }
@@ -57,13 +57,13 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     if failed.is_empty() {
         return Ok(note.map_or(Ok(()), |note| writeln!(out, "{note}"))?);
     }
-    Err(Failure::failed(failed.join("\n")).fix(
+    Err(CommandFailure::failed(failed.join("\n")).fix(
         "compare the URL with the one that the receiver shows, its token and `https` included",
     ))
 }
 
 async fn by_the_server(config: &Config) -> Option<TestMessagesReply> {
-    let mut server = AdminClient::new(Connection::of(config).open().await.ok()?);
+    let mut server = AdminClient::new(ClientTarget::of(config).open().await.ok()?);
     Some(server.test_messages(trial::request(config)).await.ok()?.into_inner())
 }
 
@@ -72,7 +72,7 @@ fn delivered(
     by_ntfy: bool,
     config: &Config,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let is_ntfy = receiver.format == MessageFormat::Ntfy;
     let form = match receiver.format {
         MessageFormat::Ntfy => "ntfy's text",
@@ -88,7 +88,7 @@ fn delivered(
             "the receiver is ntfy, which shows JSON as it is: add `notify-format: ntfy`"
         )?;
     }
-    if let Ok(Ok(all)) = client::block_on(boards::ask(&Connection::of(config))) {
+    if let Ok(Ok(all)) = client::block_on(boards::ask(&ClientTarget::of(config))) {
         for name in notify::without_receiver(&all) {
             writeln!(out, "{name} runs without notify-url: set it there, and restart k3s-server")?;
         }

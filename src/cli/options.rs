@@ -8,7 +8,7 @@ use clap::builder::{PossibleValue, StringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches};
 
 use k3s_server_settings::config::keys::{KEYS, find};
-use k3s_server_settings::config::{Given, Key, Kind, Repeat};
+use k3s_server_settings::config::{CommandLineArgument, ConfigKey, Repeat, ValueKind};
 
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 done, 1 failed, 64 wrong usage, 78 wrong configuration.";
@@ -74,23 +74,23 @@ pub(super) fn with_keys(command: clap::Command, shown: bool) -> clap::Command {
     })
 }
 
-fn flag(key: &'static Key) -> Arg {
+fn flag(key: &'static ConfigKey) -> Arg {
     let mut flag = Arg::new(key.name)
         .long(key.name)
         .action(ArgAction::Append)
         .value_name(key.kind.placeholder())
         .help(help(key))
         .help_heading(key.group.heading());
-    flag = if key.kind == Kind::Bool {
+    flag = if key.kind == ValueKind::Bool {
         flag.num_args(0..=1).require_equals(true).default_missing_value("true")
     } else {
         flag.num_args(1).allow_hyphen_values(true)
     };
-    let words = if let Kind::OneOf(words) = key.kind { words } else { &[] };
+    let words = if let ValueKind::OneOf(words) = key.kind { words } else { &[] };
     flag.value_parser(AnyText(words))
 }
 
-fn help(key: &Key) -> String {
+fn help(key: &ConfigKey) -> String {
     let mut help = key.help.to_owned();
     let default = if key.default_note.is_empty() { key.default } else { key.default_note };
     if !default.is_empty() && default != "false" {
@@ -137,12 +137,12 @@ pub(super) fn directory_argument() -> Arg {
 }
 
 /// The keys that were given as flags.
-pub(super) fn given(matches: &ArgMatches) -> Vec<Given> {
+pub(super) fn given(matches: &ArgMatches) -> Vec<CommandLineArgument> {
     KEYS.iter()
         .flat_map(|key| {
             let texts =
                 matches.try_get_many::<String>(key.name).ok().flatten().into_iter().flatten();
-            texts.map(|text| Given::new(key, text)).collect::<Vec<_>>()
+            texts.map(|text| CommandLineArgument::new(key, text)).collect::<Vec<_>>()
         })
         .collect()
 }
@@ -161,7 +161,7 @@ pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
         let bare = text.trim_start_matches('-');
         let name = bare.split('=').next().unwrap_or_default();
         let key = find(name).filter(|_| text.starts_with('-'));
-        is_value = key.is_some_and(|key| key.kind != Kind::Bool) && !bare.contains('=');
+        is_value = key.is_some_and(|key| key.kind != ValueKind::Bool) && !bare.contains('=');
         match key {
             Some(key) if 1 < key.name.len() && !text.starts_with("--") => {
                 OsString::from(format!("-{text}"))

@@ -14,7 +14,7 @@ use clap::{Arg, ArgAction};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
-use k3s_server_data::restore::{self, Reach, Request, RestoreError, unit};
+use k3s_server_data::restore::{self, Reach, RestoreError, RestoreRequest, unit};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config, Variables};
 use nix::sys::signal::{SigSet, Signal};
@@ -22,9 +22,9 @@ use nix::unistd::{Uid, User, chown};
 
 use super::call::{Call, confirm};
 use super::failure::failed;
-use super::failure::{Exit, Failure};
+use super::failure::{CommandFailure, Exit};
 use super::options::{AFTER_HELP, with_keys};
-use super::world::World;
+use super::world::CommandEnvironment;
 
 const STEP: &str = "step";
 const PREVIEW: &str = "preview";
@@ -66,7 +66,7 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-impl From<RestoreError> for Failure {
+impl From<RestoreError> for CommandFailure {
     fn from(error: RestoreError) -> Self {
         let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
         Self { exit, text: error.to_string(), fix: error.remedy() }
@@ -74,8 +74,8 @@ impl From<RestoreError> for Failure {
 }
 
 /// Whether the service is the one that uses this data directory: `--config` may name another.
-fn is_of_the_unit(config: &Config, world: &World) -> bool {
-    let installed = config::load_to_run(&config::Request {
+fn is_of_the_unit(config: &Config, world: &CommandEnvironment) -> bool {
+    let installed = config::load_to_run(&config::ConfigSources {
         command_line: Vec::new(),
         environment: Variables::default(),
         host: world.host.clone(),
@@ -84,7 +84,7 @@ fn is_of_the_unit(config: &Config, world: &World) -> bool {
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let backup = call.value("backup").unwrap_or_default();
     let reach = if call.flag("trial") { Reach::Trial } else { Reach::All };
     let arguments = &Arguments { backup, reach, yes: call.flag("yes"), step: call.value(STEP) };
@@ -93,7 +93,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         return as_owner(config, arguments, step, out);
     }
     if worker::is_worker(config) {
-        return Err(Failure::configuration(
+        return Err(CommandFailure::configuration(
             "this board is a worker (`agent`) and has no datastore",
         ));
     }
@@ -112,9 +112,9 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 fn ask_and_replace(
     arguments: &Arguments,
     of_unit: bool,
-    world: &World,
+    world: &CommandEnvironment,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     child(world, PREVIEW)?;
     if !arguments.yes && !confirm("Restore it?") {
         return Err(
@@ -140,7 +140,7 @@ fn ask_and_replace(
 }
 
 /// As `StateDirectory=` of the unit would make it.
-fn make_for_the_service(dir: &Path) -> Result<(), Failure> {
+fn make_for_the_service(dir: &Path) -> Result<(), CommandFailure> {
     let in_dir = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", dir.display()));
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| in_dir(&error))?;
     match User::from_name(ACCOUNT).ok().flatten().filter(|_| Uid::effective().is_root()) {
@@ -150,14 +150,14 @@ fn make_for_the_service(dir: &Path) -> Result<(), Failure> {
 }
 
 /// This command once more, for one step. The child says itself what went wrong.
-fn child(world: &World, step: &str) -> Result<(), Failure> {
+fn child(world: &CommandEnvironment, step: &str) -> Result<(), CommandFailure> {
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
     command.args(["restore", &format!("--{STEP}={step}")]).args(world.arguments.iter().skip(2));
     let status = command.stdin(Stdio::null()).status().map_err(failed)?;
     match status.code() {
         Some(0) => Ok(()),
         Some(code) if code == i32::from(Exit::Configuration.status()) => {
-            Err(Failure::configuration(""))
+            Err(CommandFailure::configuration(""))
         }
         Some(_) => Err(failed("")),
         None => Err(failed(format!("the restore has ended early ({status})"))),
@@ -169,9 +169,9 @@ fn as_owner(
     Arguments { backup, reach, .. }: &Arguments,
     step: &str,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let env = host::env();
-    let request = client::block_on(Request::open(config, &env, backup))??;
+    let request = client::block_on(RestoreRequest::open(config, &env, backup))??;
     become_owner(&config.db_dir).map_err(failed)?;
     let said = if step == PREVIEW {
         client::block_on(restore::preview(config, &env, (&request, *reach)))??

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use clap::{Arg, ArgAction};
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::Format;
 use super::options::{formats, on_server, with_keys};
 use super::table;
@@ -13,13 +13,14 @@ use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::certificates::Renewal;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
-use k3s_server_appliance::rollout::turns::{self, Wish};
+use k3s_server_appliance::rollout::turns::{self, OperatorRequest};
 use k3s_server_appliance::rollout::{
-    Action, Plan, Rollout, RolloutBoard, RolloutError, Scope, State, View, command,
+    Action, Rollout, RolloutBoard, RolloutError, RolloutPlan, RolloutState, RolloutView, Scope,
+    command,
 };
-use k3s_server_appliance::rollout::{FollowUp, Work};
+use k3s_server_appliance::rollout::{ActionHandler, FollowUp};
 use k3s_server_base::env::host;
-use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::Config;
 
@@ -112,21 +113,24 @@ pub(super) fn parser() -> clap::Command {
 }
 
 /// `restart` and `reboot`
-pub(super) fn begin(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn begin(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (name, names) = (call.path[0], call.values("boards"));
     let action = if name == "reboot" { Action::Reboot } else { Action::RestartK3s };
     let on = if names.is_empty() { Scope::All } else { Scope::Boards(names) };
-    let plan = Plan { ignores_budgets: ignores_budgets(call), ..Plan::one(name, action, on) };
+    let plan = RolloutPlan {
+        ignores_budgets: ignores_budgets(call),
+        ..RolloutPlan::one(name, action, on)
+    };
     begin_and_follow(&call.connection()?, plan, waits(call), call.out)
 }
 
 /// Begins a rollout, and shows its progress if it is waited for.
 pub(super) fn begin_and_follow(
-    connection: &Connection,
-    plan: Plan,
+    connection: &ClientTarget,
+    plan: RolloutPlan,
     waits: bool,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     Ok(block_on(async {
         let rollout = command::begin(connection, &host::env(), plan).await?;
         follow(connection, &rollout, waits, out).await
@@ -134,18 +138,22 @@ pub(super) fn begin_and_follow(
 }
 
 /// `rollout …`
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if call.subcommand() == Some(TAKE_TURN) {
         return take_turn(&call.config_of_k3s()?);
     }
     Ok(block_on(steer(&call.connection()?, call))??)
 }
 
-async fn steer(connection: &Connection, call: &mut Call<'_>) -> Result<(), RolloutError> {
+async fn steer(connection: &ClientTarget, call: &mut Call<'_>) -> Result<(), RolloutError> {
     let (wish, waits) = match call.subcommand() {
-        Some("pause") => (Wish::Pause, false),
+        Some("pause") => (OperatorRequest::Pause, false),
         Some("resume") => (
-            if ignores_budgets(call) { Wish::ResumePastBudgets } else { Wish::Resume },
+            if ignores_budgets(call) {
+                OperatorRequest::ResumePastBudgets
+            } else {
+                OperatorRequest::Resume
+            },
             waits(call),
         ),
         Some("cancel") => {
@@ -158,7 +166,7 @@ async fn steer(connection: &Connection, call: &mut Call<'_>) -> Result<(), Rollo
                     return Ok(());
                 }
             }
-            (Wish::Cancel, false)
+            (OperatorRequest::Cancel, false)
         }
         Some("forget") => {
             let name = call.word("worker");
@@ -179,7 +187,7 @@ async fn steer(connection: &Connection, call: &mut Call<'_>) -> Result<(), Rollo
 }
 
 async fn follow(
-    connection: &Connection,
+    connection: &ClientTarget,
     rollout: &Rollout,
     waits: bool,
     out: &mut dyn Write,
@@ -200,11 +208,15 @@ fn turns_of(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize) {
     (count(*done), count(steps.len()))
 }
 
-fn show_table(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io::Result<()> {
+fn show_table(
+    rollout: Option<&Rollout>,
+    view: &RolloutView,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     match rollout {
         Some(rollout) => {
             writeln!(out, "{}", rollout.summary())?;
-            if let State::Stopped(why) = &rollout.state {
+            if let RolloutState::Stopped(why) = &rollout.state {
                 let remedy = RolloutError::Stopped(why.clone()).remedy();
                 writeln!(out, "  fix: {}", remedy.unwrap_or_default())?;
             }
@@ -231,7 +243,7 @@ fn show_table(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io
     table::draw(["BOARD", "ROLE", "TURNS", "STATE", "CERTIFICATES END"], &rows, out)
 }
 
-fn show_json(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io::Result<()> {
+fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
     let board = |board: &RolloutBoard| {
         let (done, all) = turns_of(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
@@ -246,11 +258,11 @@ fn show_json(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io:
     };
     let rollout = rollout.map(|rollout| {
         let (state, reason) = match &rollout.state {
-            State::Running => ("running", None),
-            State::Paused => ("paused", None),
-            State::Stopped(why) => ("stopped", Some(why)),
-            State::Cancelled(why) => ("cancelled", Some(why)),
-            State::Done => ("done", None),
+            RolloutState::Running => ("running", None),
+            RolloutState::Paused => ("paused", None),
+            RolloutState::Stopped(why) => ("stopped", Some(why)),
+            RolloutState::Cancelled(why) => ("cancelled", Some(why)),
+            RolloutState::Done => ("done", None),
         };
         serde_json::json!({
             "name": rollout.name,
@@ -265,22 +277,22 @@ fn show_json(rollout: Option<&Rollout>, view: &View, out: &mut dyn Write) -> io:
 }
 
 /// Does this board's job, as root.
-fn take_turn(config: &Config) -> Result<(), Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure::failed(error.to_string());
+fn take_turn(config: &Config) -> Result<(), CommandFailure> {
+    let failed = |error: &dyn std::fmt::Display| CommandFailure::failed(error.to_string());
     let logs = logging::init(&Logging { debug: config.debug, filter: None });
     let _logs = logs.map_err(|error| failed(&error))?;
     JobRunner::new(config, &host::env(), &work_of).run().map_err(|error| failed(&error))
 }
 
 /// Root's side of an action.
-fn work_of(action: &Action) -> Box<dyn Work> {
+fn work_of(action: &Action) -> Box<dyn ActionHandler> {
     match action {
         Action::RestartK3s => Box::new(FollowUp::RestartK3s),
         Action::Reboot => Box::new(FollowUp::Reboot),
         Action::RenewCertificates => Box::new(Renewal),
-        Action::ApplyFlags => Box::new(reconfigure::Flags),
-        Action::ApplyToken => Box::new(reconfigure::Token),
-        Action::SecretsEncrypt(step) => Box::new(reconfigure::Secrets(*step)),
+        Action::ApplyFlags => Box::new(reconfigure::ApplyFlagsHandler),
+        Action::ApplyToken => Box::new(reconfigure::ApplyTokenHandler),
+        Action::SecretsEncrypt(step) => Box::new(reconfigure::SecretsEncryptHandler(*step)),
         Action::Upgrade(what) => Box::new(what.clone()),
     }
 }

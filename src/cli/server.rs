@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::call::Call;
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, with_keys};
 use crate::server;
 use k3s_server_appliance::rollout;
@@ -35,7 +35,7 @@ pub(super) fn first_steps_parser() -> clap::Command {
 }
 
 /// A start that is refused leaves behind why, for `health` and `status`.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let loaded = call.load().map_err(|mut refusal| {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
         if server::refuse(&refusal.text) {
@@ -47,17 +47,17 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         return run_worker(&loaded);
     }
     server::run(&loaded).map_err(|server::Ended { error, told }| {
-        let failure = Failure::failed(if told { String::new() } else { error.to_string() });
+        let failure = CommandFailure::failed(if told { String::new() } else { error.to_string() });
         failure.of_configuration_if(error.is_configuration()).remedied(error.remedy())
     })
 }
 
 /// A board that runs pods and holds no datastore.
-fn run_worker(loaded: &Loaded) -> Result<(), Failure> {
+fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
     let (config, env) = (&loaded.config, host::env());
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
-        return Err(Failure::configuration(problem.to_string()));
+        return Err(CommandFailure::configuration(problem.to_string()));
     }
     // The server that it was until now listened for clients; a worker does not.
     drop(Inherited::from_environment());
@@ -69,12 +69,12 @@ fn run_worker(loaded: &Loaded) -> Result<(), Failure> {
 
 /// Keeps the service still until the operator has configured it: a first start bootstraps or joins
 /// a cluster.
-pub(super) fn first_steps(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn first_steps(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if is_configured(&call.world.paths) { Ok(()) } else { Err(failed(config::FIRST_STEPS)) }
 }
 
 /// An empty file is enough.
-pub(super) fn is_configured(paths: &config::Paths) -> bool {
+pub(super) fn is_configured(paths: &config::ConfigPaths) -> bool {
     let dropins = paths.default_file.with_added_extension("d");
     std::fs::read_dir(dropins).is_ok_and(|mut files| files.next().is_some())
         || paths.default_file.exists()

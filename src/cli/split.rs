@@ -5,13 +5,13 @@ use std::time::Duration;
 use clap::{Arg, ArgAction};
 
 use super::call::{Call, confirm};
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, with_keys};
 use k3s_server_appliance::boards;
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::{Env, host};
 use k3s_server_base::proto::node::OtherSide;
-use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::start_check::splits::YIELD_MAX;
 use k3s_server_data::restore::yielding;
@@ -32,7 +32,7 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
     block_on(give_way(call, config, &host::env()))?
@@ -42,7 +42,7 @@ fn names(members: &[Member]) -> String {
     members.iter().map(|one| &*one.name).collect::<Vec<_>>().join(", ")
 }
 
-fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide, Failure> {
+fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide, CommandFailure> {
     let all: Vec<String> = sides.iter().map(|side| side.names.join(", ")).collect();
     sides.retain(|side| wanted.as_ref().is_none_or(|name| side.names.contains(name)));
     match (sides.pop(), sides.is_empty()) {
@@ -55,9 +55,9 @@ fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide
     }
 }
 
-async fn give_way(call: &mut Call<'_>, config: &Config, env: &Env) -> Result<(), Failure> {
+async fn give_way(call: &mut Call<'_>, config: &Config, env: &Env) -> Result<(), CommandFailure> {
     let dir = &config.db_dir;
-    let boards = boards::ask(&Connection::of(config)).await.map_err(failed)?;
+    let boards = boards::ask(&ClientTarget::of(config)).await.map_err(failed)?;
     let mut side: Vec<Member> = boards.into_iter().map(|board| board.member).collect();
     let to = choose(yielding::other_sides(env, dir, &mut side).await?, call.value("to"))?;
     let theirs = to.names.join(", ");

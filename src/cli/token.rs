@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction};
 
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::with_keys;
 use super::rollout;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
-use k3s_server_cluster::client::{self, Connection};
-use k3s_server_k3s::Places;
+use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
@@ -49,7 +49,7 @@ fn rotate_parser() -> clap::Command {
         .arg(rollout::no_wait())
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if call.subcommand().is_none() {
         return token(&call.config()?, call.flag("show"), call.out);
     }
@@ -58,7 +58,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 }
 
 /// Its place, or itself if that was asked for in so many words.
-fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Failure> {
+fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let path = config.db_dir.join(TOKEN);
     if !show {
         return Ok(writeln!(out, "{}", path.display())?);
@@ -69,25 +69,25 @@ fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Failure
         } else {
             "run this as root or as the user that runs k3s-server"
         };
-        Failure::failed(format!("{}: {error}", path.display())).fix(fix)
+        CommandFailure::failed(format!("{}: {error}", path.display())).fix(fix)
     })?;
     Ok(writeln!(out, "{}", text.trim_end())?)
 }
 
 fn rotate(
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     file: Option<&Path>,
     waits: bool,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let read = |path: &Path| {
         let text = fs::read_to_string(path);
-        text.map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+        text.map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))
     };
     let wanted = file.map(read).transpose()?;
     let env = host::env();
-    let connection = Connection::of(config);
+    let connection = ClientTarget::of(config);
     let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, places))? {
         // The rotation says what is wrong with the datastore.
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
@@ -95,7 +95,7 @@ fn rotate(
     };
     let rotated = client::block_on(rotate::rotate(&env, config, places, wanted.as_deref()))?;
     let k3s_too = rotated.map_err(|error| {
-        Failure::failed(error.to_string()).fix(match error {
+        CommandFailure::failed(error.to_string()).fix(match error {
             RotateError::Token(_) => {
                 "write another text into the file, or leave --new-token-file out for a random one"
             }

@@ -6,20 +6,22 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, value_parser};
 
 use super::call::Call;
+use super::failure::CommandFailure;
 use super::failure::Exit;
-use super::failure::Failure;
 use super::options::with_keys;
 use super::rollout;
-use k3s_server_appliance::boards::Board;
-use k3s_server_appliance::rollout::Plan;
+use k3s_server_appliance::boards::ReportedBoard;
+use k3s_server_appliance::rollout::RolloutPlan;
 use k3s_server_appliance::rollout::command;
-use k3s_server_appliance::rollout::upgrade::{FileKind, Key, Signed, Source, Statement, Upgrade};
+use k3s_server_appliance::rollout::upgrade::{
+    FileKind, K3sSource, PublicKey, Signed, Statement, Upgrade,
+};
 use k3s_server_appliance::upgrade::begin::{self, BeginError};
-use k3s_server_appliance::upgrade::files::Incoming;
+use k3s_server_appliance::upgrade::files::IncomingFile;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
-use k3s_server_cluster::client::{Connection, block_on};
-use k3s_server_k3s::installer::release::{Checksum, Version};
+use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_k3s::installer::release::{Checksum, K3sVersion};
 use k3s_server_k3s::installer::{self, InstallError};
 use k3s_server_k3s::worker;
 
@@ -31,7 +33,7 @@ enum Wanted {
     /// apt's updates.
     Updates,
     /// A release of K3s.
-    Release(Version),
+    Release(K3sVersion),
     /// Files of this board, and the checksums that they must have, if any.
     Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
 }
@@ -44,7 +46,7 @@ pub(super) fn parser() -> clap::Command {
         .arg(
             Arg::new("signer")
                 .value_name("KEY")
-                .value_parser(value_parser!(Key))
+                .value_parser(value_parser!(PublicKey))
                 .help("Root's key on that board [default: print the one of this board]"),
         );
     with_keys(clap::Command::new(NAME), false)
@@ -77,12 +79,12 @@ pub(super) fn parser() -> clap::Command {
 }
 
 fn release_or_file(text: &str) -> Result<String, &'static str> {
-    let is_one = text.parse::<Version>().is_ok() || Path::new(text).exists();
+    let is_one = text.parse::<K3sVersion>().is_ok() || Path::new(text).exists();
     is_one.then(|| text.to_owned()).ok_or("expected a release such as v1.36.3+k3s1, or a file")
 }
 
 /// What the arguments ask to install.
-fn wanted(call: &Call<'_>) -> Result<Wanted, Failure> {
+fn wanted(call: &Call<'_>) -> Result<Wanted, CommandFailure> {
     let checksums: Vec<Checksum> = call.values("sha256");
     let given = checksums.len();
     let wanted = match (call.value::<String>("k3s"), call.values("deb")) {
@@ -96,18 +98,18 @@ fn wanted(call: &Call<'_>) -> Result<Wanted, Failure> {
     let files = if let Wanted::Files(_, files, _) = &wanted { files.len() } else { 0 };
     if given != 0 && given != files {
         let text = format!("found {given} of --sha256 for {files} files, expected one for each");
-        return Err(Failure { exit: Exit::Usage, text, fix: None });
+        return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
     }
     Ok(wanted)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (wanted, config, env) = (wanted(call)?, call.config()?, host::env());
     let trusts = call.subcommand().is_some();
     if (trusts || matches!(wanted, Wanted::Files(..))) && !nix::unistd::geteuid().is_root() {
-        return Err(Failure::failed("only root can vouch for a file or a key"));
+        return Err(CommandFailure::failed("only root can vouch for a file or a key"));
     }
-    if let Some(key) = call.value::<Key>("signer") {
+    if let Some(key) = call.value::<PublicKey>("signer") {
         block_on(keys::trust(&env, &key))?.map_err(about(keys::TRUSTED))?;
         return Ok(writeln!(call.out, "this board installs what {key} has signed")?);
     }
@@ -116,12 +118,14 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         return Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?);
     }
     if worker::is_worker(&config) {
-        return Err(Failure::failed("this board is a worker; an upgrade begins on a server"));
+        return Err(CommandFailure::failed(
+            "this board is a worker; an upgrade begins on a server",
+        ));
     }
-    let connection = Connection::of(&config);
+    let connection = ClientTarget::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
     writeln!(call.out, "Snapshot {backup} saved.")?;
-    let plan = Plan { ignores_budgets: rollout::ignores_budgets(call), ..plan };
+    let plan = RolloutPlan { ignores_budgets: rollout::ignores_budgets(call), ..plan };
     rollout::begin_and_follow(&connection, plan, rollout::waits(call), call.out)?;
     if !rollout::waits(call) {
         return Ok(());
@@ -135,23 +139,23 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn about<E: Display>(what: impl Display) -> impl Fn(E) -> Failure {
-    move |error| Failure::failed(format!("{what}: {error}"))
+fn about<E: Display>(what: impl Display) -> impl Fn(E) -> CommandFailure {
+    move |error| CommandFailure::failed(format!("{what}: {error}"))
 }
 
-fn refused(error: BeginError) -> Failure {
-    Failure::failed(format!("nothing was upgraded: {error}")).remedied(error.remedy())
+fn refused(error: BeginError) -> CommandFailure {
+    CommandFailure::failed(format!("nothing was upgraded: {error}")).remedied(error.remedy())
 }
 
 async fn prepare(
-    connection: &Connection,
+    connection: &ClientTarget,
     env: &Env,
     wanted: Wanted,
-) -> Result<(Plan, String), Failure> {
+) -> Result<(RolloutPlan, String), CommandFailure> {
     let check = async |k3s| begin::check(connection, env, k3s, None).await.map_err(refused);
     let (boards, upgrade) = match wanted {
         Wanted::Updates => (check(None).await?, Upgrade::Updates),
-        Wanted::Release(to) => (check(Some(to)).await?, Upgrade::K3s(to, Source::Release)),
+        Wanted::Release(to) => (check(Some(to)).await?, Upgrade::K3s(to, K3sSource::Release)),
         Wanted::Files(kind, paths, checksums) => {
             // A board in its turn would delete the copies.
             check(None).await?;
@@ -164,17 +168,17 @@ async fn prepare(
 
 /// Examines and signs the files, and leaves them where the daemon serves them.
 async fn hand_in(
-    connection: &Connection,
+    connection: &ClientTarget,
     env: &Env,
     kind: FileKind,
     paths: &[PathBuf],
     checksums: &[Checksum],
-) -> Result<(Vec<Board>, Upgrade), Failure> {
+) -> Result<(Vec<ReportedBoard>, Upgrade), CommandFailure> {
     let (mut copies, mut k3s) = (Vec::new(), None);
     for (at, path) in paths.iter().enumerate() {
         let origin = path.display().to_string();
-        let copy = Incoming::copy(env, path).await.map_err(about(&origin))?;
-        let unfit = |error: InstallError| Failure::failed(error.to_string());
+        let copy = IncomingFile::copy(env, path).await.map_err(about(&origin))?;
+        let unfit = |error: InstallError| CommandFailure::failed(error.to_string());
         let found = copy.checksum();
         if let Some(expected) = checksums.get(at).filter(|expected| **expected != found).cloned() {
             return Err(unfit(InstallError::Checksum { origin, found, expected }));
@@ -205,7 +209,7 @@ async fn hand_in(
         files.push(file);
     }
     let upgrade = match k3s {
-        Some(version) => Upgrade::K3s(version, Source::File(Box::new(files.remove(0)))),
+        Some(version) => Upgrade::K3s(version, K3sSource::File(Box::new(files.remove(0)))),
         None => Upgrade::Packages(files),
     };
     Ok((boards, upgrade))

@@ -5,7 +5,7 @@ use std::io;
 use clap::{Arg, ArgAction};
 
 use super::call::Call;
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::{Format, directory_argument, output};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_data::data_dir;
@@ -49,7 +49,7 @@ fn repair() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (directory, json) = (call.directory(), call.format() == Format::Json);
     match call.subcommand() {
         Some("verify") => data_dir::verify(&directory, json, call.out).map_err(not_shown),
@@ -62,7 +62,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     }
 }
 
-fn not_shown(error: data_dir::ToolError) -> Failure {
+fn not_shown(error: data_dir::ToolError) -> CommandFailure {
     let seen_enough = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if matches!(&error, data_dir::ToolError::Io(error) if seen_enough(error)) {
         return io::Error::from(io::ErrorKind::BrokenPipe).into();

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use crate::server;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{Host, Paths, Variables};
+use k3s_server_settings::config::{ConfigPaths, Host, Variables};
 
 /// Everything the command line's meaning depends on. Not `Debug`: it may hold secrets.
 #[derive(Clone)]
-pub struct World {
+pub struct CommandEnvironment {
     /// Arguments, the program's name first.
     pub arguments: Vec<OsString>,
     /// Environment variables that some key reads, those of a proxy, and those that K3s' installer
@@ -18,12 +18,12 @@ pub struct World {
     /// This host.
     pub host: Host,
     /// Where configuration files are looked for.
-    pub paths: Paths,
+    pub paths: ConfigPaths,
     /// Columns of help text; `None`: those of the terminal.
     pub width: Option<usize>,
 }
 
-impl World {
+impl CommandEnvironment {
     /// That of this process.
     pub fn of_process() -> Self {
         let known = |name: &str| {
@@ -47,7 +47,7 @@ impl World {
             arguments: std::env::args_os().collect(),
             variables,
             host,
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
             width: None,
         }
     }

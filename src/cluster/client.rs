@@ -20,14 +20,14 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::pki::{CertificateClock, ClientFilesError, Paths, call_with_files};
+use crate::pki::{CertificateClock, ClientFilesError, ClientPaths, call_with_files};
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TLS;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{FlagsReply, FlagsRequest};
 use k3s_server_base::run_dir;
-use k3s_server_base::systemd::Phase;
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::StartupPhase;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_settings::config::Config;
 
 /// A server that is there answers much sooner, also on a slow board.
@@ -49,11 +49,11 @@ pub const REMOVED: &str = "certificate refused, its server is no member any more
 
 /// Where servers answer, and what to show them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Connection {
+pub struct ClientTarget {
     /// URLs of port 2379, tried in order.
     pub endpoints: Vec<String>,
     /// CA, certificate and key.
-    pub files: Paths,
+    pub files: ClientPaths,
 }
 
 /// Why no server could be asked.
@@ -86,9 +86,9 @@ impl ConnectionError {
                 "run this as the user that can read {}, or name other files with --cacert, --cert and --key",
                 error.path.display()
             ),
-            Self::Unreachable(_) => match Report::read(Path::new(run_dir::DAEMON)) {
+            Self::Unreachable(_) => match PhaseReport::read(Path::new(run_dir::DAEMON)) {
                 // It knows why no client is served yet.
-                Some(report) if report.is_alive() && report.phase != Phase::Ready => {
+                Some(report) if report.is_alive() && report.phase != StartupPhase::Ready => {
                     format!("this host's server is {}: {}", report.phase.word(), report.detail)
                 }
                 Some(_) | None => "look at `systemctl status k3s-server`, or name a server that runs with --endpoint"
@@ -98,7 +98,7 @@ impl ConnectionError {
     }
 }
 
-impl Connection {
+impl ClientTarget {
     /// To this host's own server, as its configuration says.
     pub fn of(config: &Config) -> Self {
         let scheme = if config.insecure_http { "http" } else { "https" };
@@ -114,7 +114,7 @@ impl Connection {
         let addresses = config.client_listen.addresses(&config.node_ips);
         let endpoints = addresses.into_iter().map(|at| format!("{scheme}://{}", reachable(at)));
         let tls = config.db_dir.join(TLS);
-        let files = Paths {
+        let files = ClientPaths {
             authority: tls.join("ca.crt"),
             certificate: tls.join("client.crt"),
             key: tls.join("client.key"),

@@ -4,7 +4,7 @@
 //! # Shape
 //!
 //! [`NodeStatus`] costs little and reads no store, so it can be looked at whenever something
-//! changes. [`Stored`] is what the store adds. Both are facts; each of the places that show them
+//! changes. [`StoreStatus`] is what the store adds. Both are facts; each of the places that show them
 //! has its own units and sentences. That writes wait is said in one sentence everywhere:
 //! [`Outage`], also of a server that does not take part yet.
 //!
@@ -19,7 +19,7 @@ use k3s_server_base::env::{Clock, host};
 use k3s_server_base::events::trouble::{self, Trouble};
 use k3s_server_base::metrics::MICROS;
 use k3s_server_base::metrics::backups;
-use k3s_server_base::metrics::today::{TODAY, Written};
+use k3s_server_base::metrics::today::{BytesWritten, TODAY};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::types::{LogIndex, NodeId, Revision};
 use k3s_server_raft::majority;
@@ -34,11 +34,11 @@ pub struct NodeStatus {
     /// Its place in the cluster, and how far it is in the log.
     pub status: raft::Status,
     /// What it has done since its start.
-    pub raft: raft::Stats,
+    pub raft: raft::NodeStats,
     /// What its log has done, and the pace of its card.
-    pub log: wal::Stats,
+    pub log: wal::WalStats,
     /// What was handed to the card today.
-    pub written: Written,
+    pub written: BytesWritten,
     /// The last error in the journal that is not over.
     pub last_error: Option<Trouble>,
     /// What the owner should know for as long as this server runs.
@@ -64,7 +64,7 @@ pub struct Outage {
 
 /// The store at one moment.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoreStatus {
     /// Of its file.
     pub size: StoreSize,
     /// How much is in it.
@@ -83,7 +83,7 @@ pub struct Stored {
 
 /// Whether clients can write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writes {
+pub enum WriteStatus {
     /// There is a leader, which takes them.
     Served,
     /// No node leads: they wait, until their deadlines.
@@ -174,8 +174,8 @@ impl NodeStatus {
     }
 
     /// With what is in the store.
-    pub fn with_store(node: &Node) -> (Self, Result<Stored, StoreError>) {
-        let stored = Stored::read(node.store());
+    pub fn with_store(node: &Node) -> (Self, Result<StoreStatus, StoreError>) {
+        let stored = StoreStatus::read(node.store());
         let mut node_status = Self::of(node);
         if let Ok(stored) = &stored {
             // The store knows at once what Raft's status shows a moment later.
@@ -187,8 +187,8 @@ impl NodeStatus {
     }
 
     /// Whether clients can write.
-    pub const fn writes(&self) -> Writes {
-        if self.status.leader.is_some() { Writes::Served } else { Writes::Wait }
+    pub const fn writes(&self) -> WriteStatus {
+        if self.status.leader.is_some() { WriteStatus::Served } else { WriteStatus::Wait }
     }
 
     /// This share of the log's fsyncs was as fast as that, in microseconds; 0 before the first one.
@@ -206,7 +206,7 @@ impl NodeStatus {
     }
 }
 
-impl Stored {
+impl StoreStatus {
     fn read(store: &Store) -> Result<Self, StoreError> {
         let view = store.read()?;
         let alarms = view.alarms()?.into_iter();
@@ -224,7 +224,7 @@ impl Stored {
 }
 
 /// What was handed to the card today. It has to be called now and then for midnight to be noticed.
-pub fn written_today(wall: SystemTime) -> Written {
+pub fn written_today(wall: SystemTime) -> BytesWritten {
     TODAY.look(wall, host::written_bytes())
 }
 
@@ -271,7 +271,7 @@ mod tests {
     fn barriers_are_told_in_seconds_and_finite() {
         let barriers = Histogram::new(&MICROS);
         let node_status = |barriers: &Histogram| NodeStatus {
-            log: wal::Stats { barrier_micros: barriers.snapshot(), ..wal::Stats::default() },
+            log: wal::WalStats { barrier_micros: barriers.snapshot(), ..wal::WalStats::default() },
             ..NodeStatus::default()
         };
         assert!(node_status(&barriers).barrier_seconds(0.99).abs() < f64::EPSILON);

@@ -14,7 +14,7 @@ use k3s_server_base::run_dir;
 
 /// What root is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum RootRequest {
     /// Run the handover again: the data was restored, or an address has changed.
     Handover,
     /// Label this server's Node, and delete those of removed members.
@@ -23,7 +23,7 @@ pub enum Request {
     Look,
 }
 
-impl Request {
+impl RootRequest {
     /// All of them.
     pub const ALL: [Self; 3] = [Self::Handover, Self::Role, Self::Look];
 

@@ -33,7 +33,7 @@ pub const REMEDY: &str = "use the board's official power supply and a short, thi
 
 /// Periods of under-voltage since the boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dips {
+pub struct UndervoltageEvents {
     /// How many.
     pub count: u64,
     /// When the last one began, in seconds since 1970.
@@ -42,7 +42,7 @@ pub struct Dips {
     lasting: bool,
 }
 
-impl Dips {
+impl UndervoltageEvents {
     fn read(runtime_dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(runtime_dir.join(FILE)).ok()?).ok()
     }
@@ -63,18 +63,18 @@ impl Dips {
 
 /// The supply of a board that has the alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Supply {
+pub struct PowerSupply {
     /// Whether the voltage is too low now.
     pub is_low: bool,
     /// `None` if the daemon has not run since the boot, or this user may not read its count.
-    pub dips: Option<Dips>,
+    pub dips: Option<UndervoltageEvents>,
 }
 
-impl Supply {
+impl PowerSupply {
     /// That of the board below `root`.
     pub fn read(root: &Path, runtime_dir: &Path) -> Option<Self> {
         let is_low = VoltageAlarm::find(root)?.is_raised()?;
-        Some(Self { is_low, dips: Dips::read(runtime_dir) })
+        Some(Self { is_low, dips: UndervoltageEvents::read(runtime_dir) })
     }
 
     /// Whether under-voltage was seen.
@@ -87,9 +87,11 @@ impl Supply {
         let now = if self.is_low { "UNDER-VOLTAGE now" } else { "in order now" };
         match self.dips {
             None => format!("{now}; no count since the boot can be read"),
-            Some(Dips { count: 0, .. }) if self.is_low => now.to_owned(),
-            Some(Dips { count: 0, .. }) => "no under-voltage since the boot".to_owned(),
-            Some(Dips { count, last, .. }) => {
+            Some(UndervoltageEvents { count: 0, .. }) if self.is_low => now.to_owned(),
+            Some(UndervoltageEvents { count: 0, .. }) => {
+                "no under-voltage since the boot".to_owned()
+            }
+            Some(UndervoltageEvents { count, last, .. }) => {
                 let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
                 let last = Timestamp::from_second(last.unwrap_or_default()).unwrap_or_default();
                 let last = last.strftime("%Y-%m-%d %H:%M UTC");
@@ -105,7 +107,7 @@ pub async fn count(clock: &dyn Clock) {
 }
 
 async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock) {
-    let mut stored = runtime_dir.and_then(Dips::read);
+    let mut stored = runtime_dir.and_then(UndervoltageEvents::read);
     let mut announced: Option<Instant> = None;
     loop {
         let alarm = VoltageAlarm::find(root);
@@ -145,7 +147,7 @@ mod tests {
         let start = || Box::pin(count_below(root, Some(run), &clock));
         let mut daemon = start();
         assert_eq!((&mut daemon).now_or_never(), None);
-        assert_eq!(Supply::read(root, run), None);
+        assert_eq!(PowerSupply::read(root, run), None);
 
         let device = root.join("sys/class/hwmon/hwmon1");
         fs::create_dir_all(&device).unwrap();
@@ -159,11 +161,11 @@ mod tests {
             }
             clock.advance(SAMPLE);
             assert_eq!((&mut daemon).now_or_never(), None);
-            let supply = Supply::read(root, run).unwrap();
+            let supply = PowerSupply::read(root, run).unwrap();
             assert_eq!((supply.is_low, supply.dips.unwrap().count), (alarm == 1, count), "{at}");
             assert_eq!(supply.is_weak(), 0 < count);
         }
-        let said = Supply::read(root, run).unwrap().sentence();
+        let said = PowerSupply::read(root, run).unwrap().sentence();
         assert!(said.starts_with("in order now; UNDER-VOLTAGE 3 times since the boot"), "{said}");
     }
 }

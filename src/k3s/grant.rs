@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::unistd::{Uid, User};
 
-use super::Places;
+use super::K3sPaths;
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
@@ -83,7 +83,7 @@ fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result
 /// Lets the server write into a directory, and says what was changed for that.
 pub(crate) fn directory(
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     dir: &Path,
     out: &mut dyn Write,
 ) -> io::Result<()> {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::Places;
+use crate::K3sPaths;
 use k3s_server_base::run_dir;
 
 /// Those that work for the daemon, or in its place.
@@ -48,7 +48,7 @@ impl Inventory {
     /// `None` for a daemon that the package's unit has not started.
     pub fn of_daemon() -> Option<Self> {
         (run_dir::own()? == Path::new(run_dir::DAEMON)).then(|| Self {
-            unit_directories: Places::default().units,
+            unit_directories: K3sPaths::default().units,
             files: FILES.map(|(directory, name)| Path::new(directory).join(name)).into(),
             seen: BTreeSet::new(),
         })

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::program;
-use super::{Places, server_file};
-use k3s_server_cluster::client::Connection;
+use super::{K3sPaths, server_file};
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::{Config, Settings, Variables, read_layer};
 
 const KUBECONFIG: &str = "cred/admin.kubeconfig";
@@ -33,7 +33,7 @@ impl Kubectl {
 
     /// Of the K3s that was handed over to the server behind a connection. `None` where that is
     /// another host's server, or this is not root.
-    pub fn on(connection: &Connection, places: &Places) -> Option<Self> {
+    pub fn on(connection: &ClientTarget, places: &K3sPaths) -> Option<Self> {
         let (layer, _) = read_layer("", &fs::read(places.file()).ok()?);
         let told = Settings::merge(&[layer], &[], &Variables::new());
         let is_there = connection.endpoints.contains(&told.one("datastore-endpoint")?.text);

@@ -45,7 +45,7 @@ use std::path::{Path, PathBuf};
 
 /// Where K3s and this program meet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Places {
+pub struct K3sPaths {
     /// K3s' own configuration file.
     pub k3s_file: PathBuf,
     /// Where systemd looks for units, the administrator's directory first.
@@ -61,7 +61,7 @@ pub const FILE: &str = "99-k3s-server.yaml";
 /// [`FILE`].
 const LAST_FILE_END: &str = ".k3s-server.yaml";
 
-impl Default for Places {
+impl Default for K3sPaths {
     /// The places of an installed system.
     fn default() -> Self {
         Self {
@@ -74,7 +74,7 @@ impl Default for Places {
     }
 }
 
-impl Places {
+impl K3sPaths {
     /// The directory of K3s' drop-ins.
     pub fn dropins(&self) -> PathBuf {
         let mut name = self.k3s_file.clone().into_os_string();

@@ -22,7 +22,7 @@ use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::Request;
+use k3s_server_host::requests::RootRequest;
 
 /// In the handover's runtime directory.
 const FILE: &str = "own-address";
@@ -90,7 +90,7 @@ pub async fn follow(clock: &dyn Clock) {
         if let Some(noted) = noted(&handover)
             && let Some(now) = addresses()
             && watch.see(noted, now)
-            && let Err(error) = Request::Handover.make()
+            && let Err(error) = RootRequest::Handover.make()
         {
             tracing::warn!(%error, "K3s is not told that this board has lost the address {noted}");
         }

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 
 use super::grant;
 use k3s_server_settings::config::{
-    self, Assignment, Config, Host, Paths, Problems, Request, Source, Variables, keys, parse_text,
+    self, Assignment, Config, ConfigPaths, ConfigSources, Host, Problems, SourceFile, Variables,
+    keys, parse_text,
 };
 
 /// For a configuration that has no lines to change, such as one in JSON.
@@ -21,16 +22,16 @@ const DROPIN: &str = "zz-cluster.yaml";
 
 /// What keeps a server from starting with these files, each a name and a text.
 pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
-    let source = |(name, text): &(String, String)| Source {
+    let source = |(name, text): &(String, String)| SourceFile {
         name: name.clone(),
         bytes: text.clone().into(),
         mode: 0o600,
     };
-    let request = Request {
+    let request = ConfigSources {
         command_line: Vec::new(),
         environment: Variables::new(),
         host: Host { name: Some("board".to_owned()), ..Host::default() },
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
     config::resolve(&files.iter().map(source).collect::<Vec<_>>(), Problems::default(), &request)
         .err()

@@ -20,7 +20,7 @@ use super::{AppliedBatch, Follow, Node, Role, Status};
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::{LogIndex, NodeId, Revision, Term};
 use k3s_server_store::command::{Command, Encoded};
-use k3s_server_store::mvcc::{KeyRange, Store, StoreError, View as _};
+use k3s_server_store::mvcc::{KeyRange, Store, StoreError, StoreView as _};
 
 const PREFIX: &str = "/k3s-server/fence/";
 

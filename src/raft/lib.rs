@@ -53,9 +53,9 @@ use k3s_server_store::mvcc::RevisionEvents;
 pub use change::{ChangeError, Leaving};
 pub use leadership::links::{BrokenLink, Link, LinkFault};
 pub use leadership::quorum_loss::QuorumLoss;
-pub use node::{Node, Options, Parts, StartError, StopError};
+pub use node::{Node, NodeOptions, NodeParts, StartError, StopError};
 pub use quorum::{QuorumNumbers, majority};
-pub use stats::{Progress, Stats};
+pub use stats::{NodeStats, SnapshotProgress};
 pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};
 

@@ -26,7 +26,7 @@ use super::replication::network::Peers;
 use super::replication::notice::Askers;
 use super::requests::read::{self, Reader};
 use super::requests::relay::Relay;
-use super::stats::{Counters, Stats};
+use super::stats::{Counters, NodeStats};
 use super::storage::checkpoint::{self, CheckpointMark, Schedule};
 use super::storage::checkpointer::{CheckpointRequest, Checkpointer, bytes_written};
 use super::storage::log_store::LogStore;
@@ -47,7 +47,7 @@ use k3s_server_store::wal::Wal;
 
 /// Timing of the consensus. The defaults tolerate a card that stalls for seconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct NodeOptions {
     /// How often the leader says that it is there.
     pub heartbeat: Duration,
     /// A follower stands for election after a silence of `election_max` and a random time between
@@ -59,12 +59,12 @@ pub struct Options {
     /// unless a test cannot wait.
     pub learner_silent_max: Duration,
     /// When the store is made durable.
-    pub checkpoint: checkpoint::Policy,
+    pub checkpoint: checkpoint::CheckpointPolicy,
 }
 
 /// What a node is made of.
 #[allow(missing_debug_implementations, reason = "holds trait objects")]
-pub struct Parts {
+pub struct NodeParts {
     /// The world.
     pub env: Env,
     /// Its cluster.
@@ -155,7 +155,7 @@ impl fmt::Debug for Node {
 /// openraft's parameters that are not ours to choose at run time.
 fn raft_config(
     cluster: ClusterId,
-    options: &Options,
+    options: &NodeOptions,
     elects: bool,
 ) -> Result<openraft::Config, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -194,7 +194,7 @@ fn raft_config(
 /// As they are before the log is replayed.
 fn counters(
     env: &Env,
-    options: &Options,
+    options: &NodeOptions,
     wal: &Wal,
     store: &Store,
 ) -> Result<Counters, StartError> {
@@ -208,8 +208,9 @@ fn counters(
 
 impl Node {
     /// Starts taking part. Replays the log into the store before it returns.
-    pub async fn start(parts: Parts, options: &Options) -> Result<Self, StartError> {
-        let Parts { env, cluster, member, wal, store, mut followers, transport, led_to } = parts;
+    pub async fn start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
+        let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
+            parts;
         let id = member.id;
         let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
         let vote_guard = VoteGuard::new(led_to, end);
@@ -279,7 +280,7 @@ impl Node {
         Ok(node)
     }
 
-    fn begin_duties(&self, options: &Options) {
+    fn begin_duties(&self, options: &NodeOptions) {
         let (node, clock) = (Arc::downgrade(&self.shared), Arc::clone(&self.shared.env.clock));
         if !self.vote_guard().is_over() {
             tokio::spawn(vote_guard::run(node.clone(), Arc::clone(&clock)));
@@ -472,7 +473,7 @@ impl Node {
     }
 
     /// What the node did since it started.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> NodeStats {
         let checkpoint = self.shared.mark.durable().map_or(LogIndex::new(0), |id| id.index);
         self.shared.counters.snapshot(checkpoint)
     }

@@ -28,7 +28,7 @@ use k3s_server_base::proto::node::{ClusterChange, Reset, Retire};
 use k3s_server_base::types::{LogId, NodeId, Term, Vote, unix_millis};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
-use k3s_server_store::wal::{Failed, Record, Refused, Urgency, Wal};
+use k3s_server_store::wal::{AppendRefused, Failed, LogRecord, Urgency, Wal};
 
 /// Why a node cannot become the only member.
 #[derive(Debug, Error)]
@@ -52,7 +52,7 @@ pub enum ResetError {
     Unreadable(String),
     /// The log did not take it.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] AppendRefused),
     /// The log failed.
     #[error(transparent)]
     Failed(#[from] Failed),
@@ -109,7 +109,7 @@ fn records(
     member: &Member,
     left: &[Member],
     now: SystemTime,
-) -> Result<Vec<Record>, ResetError> {
+) -> Result<Vec<LogRecord>, ResetError> {
     let state = wal.hard_state();
     let mut records = Vec::new();
     let mut last = state.last;
@@ -117,18 +117,18 @@ fn records(
         && last.map(|id| id.index) < Some(applied.index)
     {
         // After a snapshot the state may be ahead of the log.
-        records.push(Record::Purge(applied));
+        records.push(LogRecord::Purge(applied));
         last = Some(applied);
     }
     let last = last.ok_or(ResetError::Empty)?;
     let term = state.vote.map_or(last.term, |vote| vote.term.max(last.term));
     let term = Term::new(term.get() + 1);
-    records.push(Record::Vote(Vote { term, node: member.id, committed: true }));
+    records.push(LogRecord::Vote(Vote { term, node: member.id, committed: true }));
     let mut index = last.index;
     let mut entry = |payload: &Payload| {
         index = index.next();
         let id = LogId { term, leader: member.id, index };
-        Record::Entry { id, payload: types::encode_payload(payload) }
+        LogRecord::Entry { id, payload: types::encode_payload(payload) }
     };
     let id = member.id.get();
     let alone = Membership::new(vec![[id].into()], BTreeMap::from([(id, Contact::of(member))]))
@@ -186,7 +186,7 @@ mod tests {
 
     use super::super::tests::{OPTIONS, open_as};
     use super::super::transport::NoPeers;
-    use super::super::{Node, Parts, Role};
+    use super::super::{Node, NodeParts, Role};
     use super::*;
     use k3s_server_base::env::host;
     use k3s_server_base::proto::etcdserverpb::PutRequest;
@@ -216,18 +216,18 @@ mod tests {
             Payload::Normal(Command::Put(PutRequest { key, ..PutRequest::default() }).encode())
         };
         let vote = Vote { term: Term::new(4), node: NodeId::new(2), committed: true };
-        let mut records = vec![Record::Vote(vote)];
+        let mut records = vec![LogRecord::Vote(vote)];
         for (index, payload) in [(0, membership), (1, put("known")), (2, put("perhaps"))] {
             let payload = types::encode_payload(&payload);
-            records.push(Record::Entry { id: id(index), payload });
+            records.push(LogRecord::Entry { id: id(index), payload });
         }
-        records.push(Record::Committed(id(1)));
+        records.push(LogRecord::Committed(id(1)));
         wal.append(records, Urgency::Urgent, |_| {}).unwrap();
     }
 
     async fn start(dir: &Path) -> Node {
         let (wal, store) = open_as(dir, NodeId::new(1)).await;
-        let parts = Parts {
+        let parts = NodeParts {
             env: host::env(),
             cluster: CLUSTER,
             member: member(1),

@@ -19,10 +19,10 @@ use tokio::task::JoinSet;
 use super::change::{ChangeError, Leaving};
 use super::leadership::duties::Duty;
 use super::runtime::seed_this_thread;
-use super::storage::checkpoint::Policy;
+use super::storage::checkpoint::CheckpointPolicy;
 use super::types::Membership;
-use super::{Member, Node, Options, Parts, ProposeError, ReadError, Role};
-use crate::test_network::Network;
+use super::{Member, Node, NodeOptions, NodeParts, ProposeError, ReadError, Role};
+use crate::test_network::TestNetwork;
 use k3s_server_base::env::{BoxFuture, Clock, Env};
 use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -37,12 +37,12 @@ use k3s_server_store::wal::{self, Wal};
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const DIR: &str = "/data";
 
-const OPTIONS: Options = Options {
+const OPTIONS: NodeOptions = NodeOptions {
     heartbeat: Duration::from_millis(500),
     election_min: Duration::from_secs(2),
     election_max: Duration::from_secs(4),
     learner_silent_max: limits::LEARNER_SILENT_MAX,
-    checkpoint: Policy {
+    checkpoint: CheckpointPolicy {
         interval: limits::CHECKPOINT_INTERVAL,
         log_bytes: ByteCount::new(limits::CHECKPOINT_LOG_BYTES),
     },
@@ -101,7 +101,7 @@ struct Board {
 }
 
 struct Cluster {
-    network: Network,
+    network: TestNetwork,
     boards: BTreeMap<NodeId, Board>,
 }
 
@@ -121,15 +121,15 @@ fn card(hangs: &watch::Sender<Option<PathBuf>>) -> FaultDisk {
 }
 
 async fn open(env: &Env, node: NodeId) -> (Wal, Store) {
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task };
     let store = Store::open(env, &Path::new(DIR).join("state.redb"), &options).unwrap();
-    let identity = wal::Identity { cluster: CLUSTER, node };
-    let options = wal::Options {
+    let identity = wal::LogIdentity { cluster: CLUSTER, node };
+    let options = wal::WalOptions {
         segment_bytes: 256 << 10,
         slots_min: 2,
         slots_max: 4,
         fill_pause: Duration::ZERO,
-        ..wal::Options::default()
+        ..wal::WalOptions::default()
     };
     let (wal, _, writer) =
         Wal::open(env, &Path::new(DIR).join("wal"), identity, options).await.unwrap();
@@ -141,7 +141,7 @@ impl Cluster {
     /// A cluster of so many voters. The first bootstraps it, the others are promoted by the leader.
     async fn of(voters: u64, seed: u64) -> Self {
         seed_this_thread(seed);
-        let mut cluster = Self { network: Network::new(seed), boards: BTreeMap::new() };
+        let mut cluster = Self { network: TestNetwork::new(seed), boards: BTreeMap::new() };
         cluster.start(id(1)).await;
         cluster.node(1).found(&member(id(1))).await.unwrap();
         cluster.node(1).elect_if_alone().await.unwrap();
@@ -161,7 +161,7 @@ impl Cluster {
         let env = Env { disk: Arc::new(disk), clock: Arc::new(RuntimeClock), entropy };
         let (wal, store) = open(&env, id).await;
         let (member, transport) = (member(id), self.network.transport(id));
-        let parts = Parts {
+        let parts = NodeParts {
             env,
             cluster: CLUSTER,
             member,

@@ -21,7 +21,7 @@ const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// What the node did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct NodeStats {
     /// Proposals not yet answered.
     pub proposals_pending: u64,
     /// Proposals that ended without an outcome.
@@ -53,14 +53,14 @@ pub struct Stats {
     /// Snapshots that this node has installed.
     pub snapshots_received: u64,
     /// The snapshot that is being sent, or the last of several.
-    pub sending: Option<Progress>,
+    pub sending: Option<SnapshotProgress>,
     /// The snapshot that is being received.
-    pub receiving: Option<Progress>,
+    pub receiving: Option<SnapshotProgress>,
 }
 
 /// How far a snapshot is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct SnapshotProgress {
     /// Records carried.
     pub records: u64,
     /// About how many there are.
@@ -71,7 +71,7 @@ pub struct Progress {
     pub elapsed: Duration,
 }
 
-impl Progress {
+impl SnapshotProgress {
     /// How much is done, in percent. Below 100 until the end, because the total is an estimate.
     pub fn percent(&self) -> u64 {
         let percent = self.records.saturating_mul(100).checked_div(self.records_estimate);
@@ -114,7 +114,7 @@ enum Direction {
 struct Current {
     /// Counts snapshots, so that one that ends does not end the next.
     number: u64,
-    under_way: Option<(Instant, Progress)>,
+    under_way: Option<(Instant, SnapshotProgress)>,
 }
 
 impl Moving {
@@ -122,7 +122,8 @@ impl Moving {
         let start = counters.now();
         let mut current = counters.current(direction);
         current.number += 1;
-        current.under_way = Some((start, Progress { records_estimate, ..Progress::default() }));
+        current.under_way =
+            Some((start, SnapshotProgress { records_estimate, ..SnapshotProgress::default() }));
         let number = current.number;
         drop(current);
         Self(Arc::new(Move { counters: Arc::clone(counters), direction, number }))
@@ -159,7 +160,7 @@ impl Drop for Move {
     }
 }
 
-/// The counters behind [`Stats`].
+/// The counters behind [`NodeStats`].
 pub(crate) struct Counters {
     clock: Arc<dyn Clock>,
     slow_read: Duration,
@@ -248,9 +249,9 @@ impl Counters {
         current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn progress(&self, direction: Direction) -> Option<Progress> {
+    fn progress(&self, direction: Direction) -> Option<SnapshotProgress> {
         let (start, progress) = self.current(direction).under_way?;
-        Some(Progress { elapsed: self.since(start), ..progress })
+        Some(SnapshotProgress { elapsed: self.since(start), ..progress })
     }
 
     /// When something that is measured begins.
@@ -319,8 +320,8 @@ impl Counters {
     }
 
     /// Everything so far. `checkpoint_index` is kept elsewhere.
-    pub(crate) fn snapshot(&self, checkpoint_index: LogIndex) -> Stats {
-        Stats {
+    pub(crate) fn snapshot(&self, checkpoint_index: LogIndex) -> NodeStats {
+        NodeStats {
             proposals_pending: self.proposals_pending.load(Relaxed),
             proposals_failed: self.proposals_failed.load(Relaxed),
             leader_changes: self.leader_changes.load(Relaxed),
@@ -356,7 +357,7 @@ mod tests {
         Counters::new(host::env().clock, Duration::from_secs(1), LogIndex::new(replay_end))
     }
 
-    fn stats(counters: &Counters) -> Stats {
+    fn stats(counters: &Counters) -> NodeStats {
         counters.snapshot(LogIndex::new(0))
     }
 
@@ -411,10 +412,11 @@ mod tests {
         drop(other);
         assert!(stats(&counters).receiving.is_none());
 
-        let progress = Progress { records: 50, records_estimate: 200, bytes: 3000, elapsed };
+        let progress =
+            SnapshotProgress { records: 50, records_estimate: 200, bytes: 3000, elapsed };
         assert_eq!(progress.bytes_per_second(), 1500);
         assert_eq!(progress.remaining(), Some(Duration::from_secs(6)));
-        assert_eq!(Progress::default().remaining(), None);
+        assert_eq!(SnapshotProgress::default().remaining(), None);
     }
 
     #[test]

@@ -31,7 +31,7 @@ use k3s_server_base::types::NodeId;
 
 /// One direction between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct TestLink {
     /// Messages arrive.
     pub open: bool,
     /// How long a message takes at least.
@@ -42,7 +42,7 @@ pub struct Link {
     pub lost_percent: u64,
 }
 
-impl Default for Link {
+impl Default for TestLink {
     fn default() -> Self {
         let (delay, jitter) = (Duration::from_micros(300), Duration::from_micros(200));
         Self { open: true, delay, jitter, lost_percent: 0 }
@@ -51,7 +51,7 @@ impl Default for Link {
 
 /// The network. Clones share it.
 #[derive(Clone)]
-pub struct Network(Arc<Shared>);
+pub struct TestNetwork(Arc<Shared>);
 
 struct Shared {
     wires: Mutex<Wires>,
@@ -66,7 +66,7 @@ struct Wires {
     random: Random,
     tap: Option<Tap>,
     answers: BTreeMap<NodeId, Arc<dyn Answer>>,
-    links: BTreeMap<(NodeId, NodeId), Link>,
+    links: BTreeMap<(NodeId, NodeId), TestLink>,
     /// What carries messages between two nodes.
     carriers: Vec<Carrier>,
 }
@@ -78,13 +78,13 @@ struct Carrier {
     broken: Arc<AtomicBool>,
 }
 
-impl fmt::Debug for Network {
+impl fmt::Debug for TestNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Network").field("links", &self.lock().links).finish_non_exhaustive()
     }
 }
 
-impl Network {
+impl TestNetwork {
     /// A network without any node.
     pub fn new(seed: u64) -> Self {
         let wires = Wires {
@@ -125,19 +125,19 @@ impl Network {
     }
 
     /// How messages go in one direction.
-    pub fn link(&self, from: NodeId, to: NodeId) -> Link {
+    pub fn link(&self, from: NodeId, to: NodeId) -> TestLink {
         self.lock().link(from, to)
     }
 
     /// Changes how messages go in one direction.
-    pub fn set_link(&self, from: NodeId, to: NodeId, link: Link) {
+    pub fn set_link(&self, from: NodeId, to: NodeId, link: TestLink) {
         self.lock().links.insert((from, to), link);
         self.0.changed.send_replace(());
     }
 
     /// Cuts one direction.
     pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.set_link(from, to, Link { open: false, ..self.link(from, to) });
+        self.set_link(from, to, TestLink { open: false, ..self.link(from, to) });
     }
 
     /// Cuts both directions.
@@ -217,11 +217,11 @@ impl Network {
 }
 
 impl Wires {
-    fn link(&self, from: NodeId, to: NodeId) -> Link {
+    fn link(&self, from: NodeId, to: NodeId) -> TestLink {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn delay(&mut self, link: Link) -> Duration {
+    fn delay(&mut self, link: TestLink) -> Duration {
         let jitter = u64::try_from(link.jitter.as_nanos()).unwrap_or(u64::MAX);
         link.delay + Duration::from_nanos(self.random.below(jitter.saturating_add(1)))
     }
@@ -238,7 +238,7 @@ impl<T> Drop for OwnTask<T> {
 
 /// The way from one node to all others.
 struct Way {
-    network: Network,
+    network: TestNetwork,
     from: NodeId,
 }
 
@@ -313,7 +313,7 @@ impl Transport for Way {
 
 /// One direction of a stream.
 struct Pipe {
-    network: Network,
+    network: TestNetwork,
     from: NodeId,
     to: NodeId,
 }
@@ -404,8 +404,8 @@ mod tests {
         }
     }
 
-    fn network() -> Network {
-        let network = Network::new(7);
+    fn network() -> TestNetwork {
+        let network = TestNetwork::new(7);
         network.join(TWO, Arc::new(Echo));
         network
     }
@@ -414,13 +414,13 @@ mod tests {
         Member { id, ..Member::default() }
     }
 
-    async fn call(network: &Network, to: NodeId) -> Result<Bytes, CallError> {
+    async fn call(network: &TestNetwork, to: NodeId) -> Result<Bytes, CallError> {
         let request = Bytes::from_static(b"hello");
         let timeout = Duration::from_secs(1);
         network.transport(ONE).call(&member(to), Method::Vote, request, timeout).await
     }
 
-    async fn open(network: &Network, count: u8) -> BoxStream<Result<Bytes, CallError>> {
+    async fn open(network: &TestNetwork, count: u8) -> BoxStream<Result<Bytes, CallError>> {
         let requests = stream::iter((0..count).map(|n| Bytes::copy_from_slice(&[n])));
         let way = network.transport(ONE);
         way.stream(&member(TWO), StreamMethod::Append, Box::pin(requests)).await.unwrap()
@@ -440,7 +440,7 @@ mod tests {
             assert_eq!(start.elapsed(), Duration::from_secs(1), "the whole timeout");
             network.heal();
         }
-        network.set_link(ONE, TWO, Link { lost_percent: 100, ..Link::default() });
+        network.set_link(ONE, TWO, TestLink { lost_percent: 100, ..TestLink::default() });
         assert!(call(&network, TWO).await.is_err());
         network.heal();
         network.leave(TWO);
@@ -451,7 +451,7 @@ mod tests {
     async fn messages_of_a_stream_keep_their_order_whatever_each_would_take() {
         let network = network();
         let jitter = Duration::from_millis(50);
-        network.set_link(ONE, TWO, Link { jitter, ..Link::default() });
+        network.set_link(ONE, TWO, TestLink { jitter, ..TestLink::default() });
         let answers: Vec<_> =
             open(&network, 100).await.map(|answer| answer.unwrap()[0]).collect().await;
         assert_eq!(answers, (0..100).collect::<Vec<u8>>());

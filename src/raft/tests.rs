@@ -14,12 +14,12 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::stats::Counters;
-use super::storage::checkpoint::{CheckpointMark, Policy};
+use super::storage::checkpoint::{CheckpointMark, CheckpointPolicy};
 use super::storage::log_store::LogStore;
 use super::storage::state_machine::StateMachine;
 use super::transport::NoPeers;
 use super::types::TypeConfig;
-use super::{Member, Node, Options, Parts, Role};
+use super::{Member, Node, NodeOptions, NodeParts, Role};
 use k3s_server_base::env::host;
 use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -32,12 +32,12 @@ use k3s_server_store::wal::{self, Wal};
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const NODE: NodeId = NodeId::new(0x11);
 
-pub(crate) const OPTIONS: Options = Options {
+pub(crate) const OPTIONS: NodeOptions = NodeOptions {
     heartbeat: Duration::from_millis(500),
     election_min: Duration::from_secs(1),
     election_max: Duration::from_millis(1500),
     learner_silent_max: limits::LEARNER_SILENT_MAX,
-    checkpoint: Policy {
+    checkpoint: CheckpointPolicy {
         interval: limits::CHECKPOINT_INTERVAL,
         log_bytes: ByteCount::new(limits::CHECKPOINT_LOG_BYTES),
     },
@@ -49,13 +49,13 @@ async fn open(dir: &Path) -> (Wal, Store) {
 
 pub(crate) async fn open_as(dir: &Path, node: NodeId) -> (Wal, Store) {
     let env = host::env();
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(&env, &dir.join("state.redb"), &options).unwrap();
-    let identity = wal::Identity { cluster: CLUSTER, node };
-    let options = wal::Options {
+    let identity = wal::LogIdentity { cluster: CLUSTER, node };
+    let options = wal::WalOptions {
         segment_bytes: limits::WAL_SEGMENT_BYTES,
         slots_min: 1,
-        ..wal::Options::default()
+        ..wal::WalOptions::default()
     };
     let (wal, _, writer) = Wal::open(&env, &dir.join("wal"), identity, options).await.unwrap();
     writer.spawn_thread().unwrap();
@@ -91,7 +91,7 @@ fn openrafts_own_suite_passes_on_our_log_and_store() {
 async fn start(dir: &Path) -> Node {
     let (wal, store) = open(dir).await;
     let member = Member { id: NODE, name: "pi-1".to_owned(), ..Member::default() };
-    let parts = Parts {
+    let parts = NodeParts {
         env: host::env(),
         cluster: CLUSTER,
         member: member.clone(),

@@ -26,7 +26,7 @@ pub struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
     type D = Encoded;
-    type R = Reply;
+    type R = EntryReply;
     type NodeId = u64;
     type Node = Contact;
     type Term = u64;
@@ -107,9 +107,9 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiter<T> {
 
 /// What applying an entry answered. Blank and membership entries answer nothing.
 #[derive(Clone, Debug)]
-pub struct Reply(pub(super) Option<Outcome>);
+pub struct EntryReply(pub(super) Option<Outcome>);
 
-impl fmt::Display for Reply {
+impl fmt::Display for EntryReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Some(outcome) => write!(f, "revision {}", outcome.revision),

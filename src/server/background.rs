@@ -11,11 +11,11 @@ use super::live::Live;
 use super::start::enter::Entered;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, lost_peers, pulse, space};
-use k3s_server_api::etcd::{self, Api, Retention, Settings};
+use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
-use k3s_server_appliance::cluster_address::Keeper;
-use k3s_server_appliance::conditions::{self, Watched};
-use k3s_server_appliance::rollout::{BoardAgent, Coordinator, WorkerDesk};
+use k3s_server_appliance::cluster_address::AddressController;
+use k3s_server_appliance::conditions::{self, IoCheckInputs};
+use k3s_server_appliance::rollout::{BoardAgent, Coordinator, WorkerEndpoint};
 use k3s_server_appliance::upgrade::{self, Installed};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
@@ -37,14 +37,14 @@ pub(super) struct Background<'a> {
     pub(super) entered: &'a Entered,
     pub(super) live: &'a Live,
     pub(super) api: &'a Api,
-    pub(super) settings: Settings,
+    pub(super) settings: ApiSettings,
 }
 
 impl Background<'_> {
     /// `damaged` hears what the check of the card finds.
     pub(super) fn start(
         &self,
-        scrubbing: &Arc<scrub::Progress>,
+        scrubbing: &Arc<scrub::ScrubProgress>,
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) -> Tasks {
@@ -94,10 +94,11 @@ impl Background<'_> {
         let Entered { transport, password, desk, .. } = self.entered;
         let rollouts = Coordinator::new(self.node(), boards.clone());
         desk.get_or_init(|| {
-            Box::new(WorkerDesk { server: rollouts.clone(), password: password.clone() })
+            Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
         });
         let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
-        let keeper = Keeper { node: self.node(), boards: boards.clone(), handle, written };
+        let keeper =
+            AddressController { node: self.node(), boards: boards.clone(), handle, written };
         tasks.duty("exchanging reports", boards::exchange(boards.clone(), Arc::clone(transport)));
         tasks.duty("watching K3s", K3sWatch::new(config).run(boards.clone()));
         tasks.duty("labelling Nodes", nodes::members::follow(self.node()));
@@ -108,7 +109,7 @@ impl Background<'_> {
         let clock = Arc::clone(&node.env().clock);
         tasks.duty("looking at what is installed", Installed::publish(boards.clone(), clock));
         tasks.duty("ending upgrades", upgrade::release_format(self.node(), boards.changes()));
-        if let Some(schedule) = upgrade::Schedule::of(config, node, boards, &rollouts) {
+        if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
             tasks.duty("automatic upgrades", schedule.run());
         }
         tasks.duty("rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
@@ -118,7 +119,7 @@ impl Background<'_> {
     fn look_after_the_data(
         &self,
         tasks: &mut Tasks,
-        scrubbing: &Arc<scrub::Progress>,
+        scrubbing: &Arc<scrub::ScrubProgress>,
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) {
@@ -157,19 +158,19 @@ impl Background<'_> {
     }
 
     /// Tells systemd, the journal and the owner.
-    fn tell(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::Progress>) {
+    fn tell(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, outlook, .. } = self.context;
         let (boards, book) = (&self.live.boards, &self.entered.book);
-        let watched = Watched {
+        let watched = IoCheckInputs {
             node: self.node(),
             boards: boards.clone(),
             config: self.config.clone(),
             path: self.entered.dir.path.clone(),
             scrub: Arc::clone(scrubbing),
             book: Arc::clone(book),
-            slowly: conditions::Slowly::default(),
+            slowly: conditions::IoCheckResults::default(),
         };
-        tasks.duty("reading alarms and resets", conditions::look_slowly(watched.clone()));
+        tasks.duty("reading alarms and resets", conditions::run_io_checks(watched.clone()));
         tasks.duty("listing conditions", conditions::run(watched, monitor.clone()));
         tasks.duty("telling systemd", status_text::report_status(self.node(), *notifier));
         tasks.duty("logging alarms", status_text::report_alarms(self.node()));

@@ -8,8 +8,8 @@ use super::host::dbus::DbusState;
 use super::metrics_server::MetricsServer;
 use k3s_server_appliance::cluster_address;
 use k3s_server_appliance::conditions::Monitor;
-use k3s_server_appliance::notify::Outlook;
-use k3s_server_base::duty::Duties;
+use k3s_server_appliance::notify::SharedConditionView;
+use k3s_server_base::duty::TaskHealth;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_cluster::listen::Inherited;
@@ -26,10 +26,10 @@ pub(super) struct ProcessContext {
     pub(super) metrics_server: MetricsServer,
     pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
-    pub(super) duties: Duties,
+    pub(super) duties: TaskHealth,
     /// What messages to the owner are made from.
-    pub(super) outlook: Outlook,
-    pub(super) cluster_address: cluster_address::Handle,
+    pub(super) outlook: SharedConditionView,
+    pub(super) cluster_address: cluster_address::AddressHandle,
     /// Of the process before this one; for the first instance.
     pub(super) inherited: Inherited,
     /// For the process after this one.
@@ -76,9 +76,9 @@ impl ProcessContext {
             metrics_server,
             monitor,
             repeats,
-            duties: Duties::default(),
-            outlook: Outlook::default(),
-            cluster_address: cluster_address::Handle::default(),
+            duties: TaskHealth::default(),
+            outlook: SharedConditionView::default(),
+            cluster_address: cluster_address::AddressHandle::default(),
             inherited,
             sockets,
         })

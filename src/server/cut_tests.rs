@@ -28,13 +28,15 @@ use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::systemd::Phases;
-use k3s_server_base::testkit::disk::{self, Fate, Fault, Operation, changes, random};
-use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, Watched};
+use k3s_server_base::testkit::disk::{self, DiskOperation, Fate, Fault, changes, random};
+use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, WatchedDisk};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
 use k3s_server_host::telemetry::repeat::Repeats;
-use k3s_server_settings::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
+use k3s_server_settings::config::{
+    ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve,
+};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
 
@@ -50,7 +52,7 @@ const LOOK: Duration = Duration::from_millis(1);
 
 /// One step: what was done to which file. What is done again and again to one file, as when a slot
 /// is filled, is one step.
-type Step = (Operation, PathBuf);
+type Step = (DiskOperation, PathBuf);
 
 #[derive(Default)]
 struct Taken {
@@ -76,7 +78,7 @@ impl Card {
     }
 
     /// For the next instance.
-    fn mount(&mut self) -> Watched {
+    fn mount(&mut self) -> WatchedDisk {
         self.over.store(true, Ordering::Relaxed);
         self.over = Arc::default();
         // A real fsync takes time, in which its caller may be cut.
@@ -91,7 +93,7 @@ impl Card {
             }
             Ok(())
         };
-        Watched::new(self.disk.clone(), watcher).with_free_bytes(FREE_BYTES)
+        WatchedDisk::new(self.disk.clone(), watcher).with_free_bytes(FREE_BYTES)
     }
 
     fn taken(&self) -> MutexGuard<'_, Taken> {
@@ -107,7 +109,7 @@ impl Card {
         self.taken().steps.clone()
     }
 
-    fn step(&self, operation: Operation, path: &Path) {
+    fn step(&self, operation: DiskOperation, path: &Path) {
         // Made beside everything else, bit by bit: their steps come at any time.
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let aside = name == "ballast" || name.ends_with(".wal") && name != "slot-00.wal";
@@ -149,7 +151,7 @@ impl Server {
              client-listen: {address}:2379\npeer-listen: {address}:2380\n\
              metrics-listen: {address}:2381\n{lines}"
         );
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
             host: Host {
@@ -157,10 +159,10 @@ impl Server {
                 address: Some(address.into()),
                 ..Host::default()
             },
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
         let source =
-            Source { name: "config.yaml".to_owned(), bytes: text.into_bytes(), mode: 0o600 };
+            SourceFile { name: "config.yaml".to_owned(), bytes: text.into_bytes(), mode: 0o600 };
         let loaded = resolve(&[source], Problems::default(), &request).unwrap();
         let seed = u64::from(number);
         Self { card: Card::new(disk), loaded, seed, polls: Arc::default() }
@@ -273,8 +275,9 @@ impl Server {
 
     /// Whether it has arrived in a cluster, as its card says.
     fn is_member(&self) -> bool {
-        self.identity()
-            .is_some_and(|identity| identity.phase == k3s_server_cluster::identity::Phase::Member)
+        self.identity().is_some_and(|identity| {
+            identity.phase == k3s_server_cluster::identity::MembershipPhase::Member
+        })
     }
 
     /// Nothing of the way here is left, and what is there belongs together.
@@ -288,7 +291,7 @@ impl Server {
             assert!(!left, "{} is left", path.display());
         }
         let identity = self.identity().unwrap();
-        assert_eq!(identity.phase, k3s_server_cluster::identity::Phase::Member);
+        assert_eq!(identity.phase, k3s_server_cluster::identity::MembershipPhase::Member);
         let authority = self.card.disk.content(&Path::new(DIR).join("tls/ca.crt")).unwrap();
         let kept = token::load(&env, Path::new(DIR)).unwrap().unwrap();
         assert_eq!(kept.authority, Some(AuthorityHash::of(&authority)));

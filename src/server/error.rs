@@ -12,10 +12,10 @@ use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_of_removal};
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::pki::{NamesError, PkiError};
-use k3s_server_cluster::token::{EstablishError, FoundingToken, ObtainError};
+use k3s_server_cluster::token::{EstablishTokenError, FoundingToken, ObtainError};
 use k3s_server_data::data_dir::DataDirError;
 use k3s_server_data::import::ImportError;
-use k3s_server_data::import::offer::Refusal;
+use k3s_server_data::import::offer::ImportRefusal;
 use k3s_server_data::recovery::ending::HealError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
@@ -78,7 +78,7 @@ pub enum RunError {
     Import(#[from] ImportError),
     /// There is a K3s on this host whose data was not imported, so nothing is bootstrapped.
     #[error("{}", .0.why)]
-    NotImported(Refusal),
+    NotImported(ImportRefusal),
     /// The token cannot be had.
     #[error(transparent)]
     Token(#[from] ObtainError),
@@ -87,13 +87,13 @@ pub enum RunError {
     FoundingToken(#[from] FoundingToken),
     /// The token cannot be kept, or is not the cluster's.
     #[error(transparent)]
-    EstablishToken(#[from] EstablishError),
+    EstablishToken(#[from] EstablishTokenError),
     /// The critical flags are not the cluster's.
     #[error(transparent)]
     Flags(#[from] FlagsError),
     /// They could not be compared.
     #[error(transparent)]
-    CompareFlags(#[from] flags::EstablishError),
+    CompareFlags(#[from] flags::EstablishFlagsError),
     /// What this node has could not be read for the others.
     #[error("hello: {0}")]
     Hello(String),
@@ -153,8 +153,8 @@ impl From<HealError> for RunError {
     }
 }
 
-impl From<Refusal> for RunError {
-    fn from(refusal: Refusal) -> Self {
+impl From<ImportRefusal> for RunError {
+    fn from(refusal: ImportRefusal) -> Self {
         Self::NotImported(refusal)
     }
 }
@@ -173,7 +173,7 @@ impl RunError {
             Self::Token(error) => Some(error.remedy()),
             Self::FoundingToken(error) => Some(error.remedy().to_owned()),
             Self::EstablishToken(error) => Some(error.remedy()),
-            Self::Flags(error) | Self::CompareFlags(flags::EstablishError::Flags(error)) => {
+            Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.remedy().map(str::to_owned)
             }
             Self::Retired(_) => Some(
@@ -214,7 +214,7 @@ impl RunError {
     /// Whether starting again changes nothing before the operator changes something.
     pub fn is_configuration(&self) -> bool {
         match self {
-            Self::Flags(error) | Self::CompareFlags(flags::EstablishError::Flags(error)) => {
+            Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.is_configuration()
             }
             Self::Join(error) => !error.may_pass(),
@@ -225,7 +225,9 @@ impl RunError {
             Self::Incompatible(_)
             | Self::Token(ObtainError::Token { .. })
             | Self::FoundingToken(_)
-            | Self::EstablishToken(EstablishError::Founding(_) | EstablishError::Differs { .. })
+            | Self::EstablishToken(
+                EstablishTokenError::Founding(_) | EstablishTokenError::Differs { .. },
+            )
             | Self::Plan(_)
             | Self::NowhereToJoin(_)
             | Self::Retired(_)

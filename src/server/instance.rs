@@ -19,16 +19,16 @@ use super::start::ready;
 use super::start::settle::Settling;
 use super::tasks::Tasks;
 use super::upkeep::certificates;
-use k3s_server_api::etcd::{self, Api, Settings};
+use k3s_server_api::etcd::{self, Api, ApiSettings};
 use k3s_server_appliance::boards::Boards;
-use k3s_server_appliance::node_lifecycle::NodeLifecycle;
+use k3s_server_appliance::node_lifecycle::NodeFailureController;
 use k3s_server_base::env::Env;
-use k3s_server_base::systemd::{Latch, Notifier, Phase, Readiness, Shutdown, StopReason};
+use k3s_server_base::systemd::{Latch, Notifier, Readiness, Shutdown, StartupPhase, StopReason};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::listen::{Caps, Incoming};
+use k3s_server_cluster::listen::{Caps, IncomingConnections};
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::start_check::Inquirer;
-use k3s_server_data::data_dir::Lock;
+use k3s_server_cluster::start_check::RunningCheck;
+use k3s_server_data::data_dir::DataDirLock;
 use k3s_server_data::data_dir::scrub::{self, ScrubMetrics};
 use k3s_server_data::recovery::ending::{Next, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
@@ -48,7 +48,7 @@ const SAVING_MAX: Duration = Duration::from_secs(10);
 /// A server that runs, and what is needed to stop it.
 pub(super) struct Running {
     pub(super) node: Node,
-    pub(super) lifecycle: NodeLifecycle,
+    pub(super) lifecycle: NodeFailureController,
     pub(super) boards: Boards,
     shutdown: Shutdown,
     stop_serving: watch::Sender<bool>,
@@ -56,7 +56,7 @@ pub(super) struct Running {
     pub(super) serving: JoinSet<Result<Next, RunError>>,
     background: Tasks,
     store: k3s_server_store::mvcc::Store,
-    lock: Lock,
+    lock: DataDirLock,
 }
 
 /// The last steps of a node that runs already, and the latch that opens when they are taken.
@@ -91,9 +91,9 @@ pub(super) async fn begin(
         Err(error) => return entered.refill_after(env, error).await.map(ControlFlow::Break),
     };
     dbus_state.show(Some(live.backups.clone()));
-    phases.set(Phase::Settling, "taking part, not up to date yet");
+    phases.set(StartupPhase::Settling, "taking part, not up to date yet");
     let settings = settings(config);
-    let scrubbing = Arc::new(scrub::Progress::default());
+    let scrubbing = Arc::new(scrub::ScrubProgress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
     let api = Api::new(live.parts(config, env, settings, &entered));
     entered.dispatch.takes_part(live.running(&api));
@@ -151,8 +151,8 @@ fn watch_for_reasons_to_leave(
         .spawn(stale_image::leave_when_outdated(stale_image_check, stopping.clone()).err_into());
 }
 
-fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::Removable {
-    removal::Removable {
+fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::RemovalWatch {
+    removal::RemovalWatch {
         node: node.clone(),
         book: Arc::clone(&entered.book),
         transport: Arc::clone(&entered.transport),
@@ -162,7 +162,7 @@ fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::Removable {
 }
 
 fn stale_image_check(env: &Env, node: &Node, entered: &Entered) -> stale_image::StaleImageCheck {
-    let inquirer = Inquirer {
+    let inquirer = RunningCheck {
         cluster: entered.dir.identity.cluster,
         incarnation: entered.peers.call_metadata().incarnation,
         own: entered.own.clone(),
@@ -212,7 +212,7 @@ async fn and_then_close(
 /// Serves clients until `stopping`.
 fn serve(
     api: Api,
-    incoming: Incoming,
+    incoming: IncomingConnections,
     metrics_server: &MetricsServer,
     stopping: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<Next, RunError>> + use<> {
@@ -285,9 +285,9 @@ pub(super) async fn stop(mut running: Running) -> Result<(), RunError> {
     Ok(())
 }
 
-fn settings(config: &Config) -> Settings {
+fn settings(config: &Config) -> ApiSettings {
     let etcd = &config.etcd;
-    Settings {
+    ApiSettings {
         request_bytes_max: usize::try_from(etcd.max_request_bytes).unwrap_or(usize::MAX),
         txn_ops_max: etcd.max_txn_ops,
         concurrent_streams_max: etcd.max_concurrent_streams,

@@ -8,16 +8,16 @@ use super::wiring::follow::{LeaseClocks, NextStep, Watchers};
 use super::wiring::leases::LeasesOfLeader;
 use super::wiring::membership::NodeMembership;
 use super::wiring::metrics::NodeMetrics;
-use k3s_server_api::etcd::{self, Api, Leases, Settings};
+use k3s_server_api::etcd::{self, Api, ApiSettings, Leases};
 use k3s_server_appliance::boards::{self, Boards};
-use k3s_server_appliance::node_lifecycle::NodeLifecycle;
+use k3s_server_appliance::node_lifecycle::NodeFailureController;
 use k3s_server_appliance::notify::trial;
 use k3s_server_base::env::Env;
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
 use k3s_server_data::backup::BackupService;
 use k3s_server_data::backup::source;
-use k3s_server_raft::{self as raft, Node, Parts};
+use k3s_server_raft::{self as raft, Node, NodeParts};
 use k3s_server_settings::config::Config;
 use k3s_server_store::watch::{Hub, Limits as WatchLimits};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) struct Live {
     pub(super) leases: Arc<Leases>,
     pub(super) backups: BackupService,
     pub(super) boards: Boards,
-    pub(super) lifecycle: NodeLifecycle,
+    pub(super) lifecycle: NodeFailureController,
 }
 
 impl Live {
@@ -45,11 +45,11 @@ impl Live {
         let hub = Hub::new(revision, WatchLimits::default());
         let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
         let node = start_node(config, env, entered, &hub, &leases).await?;
-        let source = source::Source::new(&node, &entered.pki, &entered.password, stopping);
+        let source = source::BackupProducer::new(&node, &entered.pki, &entered.password, stopping);
         let backups = BackupService::new(config, env, source);
         let run = env.entropy.next_u64();
         let boards = Boards::new(node.watch_status(), Arc::clone(&env.clock), run);
-        let lifecycle = NodeLifecycle::new(node.clone(), boards.clone());
+        let lifecycle = NodeFailureController::new(node.clone(), boards.clone());
         Ok(Self { node, hub, leases, backups, boards, lifecycle })
     }
 
@@ -59,7 +59,7 @@ impl Live {
     }
 
     /// What the metrics page shows of it.
-    pub(super) fn metrics(&self, settings: Settings) -> NodeMetrics {
+    pub(super) fn metrics(&self, settings: ApiSettings) -> NodeMetrics {
         NodeMetrics {
             node: self.node.clone(),
             hub: self.hub.clone(),
@@ -72,12 +72,12 @@ impl Live {
         &self,
         config: &Config,
         env: &Env,
-        settings: Settings,
+        settings: ApiSettings,
         entered: &Entered,
-    ) -> etcd::Parts {
+    ) -> etcd::ApiParts {
         let (node, boards) = (&self.node, self.boards.clone());
         let (transport, config) = (Arc::clone(&entered.transport), config.clone());
-        etcd::Parts {
+        etcd::ApiParts {
             node: node.clone(),
             hub: self.hub.clone(),
             leases: Arc::clone(&self.leases),
@@ -103,7 +103,7 @@ async fn start_node(
     leases: &Arc<Leases>,
 ) -> Result<Node, RunError> {
     let Entered { dir, member, .. } = entered;
-    let parts = Parts {
+    let parts = NodeParts {
         env: env.clone(),
         cluster: dir.identity.cluster,
         member: member.clone(),
@@ -118,7 +118,7 @@ async fn start_node(
         led_to: entered.book.led_to(),
     };
     let election_min = config.etcd.election_timeout;
-    let options = raft::Options {
+    let options = raft::NodeOptions {
         heartbeat: config.etcd.heartbeat_interval,
         election_min,
         election_max: limits::election_max(election_min),
@@ -126,7 +126,7 @@ async fn start_node(
         checkpoint: entered.tuning.checkpoint,
     };
     let node = Node::start(parts, &options).await?;
-    if dir.identity.phase == k3s_server_cluster::identity::Phase::Founding {
+    if dir.identity.phase == k3s_server_cluster::identity::MembershipPhase::Founding {
         node.found(member).await?;
     }
     node.elect_if_alone().await?;

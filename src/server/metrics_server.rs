@@ -27,11 +27,11 @@ use k3s_server_appliance::status_page;
 use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_cluster::listen::{Caps, Inherited, ListenError, Listeners, Presence, Security};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_data::data_dir::scrub::ScrubMetrics;
-use k3s_server_host::telemetry::http::{self, Version};
+use k3s_server_host::telemetry::http::{self, VersionResponse};
 use k3s_server_settings::config::{Config, Listen};
 
 /// A part of the page that comes and goes with its node.
@@ -120,7 +120,7 @@ pub(super) struct MetricsServer {
     scrub: Slot<ScrubMetrics>,
     health: Arc<Health>,
     monitor: Monitor,
-    phase: watch::Receiver<Report>,
+    phase: watch::Receiver<PhaseReport>,
     open: tokio::sync::Mutex<Option<Open>>,
 }
 
@@ -187,7 +187,7 @@ impl MetricsServer {
 
     /// What the port shows beside the status page. The client port has these too.
     pub(super) fn pages(&self) -> axum::Router {
-        let version = Version {
+        let version = VersionResponse {
             server: etcd::VERSION,
             cluster: etcd::CLUSTER_VERSION,
             storage: etcd::CLUSTER_VERSION,

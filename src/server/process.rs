@@ -14,8 +14,8 @@ use k3s_server_base::announce;
 use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::run_dir;
-use k3s_server_base::systemd::phase::Report;
-use k3s_server_base::systemd::{Exit, Notifier, Phase, Phases};
+use k3s_server_base::systemd::phase::PhaseReport;
+use k3s_server_base::systemd::{Exit, Notifier, Phases, StartupPhase};
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_host::supply;
 use k3s_server_host::telemetry::logging::{self, Logging, Logs, Output};
@@ -48,7 +48,7 @@ async fn serve(
     repeats: Repeats,
 ) -> Result<(), RunError> {
     let config = &loaded.config;
-    let is_boot = run_dir::own().is_some_and(|own| Report::read(own).is_none());
+    let is_boot = run_dir::own().is_some_and(|own| PhaseReport::read(own).is_none());
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
     // A process that fails to start must not leave an open port that never answers.
@@ -65,7 +65,7 @@ async fn serve(
         env!("CARGO_PKG_VERSION"),
         config.db_dir.display()
     );
-    context.phases.set(Phase::Opening, "opening its log and state");
+    context.phases.set(StartupPhase::Opening, "opening its log and state");
     pulse::keep(&context)?;
     members::note_own_removal(None);
     let tasks = of_the_process(config, &context);
@@ -74,7 +74,7 @@ async fn serve(
         members::note_own_removal(Some(reason));
     }
     match &ended {
-        Ok(()) => context.phases.set(Phase::Stopping, "stopped"),
+        Ok(()) => context.phases.set(StartupPhase::Stopping, "stopped"),
         Err(error) => {
             let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
             context.phases.failed(exit.status(), error.to_string());
@@ -94,7 +94,7 @@ fn of_the_process(config: &Config, context: &ProcessContext) -> Tasks {
     tasks.duty("watching the supply", async move { supply::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
     tasks.duty("watching K3s' address", async move { own_address::follow(&*clock).await });
-    let service = notify::Service::new(config, Arc::clone(&env.clock), outlook.clone());
+    let service = notify::NotifyService::new(config, Arc::clone(&env.clock), outlook.clone());
     if let Some(receiver) = config.receiver() {
         tasks.duty("sending messages", service.clone().send_messages(receiver));
     }

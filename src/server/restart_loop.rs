@@ -20,7 +20,7 @@ use k3s_server_appliance::conditions;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::systemd::{Phase, StopReason, extend_while_moving};
+use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_data::recovery::ending::Next;
 use k3s_server_settings::config::Config;
@@ -174,7 +174,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     };
     if let Some(reason) = reason {
         context.notifier.stopping();
-        context.phases.set(Phase::Stopping, reason.to_string());
+        context.phases.set(StartupPhase::Stopping, reason.to_string());
         announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
     }
     running.node.will_stop(true);

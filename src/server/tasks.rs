@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use k3s_server_base::duty::{self, Duties};
+use k3s_server_base::duty::{self, TaskHealth};
 use k3s_server_base::env::Clock;
 use k3s_server_base::panics;
 use k3s_server_base::systemd::{Shutdown, StopReason};
@@ -12,12 +12,12 @@ use k3s_server_base::systemd::{Shutdown, StopReason};
 /// Tasks that end when this is dropped.
 pub(super) struct Tasks {
     running: JoinSet<()>,
-    duties: Duties,
+    duties: TaskHealth,
     clock: Arc<dyn Clock>,
 }
 
 impl Tasks {
-    pub(super) fn new(duties: &Duties, clock: &Arc<dyn Clock>) -> Self {
+    pub(super) fn new(duties: &TaskHealth, clock: &Arc<dyn Clock>) -> Self {
         Self { running: JoinSet::new(), duties: duties.clone(), clock: Arc::clone(clock) }
     }
 

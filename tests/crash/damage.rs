@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use k3s_server::testkit::FaultDisk;
 use k3s_server::types::{ClusterId, LogIndex, NodeId, SegmentNo};
 use k3s_server::wal::format::Defect;
-use k3s_server::wal::{Identity, OpenError, Record, Wal, inspect};
+use k3s_server::wal::{LogIdentity, LogRecord, Wal, WalOpenError, inspect};
 
 use crate::model::{Model, entry};
 use crate::power::script;
@@ -32,7 +32,7 @@ async fn check(damaged: &FaultDisk, model: &Model, what: &str) -> bool {
             run.crash().await;
             false
         }
-        Err(OpenError::Corrupt(_)) => true,
+        Err(WalOpenError::Corrupt(_)) => true,
         Err(other) => panic!("{what}: {other}"),
     }
 }
@@ -110,7 +110,7 @@ fn damage_names_file_segment_and_offset() {
     // Block 3 holds the third frame.
     disk.flip(&path, 3 * 4096 + 70, 0);
     let error = block_on(Run::open(&disk, 2)).err().unwrap();
-    let OpenError::Corrupt(damage) = error else { panic!("{error}") };
+    let WalOpenError::Corrupt(damage) = error else { panic!("{error}") };
     assert_eq!((damage.path.clone(), damage.offset), (path, 3 * 4096));
     assert_eq!(damage.segment, Some(SegmentNo::new(1)));
     assert!(damage.last_good < model.state.last);
@@ -160,11 +160,11 @@ fn log_of_another_node_or_cluster_is_refused() {
     let (disk, _) = closed(3);
     let env = k3s_server::testkit::env(&disk, &k3s_server::testkit::ManualClock::new(), 2);
     for other in [
-        Identity { node: NodeId::new(1), ..IDENTITY },
-        Identity { cluster: ClusterId::new(1), ..IDENTITY },
+        LogIdentity { node: NodeId::new(1), ..IDENTITY },
+        LogIdentity { cluster: ClusterId::new(1), ..IDENTITY },
     ] {
         let error = block_on(Wal::open(&env, Path::new(DIR), other, options())).err().unwrap();
-        assert!(matches!(error, OpenError::Identity { found: IDENTITY, .. }), "{error}");
+        assert!(matches!(error, WalOpenError::Identity { found: IDENTITY, .. }), "{error}");
     }
 }
 
@@ -341,12 +341,12 @@ fn segment_that_is_recycled_during_a_scrub_is_no_damage() {
         let mut run = filled(&disk, 1, 50).await;
         let mut scrub = run.wal.scrub();
         assert_eq!(scrub.step(10_000).unwrap(), Some(12_288));
-        run.append(vec![Record::Purge(crate::model::id(1, 45))]);
+        run.append(vec![LogRecord::Purge(crate::model::id(1, 45))]);
         assert!(run.flush().await);
         for index in 51..=110 {
             run.append(vec![
                 entry(1, index, vec![b'x'; 500]),
-                Record::Purge(crate::model::id(1, index - 1)),
+                LogRecord::Purge(crate::model::id(1, index - 1)),
             ]);
             assert!(run.flush().await);
         }

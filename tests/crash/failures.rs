@@ -1,8 +1,8 @@
 //! Every operation fails, once or for good. The process stops, and is started again, with or without a power cut.
 
-use k3s_server::testkit::disk::{Failure, Fate, Fault, Operation, SECTOR, random};
+use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, SECTOR, random};
 use k3s_server::testkit::{FaultDisk, Random};
-use k3s_server::wal::Record;
+use k3s_server::wal::LogRecord;
 
 use crate::model::{Model, entry};
 use crate::power::script;
@@ -27,7 +27,7 @@ fn run_with(fault: Fault) -> Option<(k3s_server::testkit::FaultDisk, Crashed)> {
 #[test]
 fn every_failing_operation_is_survived() {
     let mut runs = 0;
-    for failure in [Failure::Eio, Failure::Enospc, Failure::ShortWrite] {
+    for failure in [FailureMode::Eio, FailureMode::Enospc, FailureMode::ShortWrite] {
         for for_good in [false, true] {
             for nth in 1.. {
                 let fault = Fault { nth, only: |_| true, failure, for_good };
@@ -60,7 +60,10 @@ fn failed_barrier_is_final() {
         let mut run = Run::open(&disk, 1).await.unwrap();
         run.append(vec![entry(1, 1, "a")]);
         assert!(run.flush().await);
-        disk.fail(Fault { only: |op| op == Operation::Sync, ..Fault::once(1, Failure::Eio) });
+        disk.fail(Fault {
+            only: |op| op == DiskOperation::Sync,
+            ..Fault::once(1, FailureMode::Eio)
+        });
         run.append(vec![entry(1, 2, "b")]);
         assert!(!run.flush().await);
 
@@ -107,7 +110,10 @@ fn failed_barrier_at_a_segment_switch_is_survived() {
             let mut run = Run::open(&disk, 1).await.unwrap();
             run.follow(&script()[..steps]).await;
             let before = run.wal.stats().segments_started;
-            disk.fail(Fault { only: |op| op == Operation::Sync, ..Fault::once(1, Failure::Eio) });
+            disk.fail(Fault {
+                only: |op| op == DiskOperation::Sync,
+                ..Fault::once(1, FailureMode::Eio)
+            });
             run.follow(&script()[steps..=steps]).await;
             let crashed = run.crash().await;
 
@@ -170,9 +176,9 @@ fn truncation_and_purge_cause_no_barrier_of_their_own() {
         run.follow(&script()[..8]).await;
         let before = run.wal.stats().barriers;
         let last = run.model().state.last.unwrap();
-        run.append(vec![Record::Committed(last)]);
-        run.append(vec![Record::Purge(crate::model::id(1, 1))]);
-        run.append(vec![Record::TruncateAfter(Some(crate::model::id(2, 5)))]);
+        run.append(vec![LogRecord::Committed(last)]);
+        run.append(vec![LogRecord::Purge(crate::model::id(1, 1))]);
+        run.append(vec![LogRecord::TruncateAfter(Some(crate::model::id(2, 5)))]);
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
@@ -191,7 +197,10 @@ fn slot_whose_name_an_earlier_process_left_undurable_is_safe_to_use() {
     block_on(async {
         let disk = disk();
         let run = Run::open(&disk, 1).await.unwrap();
-        disk.fail(Fault { only: |op| op == Operation::SyncDir, ..Fault::once(1, Failure::Eio) });
+        disk.fail(Fault {
+            only: |op| op == DiskOperation::SyncDir,
+            ..Fault::once(1, FailureMode::Eio)
+        });
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }

@@ -1,6 +1,6 @@
 //! Long random histories: any records, any crash, many times over, compared with the model.
 
-use k3s_server::testkit::disk::{Failure, Fate, Fault, Operation, changes, random};
+use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, changes, random};
 use k3s_server::testkit::{FaultDisk, Random};
 
 use crate::run::{Crashed, PAYLOAD_MAX, Run, block_on, disk};
@@ -40,10 +40,10 @@ fn fault(random: &mut Random) -> Option<Fault> {
     match random.below(5) {
         0 => Some(Fault::power_loss(nth)),
         1 => Some(Fault {
-            only: |op| op == Operation::Sync,
-            ..Fault::once(nth / 2 + 1, Failure::Eio)
+            only: |op| op == DiskOperation::Sync,
+            ..Fault::once(nth / 2 + 1, FailureMode::Eio)
         }),
-        2 => Some(Fault { only: changes, ..Fault::once(nth, Failure::ShortWrite) }),
+        2 => Some(Fault { only: changes, ..Fault::once(nth, FailureMode::ShortWrite) }),
         _ => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use k3s_server::testkit::disk::{Fate, Fault, Rest, SECTOR, changes, prefix, random};
 use k3s_server::testkit::{FaultDisk, Random};
-use k3s_server::wal::Record;
+use k3s_server::wal::LogRecord;
 
 use crate::model::{Model, entry, id, vote};
 use crate::run::{Crashed, Run, block_on, check_usable, disk};
@@ -10,23 +10,23 @@ use crate::run::{Crashed, Run, block_on, check_usable, disk};
 const RESTS: [Rest; 4] = [Rest::Old, Rest::Zeros, Rest::Ones, Rest::Garbage(42)];
 
 /// Every kind of record, frames of one block and of many, three generations of the slots.
-pub(crate) fn script() -> Vec<Vec<Record>> {
+pub(crate) fn script() -> Vec<Vec<LogRecord>> {
     let mut random = Random::new(1);
     let noise = random.noise(3 * 4096);
     let mut script = vec![
         vec![vote(1)],
-        vec![entry(1, 1, "first"), Record::Committed(id(1, 1))],
+        vec![entry(1, 1, "first"), LogRecord::Committed(id(1, 1))],
         vec![entry(1, 2, noise), entry(1, 3, vec![b'z'; 9000])],
-        vec![Record::TruncateAfter(Some(id(1, 2))), vote(2), entry(2, 3, "again")],
+        vec![LogRecord::TruncateAfter(Some(id(1, 2))), vote(2), entry(2, 3, "again")],
     ];
     for index in 4..50 {
         let mut records = vec![entry(2, index, vec![b'a'; 100])];
         if index % 10 == 0 {
-            records.insert(0, Record::Purge(id(2, index - 5)));
+            records.insert(0, LogRecord::Purge(id(2, index - 5)));
         }
         script.push(records);
     }
-    script.push(vec![vote(3), Record::TruncateAfter(Some(id(2, 45))), entry(3, 46, "tail")]);
+    script.push(vec![vote(3), LogRecord::TruncateAfter(Some(id(2, 45))), entry(3, 46, "tail")]);
     script
 }
 
@@ -95,7 +95,7 @@ fn last_frame_cut_at_every_byte_is_dropped_whole() {
             let mut run = Run::open(&disk, 1).await.unwrap();
             run.follow(&script()[..steps]).await;
             disk.fail(Fault {
-                only: |op| op == k3s_server::testkit::disk::Operation::Sync,
+                only: |op| op == k3s_server::testkit::disk::DiskOperation::Sync,
                 ..Fault::power_loss(1)
             });
             run.follow(&script()[steps..=steps]).await;
@@ -123,7 +123,7 @@ fn large_frame_survives_only_with_all_its_sectors() {
         let mut run = Run::open(&disk, 1).await.unwrap();
         run.follow(&script()[..2]).await;
         disk.fail(Fault {
-            only: |op| op == k3s_server::testkit::disk::Operation::Sync,
+            only: |op| op == k3s_server::testkit::disk::DiskOperation::Sync,
             ..Fault::power_loss(1)
         });
         run.follow(&[vec![entry(1, 2, noise)]]).await;
@@ -195,5 +195,5 @@ fn power_cut_during_recovery_loses_nothing_acknowledged() {
         }
     }
     assert!(300 < second_cuts, "only {second_cuts} second cuts");
-    assert!(changes(k3s_server::testkit::disk::Operation::Write));
+    assert!(changes(k3s_server::testkit::disk::DiskOperation::Write));
 }

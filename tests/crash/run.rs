@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use k3s_server::testkit::{self, FaultDisk, ManualClock};
 use k3s_server::types::{ClusterId, LogIndex, NodeId};
-use k3s_server::wal::{Entry, Identity, OpenError, Options, Record, Recovery, Urgency, Wal};
+use k3s_server::wal::{
+    LogEntry, LogIdentity, LogRecord, Recovery, Urgency, Wal, WalOpenError, WalOptions,
+};
 
 use crate::model::Model;
 
@@ -16,18 +18,18 @@ pub(crate) const DIR: &str = "/data/wal";
 /// Largest payload that fits a slot of these tests.
 pub(crate) const PAYLOAD_MAX: u64 = 48 * 1024;
 
-pub(crate) const IDENTITY: Identity =
-    Identity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x0de) };
+pub(crate) const IDENTITY: LogIdentity =
+    LogIdentity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x0de) };
 
-pub(crate) fn options() -> Options {
-    Options {
+pub(crate) fn options() -> WalOptions {
+    WalOptions {
         linger: Duration::from_millis(1),
         segment_bytes: 64 * 1024,
         slots_min: 2,
         slots_max: 4,
         cache_bytes: 2000,
         fill_pause: Duration::ZERO,
-        ..Options::default()
+        ..WalOptions::default()
     }
 }
 
@@ -57,7 +59,7 @@ pub(crate) struct Crashed {
 }
 
 impl Run {
-    pub(crate) async fn open(disk: &FaultDisk, seed: u64) -> Result<Self, OpenError> {
+    pub(crate) async fn open(disk: &FaultDisk, seed: u64) -> Result<Self, WalOpenError> {
         let env = testkit::env(disk, &ManualClock::new(), seed);
         let (wal, recovery, writer) = Wal::open(&env, Path::new(DIR), IDENTITY, options()).await?;
         let history = vec![read(&wal)];
@@ -75,7 +77,7 @@ impl Run {
         self.history.last().unwrap()
     }
 
-    pub(crate) fn append(&mut self, records: Vec<Record>) {
+    pub(crate) fn append(&mut self, records: Vec<LogRecord>) {
         let mut model = self.model().clone();
         for record in &records {
             model.apply(record);
@@ -100,7 +102,7 @@ impl Run {
     }
 
     /// Appends everything, each with its own fsync; stops at the first failure.
-    pub(crate) async fn follow(&mut self, script: &[Vec<Record>]) {
+    pub(crate) async fn follow(&mut self, script: &[Vec<LogRecord>]) {
         for records in script {
             self.append(records.clone());
             if !self.flush().await {
@@ -138,7 +140,7 @@ pub(crate) fn read(wal: &Wal) -> Model {
     }
 }
 
-fn insert(model: &mut Model, entries: Vec<Entry>) {
+fn insert(model: &mut Model, entries: Vec<LogEntry>) {
     for entry in entries {
         model.entries.insert(entry.id.index.get(), entry);
     }

@@ -7,7 +7,9 @@ use k3s_server::env::Env;
 use k3s_server::testkit::disk::{Fate, Fault, random};
 use k3s_server::testkit::{self, FaultDisk, ManualClock, Random};
 use k3s_server::types::{LogId, Term, Vote};
-use k3s_server::wal::{Beginning, Old, OpenError, Record, Salvage, inspect, salvage, start_over};
+use k3s_server::wal::{
+    Beginning, LogRecord, Old, Salvage, WalOpenError, inspect, salvage, start_over,
+};
 
 use crate::model::{Model, entry, id, vote};
 use crate::run::{DIR, IDENTITY, Run, block_on, check_usable, disk, options};
@@ -27,7 +29,7 @@ fn closed(entries: u64) -> (FaultDisk, Model) {
             if index % 20 == 0 {
                 records.insert(0, vote(3 + index / 20));
             }
-            records.insert(0, Record::Committed(id(3 + (index - 1) / 20, index - 1)));
+            records.insert(0, LogRecord::Committed(id(3 + (index - 1) / 20, index - 1)));
             run.append(records);
             assert!(run.flush().await);
         }
@@ -50,7 +52,7 @@ fn read(disk: &FaultDisk, covered: LogId) -> Salvage {
 }
 
 /// What the model holds after an index.
-fn after(model: &Model, index: u64) -> Vec<k3s_server::wal::Entry> {
+fn after(model: &Model, index: u64) -> Vec<k3s_server::wal::LogEntry> {
     model.entries.range(index + 1..).map(|(_, entry)| entry.clone()).collect()
 }
 
@@ -63,7 +65,7 @@ fn beginning(found: &Salvage, covered: LogId) -> Beginning {
     }
 }
 
-async fn begin(disk: &FaultDisk, beginning: &Beginning, old: Old<'_>) -> Result<(), OpenError> {
+async fn begin(disk: &FaultDisk, beginning: &Beginning, old: Old<'_>) -> Result<(), WalOpenError> {
     start_over(&env(disk), Path::new(DIR), IDENTITY, &options(), beginning, old).await
 }
 
@@ -210,7 +212,7 @@ fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
 async fn start(disk: &FaultDisk, beginning: &Beginning, what: &str) -> Run {
     match Run::open(disk, 5).await {
         Ok(run) => run,
-        Err(OpenError::Corrupt(_)) => {
+        Err(WalOpenError::Corrupt(_)) => {
             begin(disk, beginning, Old::Remove).await.unwrap_or_else(|e| panic!("{what}: {e}"));
             Run::open(disk, 6).await.unwrap_or_else(|error| panic!("{what}: {error}"))
         }
@@ -321,7 +323,7 @@ fn many_entries_are_kept_in_one_larger_slot() {
         .map(|index| {
             let mut payload = vec![0; 9_000];
             noise.fill(&mut payload);
-            k3s_server::wal::Entry { id: id(4, index), payload: payload.into() }
+            k3s_server::wal::LogEntry { id: id(4, index), payload: payload.into() }
         })
         .collect();
     let beginning = Beginning { after: Some(id(4, 10)), vote: None, entries: entries.clone() };

@@ -20,7 +20,7 @@ use card::{Card, Counters};
 use k3s_server::env::{Env, Open, host};
 use k3s_server::testkit::{ManualClock, Random};
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term};
-use k3s_server::wal::{Identity, Options, Record, Urgency, Wal};
+use k3s_server::wal::{LogIdentity, LogRecord, Urgency, Wal, WalOptions};
 use support::machine::Machine;
 use tokio::sync::oneshot;
 
@@ -49,10 +49,14 @@ struct Log {
 
 impl Log {
     async fn open(card: Card, env: &Env, linger: Duration) -> Self {
-        let identity = Identity { cluster: ClusterId::new(1), node: NodeId::new(1) };
+        let identity = LogIdentity { cluster: ClusterId::new(1), node: NodeId::new(1) };
         // Slots of ordinary size; the spare is filled before we count.
-        let options =
-            Options { linger, slots_min: 2, fill_pause: Duration::ZERO, ..Options::default() };
+        let options = WalOptions {
+            linger,
+            slots_min: 2,
+            fill_pause: Duration::ZERO,
+            ..WalOptions::default()
+        };
         let path = card.mount_point().join("wal");
         let (wal, _, writer) = Wal::open(env, &path, identity, options).await.unwrap();
         let thread = writer.spawn_thread().unwrap();
@@ -82,13 +86,13 @@ impl Log {
         receiver
     }
 
-    fn entry(&mut self) -> Record {
+    fn entry(&mut self) -> LogRecord {
         let index = LogIndex::new(self.next);
         self.next += 1;
         let mut payload = vec![0; 256];
         self.random.fill(&mut payload);
         let id = LogId { term: Term::new(1), leader: NodeId::new(1), index };
-        Record::Entry { id, payload: payload.into() }
+        LogRecord::Entry { id, payload: payload.into() }
     }
 
     async fn close(self) {
@@ -100,7 +104,7 @@ impl Log {
 #[tokio::test]
 async fn isolated_append_costs_one_block_and_one_flush() {
     let Some(card) = card() else { return };
-    let mut log = Log::open(card, &host::env(), Options::default().linger).await;
+    let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
 
     const WRITES: u64 = 50;
     let before = log.card.counters();
@@ -117,7 +121,7 @@ async fn isolated_append_costs_one_block_and_one_flush() {
 async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
     let Some(card) = card() else { return };
     card.remount_lazytime();
-    let mut log = Log::open(card, &host::env(), Options::default().linger).await;
+    let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
     // The writer's thread calls back. The device's count would include ext4's own reading ahead.
     let read_by_writer = async |log: &mut Log| {
         let (sender, counts) = oneshot::channel();
@@ -142,7 +146,7 @@ async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
 #[tokio::test]
 async fn a_batch_of_64_costs_its_bytes_in_whole_blocks_and_one_flush() {
     let Some(card) = card() else { return };
-    let mut log = Log::open(card, &host::env(), Options::default().linger).await;
+    let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
 
     const BATCHES: u64 = 20;
     let before = log.card.counters();
@@ -160,7 +164,7 @@ async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
     let Some(card) = card() else { return };
     // Time stands still, so nothing is written for having waited.
     let env = Env { clock: std::sync::Arc::new(ManualClock::new()), ..host::env() };
-    let mut log = Log::open(card, &env, Options::default().linger).await;
+    let mut log = Log::open(card, &env, WalOptions::default().linger).await;
     log.wal.set_backed(true);
 
     const ROUNDS: u64 = 10;
@@ -170,7 +174,7 @@ async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
         for _ in 0..8 {
             renewals.push(log.append(1, Urgency::Lease));
             let last = log.wal.hard_state().last.unwrap();
-            log.wal.append(vec![Record::Committed(last)], Urgency::RideAlong, |_| ()).unwrap();
+            log.wal.append(vec![LogRecord::Committed(last)], Urgency::RideAlong, |_| ()).unwrap();
         }
         log.append(1, Urgency::Urgent).await.unwrap();
         for renewal in renewals {
@@ -304,7 +308,7 @@ async fn an_isolated_put_costs_one_block_and_one_flush() {
 
 /// The log fills segments ahead after a start; that is not what is counted.
 async fn wait_for_filled_slots(metrics: &str) {
-    let wanted = format!("k3s_server_wal_segments_spare {}", Options::default().slots_min - 1);
+    let wanted = format!("k3s_server_wal_segments_spare {}", WalOptions::default().slots_min - 1);
     let limit = std::time::Instant::now() + Duration::from_secs(120);
     while std::time::Instant::now() < limit {
         let page = support::etcd::http_get(metrics, "/metrics").unwrap_or_default();

@@ -8,12 +8,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use k3s_server::config::keys::KEYS;
-use k3s_server::config::{Host, Paths};
+use k3s_server::config::{ConfigPaths, Host};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::config::golden;
-use k3s_server::cli::{self, Exit, World};
+use k3s_server::cli::{self, CommandEnvironment, Exit};
 
 struct Outcome {
     exit: Exit,
@@ -36,15 +36,15 @@ impl Place {
         Self { directory, variables: [("STATE_DIRECTORY".to_owned(), db_dir)].into() }
     }
 
-    fn world(&self, line: &[&str]) -> World {
-        World {
+    fn world(&self, line: &[&str]) -> CommandEnvironment {
+        CommandEnvironment {
             arguments: std::iter::once("k3s-server")
                 .chain(line.iter().copied())
                 .map(OsString::from)
                 .collect(),
             variables: self.variables.clone(),
             host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-            paths: Paths {
+            paths: ConfigPaths {
                 default_file: self.directory.path().join("config.yaml"),
                 upstream_file: self.directory.path().join("upstream.yaml"),
             },

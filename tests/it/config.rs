@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use expect_test::{ExpectFile, expect, expect_file};
 use k3s_server::config::keys::{self, KEYS};
 use k3s_server::config::{
-    self, Config, Given, Group, Host, Listen, Loaded, Origin, Paths, Problems, Repeat, Request,
-    Role, Source, Start, TokenSource, Values,
+    self, CommandLineArgument, Config, ConfigPaths, ConfigSources, Group, Host, KeyRole, Listen,
+    Loaded, Origin, Problems, Repeat, SourceFile, StartMode, TokenSource, Values,
 };
 use k3s_server::join::start_plan;
 use tempfile::TempDir;
@@ -18,17 +18,17 @@ use tempfile::TempDir;
 /// A directory of configuration files and everything else a load depends on.
 struct Place {
     directory: TempDir,
-    request: Request,
+    request: ConfigSources,
 }
 
 impl Place {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
             host: Host { name: Some("Pi-1".to_owned()), ..Host::default() },
-            paths: Paths {
+            paths: ConfigPaths {
                 default_file: directory.path().join("config.yaml"),
                 upstream_file: directory.path().join("upstream.yaml"),
             },
@@ -49,7 +49,7 @@ impl Place {
     }
 
     fn argument(mut self, key: &str, text: &str) -> Self {
-        self.request.command_line.push(Given::new(keys::find(key).unwrap(), text));
+        self.request.command_line.push(CommandLineArgument::new(keys::find(key).unwrap(), text));
         self
     }
 
@@ -81,7 +81,7 @@ pub fn of_text(text: &str) -> Result<Loaded, Problems> {
 }
 
 pub fn of_bytes(bytes: &[u8]) -> Result<Loaded, Problems> {
-    let source = Source { name: "config.yaml".to_owned(), bytes: bytes.to_vec(), mode: 0o600 };
+    let source = SourceFile { name: "config.yaml".to_owned(), bytes: bytes.to_vec(), mode: 0o600 };
     config::resolve(&[source], Problems::default(), &Place::new().request)
 }
 
@@ -202,7 +202,7 @@ fn typical_k3s_file_works_unchanged() {
     .unwrap();
     let config = &loaded.config;
 
-    assert_eq!(config.start, Start::Found);
+    assert_eq!(config.start, StartMode::Found);
     assert_eq!(config.tls_sans, ["k3s.example.org", "192.168.1.5"]);
     let passed: Vec<_> = config.passthrough.iter().map(|(key, _)| key.name).collect();
     assert_eq!(
@@ -226,7 +226,7 @@ fn typical_k3s_file_works_unchanged() {
 #[test]
 fn joining_takes_the_host_from_the_server_url() {
     let loaded = of_text("server: https://pi-1.local:6443\ntoken-file: /etc/k3s/token\n").unwrap();
-    let Start::Join(url) = &loaded.config.start else { panic!() };
+    let StartMode::Join(url) = &loaded.config.start else { panic!() };
 
     assert_eq!((url.host(), url.join_port()), ("pi-1.local", 2380));
     assert_eq!(loaded.config.token, Some(TokenSource::File(PathBuf::from("/etc/k3s/token"))));
@@ -374,7 +374,7 @@ fn defaults_are_those_promised() {
     assert_eq!(config.db_dir, Path::new("/var/lib/k3s-server"));
     assert_eq!(config.data_dir, Path::new("/var/lib/rancher/k3s"));
     assert_eq!(config.wal_linger, None);
-    assert_eq!(config.start, Start::Standalone);
+    assert_eq!(config.start, StartMode::Standalone);
     assert_eq!(config.token, None);
     assert_eq!(config.etcd, config::EtcdOptions::default());
     assert_eq!(config.node_name, "pi-1");
@@ -410,7 +410,7 @@ fn example() -> String {
     let mut text = EXAMPLE_HEAD.to_owned();
     let mut group: Option<Group> = None;
     for key in
-        KEYS.iter().filter(|key| !matches!(key.role, Role::Renamed(_)) && key.name != "config")
+        KEYS.iter().filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
     {
         if group != Some(key.group) {
             group = Some(key.group);
@@ -420,7 +420,7 @@ fn example() -> String {
         if key.critical {
             marks.push_str(" [same on all servers]");
         }
-        if key.role == Role::Upstream {
+        if key.role == KeyRole::Upstream {
             marks.push_str(" [for K3s]");
         }
         text.push_str(&format!("\n# {}.{marks}\n", key.help));
@@ -435,7 +435,7 @@ fn example() -> String {
     text
 }
 
-fn written(key: &config::Key) -> String {
+fn written(key: &config::ConfigKey) -> String {
     let quoted = |text: &str| {
         if text.contains([' ', '*', '#']) { format!("\"{text}\"") } else { text.to_owned() }
     };
@@ -476,7 +476,7 @@ fn example_file_with_every_line_on_means_the_defaults() {
     };
     assert_eq!(without_passthrough(&on.config), without_passthrough(&off.config));
     for key in
-        KEYS.iter().filter(|key| !matches!(key.role, Role::Renamed(_)) && key.name != "config")
+        KEYS.iter().filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
     {
         assert_eq!(
             on.config.texts(key.name).join(","),
@@ -558,7 +558,7 @@ fn no_bytes_make_the_reader_panic() {
         }
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let parsed = config::parse_text("f", &bytes);
-            let source = Source { name: "f".to_owned(), bytes: bytes.clone(), mode: 0o600 };
+            let source = SourceFile { name: "f".to_owned(), bytes: bytes.clone(), mode: 0o600 };
             let resolved = config::resolve(&[source], Problems::default(), &place.request);
             // What one file alone is refused for is never accepted as part of a whole.
             assert!(parsed.is_ok() || resolved.is_err());

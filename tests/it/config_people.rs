@@ -2,8 +2,10 @@
 
 use std::net::IpAddr;
 
-use k3s_server::config::{Host, Kind, Paths, Problems, Request, Source, resolve};
-use k3s_server::config::{Loaded, Problem, Severity, kinds};
+use k3s_server::config::{
+    ConfigPaths, ConfigSources, Host, Problems, SourceFile, ValueKind, resolve,
+};
+use k3s_server::config::{Loaded, Problem, ProblemSeverity, kinds};
 use k3s_server::join::start_plan;
 use k3s_server::pki::Names;
 
@@ -22,7 +24,7 @@ fn problems_of(text: &str) -> Problems {
     }
 }
 
-fn count(problems: &Problems, severity: Severity) -> usize {
+fn count(problems: &Problems, severity: ProblemSeverity) -> usize {
     problems.iter().filter(|problem| problem.severity == severity).count()
 }
 
@@ -50,8 +52,8 @@ fn a_file_that_k3s_starts_with_starts_here() {
         ("profile: cis\n", "unknown key `profile` is ignored"),
     ] {
         let problems = problems_of(text);
-        assert_eq!(count(&problems, Severity::Error), 0, "{text}{problems}");
-        let warnings = count(&problems, Severity::Warning);
+        assert_eq!(count(&problems, ProblemSeverity::Error), 0, "{text}{problems}");
+        let warnings = count(&problems, ProblemSeverity::Warning);
         assert_eq!(0 < warnings, !warned.is_empty(), "{text}{problems}");
         assert!(problems.to_string().contains(warned), "{text}{problems}");
     }
@@ -59,7 +61,7 @@ fn a_file_that_k3s_starts_with_starts_here() {
 
 #[test]
 fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
-    let request = Request {
+    let request = ConfigSources {
         command_line: Vec::new(),
         environment: [].into(),
         host: Host {
@@ -70,7 +72,7 @@ fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
                 .into(),
             ..Host::default()
         },
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
     let ca =
         "datastore-cafile: /c/ca.crt\ndatastore-certfile: /c/a.crt\ndatastore-keyfile: /c/a.key\n";
@@ -95,7 +97,7 @@ fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
         ("postgres://pi-1:2379/k3s", "", false),
     ] {
         let text = format!("datastore-endpoint: {endpoint}\n{ca}{more}");
-        let source = Source {
+        let source = SourceFile {
             name: "config.yaml".to_owned(),
             bytes: text.clone().into_bytes(),
             mode: 0o600,
@@ -306,7 +308,7 @@ fn names_that_pass_here_are_those_that_a_certificate_takes() {
         "[fd00::1]",
         "a.",
     ] {
-        let here = kinds::check(Kind::Host, name).is_ok();
+        let here = kinds::check(ValueKind::Host, name).is_ok();
         assert_eq!(here, Names::loopback().add(name).is_ok(), "{name}");
     }
     let text = |count: usize| {
@@ -338,13 +340,13 @@ fn an_address_that_no_interface_has_is_a_warning() {
         ),
         ("node-external-ip: 192.0.2.77\n", false),
     ] {
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: [].into(),
             host: host.clone(),
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
-        let source = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+        let source = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
         let problems = resolve(&[source], Problems::default(), &request).unwrap().problems;
         let said: Vec<&Problem> = problems.iter().collect();
         assert_eq!(said.len(), usize::from(warned), "{text}{problems}");

@@ -13,9 +13,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use k3s_server::env::{BoxFuture, Clock, Disk, Entropy, Env, host};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
-use k3s_server::pki::{Due, Identity, Issued, Names, Owner, Paths, Pki, PkiError, Port, Role};
-use k3s_server::testkit::disk::{Fate, Operation};
-use k3s_server::testkit::{FaultDisk, Watched};
+use k3s_server::pki::{
+    CertificateIdentity, CertificateOwner, CertificateRole, ClientPaths, Due, IssuedCertificate,
+    Names, Pki, PkiError, Port,
+};
+use k3s_server::testkit::disk::{DiskOperation, Fate};
+use k3s_server::testkit::{FaultDisk, WatchedDisk};
 use k3s_server::types::{ClusterId, NodeId};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -25,7 +28,8 @@ use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 const DAY: i64 = 24 * 60 * 60;
-const OWNER: Owner = Owner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
+const OWNER: CertificateOwner =
+    CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
 
 /// Monotonic time is tokio's; the wall shows what the test says.
 #[derive(Debug)]
@@ -74,18 +78,18 @@ struct Node {
     dir: tempfile::TempDir,
     env: Env,
     clock: Arc<TestClock>,
-    owner: Owner,
+    owner: CertificateOwner,
 }
 
 impl Node {
-    fn new(owner: Owner, wall: i64) -> Self {
+    fn new(owner: CertificateOwner, wall: i64) -> Self {
         let (env, clock) = env_at(wall);
         Self { dir: tempfile::tempdir().unwrap(), env, clock, owner }
     }
 
     /// Another node of the same cluster, with the CA handed to it.
     fn joined(first: &Self, node: u64, wall: i64) -> Self {
-        let node = Self::new(Owner { node: NodeId::new(node), ..first.owner }, wall);
+        let node = Self::new(CertificateOwner { node: NodeId::new(node), ..first.owner }, wall);
         fs::create_dir_all(node.tls()).unwrap();
         for file in ["ca.crt", "ca.key"] {
             fs::copy(first.tls().join(file), node.tls().join(file)).unwrap();
@@ -97,7 +101,7 @@ impl Node {
         self.dir.path().join("tls")
     }
 
-    async fn open(&self) -> Result<(Pki, Vec<Issued>), PkiError> {
+    async fn open(&self) -> Result<(Pki, Vec<IssuedCertificate>), PkiError> {
         Pki::establish(&self.env, &self.tls(), self.owner, &Names::loopback()).await
     }
 
@@ -148,8 +152,8 @@ async fn talk(
     assert_eq!(client.read_u8().await.unwrap(), b'!');
 }
 
-fn caller(ends: &Ends) -> Identity {
-    Identity::of(&ends.0.get_ref().1.peer_certificates().unwrap()[0]).unwrap()
+fn caller(ends: &Ends) -> CertificateIdentity {
+    CertificateIdentity::of(&ends.0.get_ref().1.peer_certificates().unwrap()[0]).unwrap()
 }
 
 fn callee(ends: &Ends) -> CertificateDer<'static> {
@@ -158,7 +162,7 @@ fn callee(ends: &Ends) -> CertificateDer<'static> {
 
 /// A client that presents this pair of files and trusts that CA, as etcdctl would: no check of ours
 /// in it.
-fn foreign_client(authority: &Path, pair: Option<&Paths>) -> Arc<ClientConfig> {
+fn foreign_client(authority: &Path, pair: Option<&ClientPaths>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -180,9 +184,11 @@ fn foreign_client(authority: &Path, pair: Option<&Paths>) -> Arc<ClientConfig> {
 #[tokio::test]
 async fn every_role_opens_its_own_door_and_no_other() {
     let (_node, pki) = founded().await;
-    let authority = pki.paths(Role::Server).authority;
-    for (port, allowed) in [(Port::Clients, Role::Client), (Port::Peers, Role::Peer)] {
-        for role in Role::ALL {
+    let authority = pki.paths(CertificateRole::Server).authority;
+    for (port, allowed) in
+        [(Port::Clients, CertificateRole::Client), (Port::Peers, CertificateRole::Peer)]
+    {
+        for role in CertificateRole::ALL {
             let client = foreign_client(&authority, Some(&pki.paths(role)));
             let result = handshake(pki.accept(port).unwrap(), client).await;
             if role == allowed {
@@ -191,8 +197,12 @@ async fn every_role_opens_its_own_door_and_no_other() {
                 let error = result.err().unwrap_or_else(|| panic!("{role} got in at {port:?}"));
                 let reason = match role {
                     // It cannot be a client at all; webpki says so before we look at the name.
-                    Role::Server => "does not allow extended key usage for client authentication",
-                    Role::Peer | Role::Client => "the certificate is k3s-server://c1/",
+                    CertificateRole::Server => {
+                        "does not allow extended key usage for client authentication"
+                    }
+                    CertificateRole::Peer | CertificateRole::Client => {
+                        "the certificate is k3s-server://c1/"
+                    }
                 };
                 assert!(error.contains(reason), "{role} at {port:?}: {error}");
             }
@@ -204,7 +214,7 @@ async fn every_role_opens_its_own_door_and_no_other() {
 async fn nobody_gets_in_without_a_certificate() {
     let (_node, pki) = founded().await;
     for port in [Port::Clients, Port::Peers] {
-        let client = foreign_client(&pki.paths(Role::Client).authority, None);
+        let client = foreign_client(&pki.paths(CertificateRole::Client).authority, None);
         let error = handshake(pki.accept(port).unwrap(), client).await.err().unwrap();
         assert!(error.contains("no certificates"), "{port:?}: {error}");
     }
@@ -215,8 +225,10 @@ async fn nobody_gets_in_without_a_certificate() {
 async fn certificates_of_another_authority_are_refused_in_both_directions() {
     let (_node, pki) = founded().await;
     let (_other_node, other) = founded().await;
-    let authority = pki.paths(Role::Client).authority;
-    for (port, role) in [(Port::Clients, Role::Client), (Port::Peers, Role::Peer)] {
+    let authority = pki.paths(CertificateRole::Client).authority;
+    for (port, role) in
+        [(Port::Clients, CertificateRole::Client), (Port::Peers, CertificateRole::Peer)]
+    {
         let client = foreign_client(&authority, Some(&other.paths(role)));
         let error = handshake(pki.accept(port).unwrap(), client).await.err().unwrap();
         assert!(error.contains("BadSignature") || error.contains("UnknownIssuer"), "{error}");
@@ -233,8 +245,10 @@ async fn expired_certificate_is_refused() {
     let later = RELEASED + LEAF_LIFE + DAY;
     let new = Node::joined(&old, 0xcd, later);
     let new_pki = new.pki().await;
-    let client =
-        foreign_client(&new_pki.paths(Role::Client).authority, Some(&old_pki.paths(Role::Client)));
+    let client = foreign_client(
+        &new_pki.paths(CertificateRole::Client).authority,
+        Some(&old_pki.paths(CertificateRole::Client)),
+    );
     let error = handshake(new_pki.accept(Port::Clients).unwrap(), client).await.err().unwrap();
     assert!(error.contains("xpired"), "{error}");
 
@@ -254,7 +268,7 @@ async fn peers_are_recognised_by_their_node_id() {
     )
     .await
     .unwrap();
-    assert_eq!(caller(&ends), pki.identity(Role::Peer));
+    assert_eq!(caller(&ends), pki.identity(CertificateRole::Peer));
 
     let wrong = pki.call_peer(NodeId::new(0xee)).unwrap();
     let error = handshake(other_pki.accept(Port::Peers).unwrap(), wrong).await.err().unwrap();
@@ -266,10 +280,11 @@ async fn peers_are_recognised_by_their_node_id() {
 #[tokio::test]
 async fn old_tls_and_http1_are_for_clients_only() {
     let (_node, pki) = founded().await;
-    let authority = pki.paths(Role::Client).authority;
-    for (port, role, welcome) in
-        [(Port::Clients, Role::Client, true), (Port::Peers, Role::Peer, false)]
-    {
+    let authority = pki.paths(CertificateRole::Client).authority;
+    for (port, role, welcome) in [
+        (Port::Clients, CertificateRole::Client, true),
+        (Port::Peers, CertificateRole::Peer, false),
+    ] {
         let pair = pki.paths(role);
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&authority).unwrap()).unwrap();
@@ -286,9 +301,10 @@ async fn old_tls_and_http1_are_for_clients_only() {
         let result = handshake(pki.accept(port).unwrap(), Arc::new(old)).await;
         assert_eq!(result.is_ok(), welcome, "{port:?}");
     }
-    for (port, role, welcome) in
-        [(Port::Clients, Role::Client, true), (Port::Peers, Role::Peer, false)]
-    {
+    for (port, role, welcome) in [
+        (Port::Clients, CertificateRole::Client, true),
+        (Port::Peers, CertificateRole::Peer, false),
+    ] {
         let mut http1 = (*foreign_client(&authority, Some(&pki.paths(role)))).clone();
         http1.alpn_protocols = vec![b"http/1.1".to_vec()];
         let result = handshake(pki.accept(port).unwrap(), Arc::new(http1)).await;
@@ -305,12 +321,13 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
 
     node.clock.0.store(RELEASED + 300 * DAY, Ordering::Relaxed);
     let issued = pki.renew(&Names::loopback()).await.unwrap();
-    assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), Role::ALL);
+    assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), CertificateRole::ALL);
     assert!(issued.iter().all(|one| one.reason == Due::Ends { days_left: 66 }), "{issued:?}");
 
     let new = handshake(accept, call).await.unwrap();
     assert_ne!(callee(&new), callee(&old));
-    let on_disk = CertificateDer::from_pem_file(&pki.paths(Role::Server).certificate).unwrap();
+    let on_disk =
+        CertificateDer::from_pem_file(&pki.paths(CertificateRole::Server).certificate).unwrap();
     assert_eq!(callee(&new), on_disk);
     talk(&mut old.0, &mut old.1).await;
 
@@ -324,7 +341,10 @@ async fn changed_address_issues_the_servers_certificates_and_not_the_clients() {
     let mut names = Names::loopback();
     names.add("192.168.1.10").unwrap();
     let issued = pki.renew(&names).await.unwrap();
-    assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), [Role::Server, Role::Peer]);
+    assert_eq!(
+        issued.iter().map(|one| one.role).collect::<Vec<_>>(),
+        [CertificateRole::Server, CertificateRole::Peer]
+    );
     assert!(issued.iter().all(|one| one.reason == Due::NamesChanged));
 
     let (_pki, issued) =
@@ -408,7 +428,7 @@ async fn files_are_private_and_the_authority_is_that_of_the_file() {
 #[tokio::test]
 async fn openssl_accepts_each_certificate_for_its_purpose_only() {
     let (node, pki) = founded().await;
-    let verify = |purpose: &str, role: Role| {
+    let verify = |purpose: &str, role: CertificateRole| {
         let paths = pki.paths(role);
         std::process::Command::new("openssl")
             .args(["verify", "-x509_strict", "-purpose", purpose, "-CAfile"])
@@ -416,10 +436,11 @@ async fn openssl_accepts_each_certificate_for_its_purpose_only() {
             .arg(&paths.certificate)
             .output()
     };
-    for role in Role::ALL {
-        for (purpose, fit) in
-            [("sslserver", role != Role::Client), ("sslclient", role != Role::Server)]
-        {
+    for role in CertificateRole::ALL {
+        for (purpose, fit) in [
+            ("sslserver", role != CertificateRole::Client),
+            ("sslclient", role != CertificateRole::Server),
+        ] {
             let output = match verify(purpose, role) {
                 Ok(output) => output,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -506,7 +527,7 @@ async fn directory_of_another_cluster_or_node_is_refused() {
     let error = node.open().await.err().unwrap();
     assert!(matches!(error, PkiError::WrongOwner { .. }), "{error}");
     assert!(error.to_string().contains("expected k3s-server://c1/server/1"), "{error}");
-    node.owner = Owner { cluster: ClusterId::new(2), ..OWNER };
+    node.owner = CertificateOwner { cluster: ClusterId::new(2), ..OWNER };
     let error = node.open().await.err().unwrap();
     assert!(error.to_string().contains("expected k3s-server://2/authority"), "{error}");
 }
@@ -548,15 +569,15 @@ fn env_on(disk: impl Disk, wall: i64) -> Env {
     Env { disk: Arc::new(disk), ..env_at(wall).0 }
 }
 
-fn writes(operation: Operation) -> bool {
-    use Operation::{Rename, Sync, SyncDir, Write};
+fn writes(operation: DiskOperation) -> bool {
+    use DiskOperation::{Rename, Sync, SyncDir, Write};
     matches!(operation, Write | Sync | Rename | SyncDir)
 }
 
 /// Runs `work` with the power failing after 0, 1, 2, … changes, until it gets through. Returns how many cuts there were.
 async fn cut_power_everywhere<F, T, E>(
     disk: impl Fn() -> FaultDisk,
-    work: impl Fn(Watched) -> F,
+    work: impl Fn(WatchedDisk) -> F,
     check: impl AsyncFn(FaultDisk, PathBuf),
 ) -> u64
 where
@@ -566,7 +587,7 @@ where
     for cuts in 0.. {
         for fate in [Fate::LOST, Fate::KEPT] {
             let disk = disk();
-            let done = work(Watched::ending_after(disk.clone(), cuts, writes)).await.is_ok();
+            let done = work(WatchedDisk::ending_after(disk.clone(), cuts, writes)).await.is_ok();
             disk.power_cut(|_| fate);
             check(disk, PathBuf::from("/tls")).await;
             if done {

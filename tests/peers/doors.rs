@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
 use k3s_server::peers::join;
-use k3s_server::pki::{self, Caller, CertificateClock, Names, Paths, Port, Role};
+use k3s_server::pki::{self, Caller, CertificateClock, CertificateRole, ClientPaths, Names, Port};
 use k3s_server::proto::node::join_client::JoinClient;
 use k3s_server::proto::node::join_server::{Join, JoinServer};
 use k3s_server::proto::node::peers_client::PeersClient;
@@ -91,7 +91,10 @@ async fn both_ends_of_a_join_share_a_binding_and_see_the_authority() {
         let pem = node.pki.authority_pem().as_bytes();
         assert_eq!(connection.chain.len(), 2);
         let identity = pki::introduced(&connection.chain, pem, &clock).unwrap();
-        assert_eq!((identity.cluster, identity.role, identity.node), (CLUSTER, Role::Peer, id(1)));
+        assert_eq!(
+            (identity.cluster, identity.role, identity.node),
+            (CLUSTER, CertificateRole::Peer, id(1))
+        );
     }
     assert_ne!(bindings[0], bindings[1]);
 }
@@ -125,7 +128,7 @@ async fn an_authority_that_did_not_sign_is_noticed() {
     assert!(pki::introduced(&connection.chain, b"nonsense", &clock).is_err());
     assert!(pki::introduced(&[], node.pki.authority_pem().as_bytes(), &clock).is_err());
     // A leaf is no CA, not even for itself.
-    let leaf = std::fs::read(node.pki.paths(Role::Peer).certificate).unwrap();
+    let leaf = std::fs::read(node.pki.paths(CertificateRole::Peer).certificate).unwrap();
     assert!(pki::introduced(&connection.chain, &leaf, &clock).is_err());
 }
 
@@ -200,9 +203,9 @@ async fn at_the_nodes_door_only_a_nodes_certificate_helps() {
     let (ours, theirs) = (cluster.pki(2).await, foreign.pki(2).await);
     let certificates = [
         ("none", None),
-        ("client", Some(ours.paths(Role::Client))),
-        ("server", Some(ours.paths(Role::Server))),
-        ("another cluster's", Some(theirs.paths(Role::Peer))),
+        ("client", Some(ours.paths(CertificateRole::Client))),
+        ("server", Some(ours.paths(CertificateRole::Server))),
+        ("another cluster's", Some(theirs.paths(CertificateRole::Peer))),
     ];
     for (name, paths) in certificates {
         for protocols in [vec![b"h2".to_vec()], vec![pki::ALPN_RAW_STREAM.to_vec()], vec![]] {
@@ -210,13 +213,13 @@ async fn at_the_nodes_door_only_a_nodes_certificate_helps() {
             assert!(refused, "certificate: {name}");
         }
     }
-    let right = config(Some(&ours.paths(Role::Peer)), vec![b"h2".to_vec()]);
+    let right = config(Some(&ours.paths(CertificateRole::Peer)), vec![b"h2".to_vec()]);
     assert!(!is_refused(&node, right).await, "the test's own way of connecting is wrong");
     assert!(node.echo.visitors.lock().unwrap().is_empty());
 }
 
 /// Takes any server, shows this certificate.
-fn config(paths: Option<&Paths>, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
+fn config(paths: Option<&ClientPaths>, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
     let mut config = ClientConfig::clone(&pki::call_stranger().unwrap());
     config.alpn_protocols = protocols;
     if let Some(paths) = paths {

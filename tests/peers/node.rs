@@ -10,8 +10,8 @@ use futures_util::StreamExt;
 use k3s_server::env::{BoxFuture, Env, host};
 use k3s_server::listen::{InboundPeers, Listeners, Security};
 use k3s_server::metrics::{Metrics, Versions};
-use k3s_server::peers::{self, CallMetadata, Peers, Standing, Standings, Visitor};
-use k3s_server::pki::{Names, Owner, Pki, Port};
+use k3s_server::peers::{self, CallMetadata, CallingPeer, PeerStatus, PeerStatuses, Peers};
+use k3s_server::pki::{CertificateOwner, Names, Pki, Port};
 use k3s_server::raft::Member;
 use k3s_server::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 use k3s_server::types::{ClusterId, NodeId};
@@ -66,7 +66,7 @@ impl Cluster {
 }
 
 async fn establish(env: &Env, tls: &Path, number: u64) -> Pki {
-    let owner = Owner { cluster: CLUSTER, node: id(number) };
+    let owner = CertificateOwner { cluster: CLUSTER, node: id(number) };
     Pki::establish(env, tls, owner, &Names::loopback()).await.unwrap().0
 }
 
@@ -77,7 +77,7 @@ pub struct Node {
     pub peers: Peers,
     pub address: SocketAddr,
     pub echo: Arc<Echo>,
-    pub standing: Arc<Mutex<Standing>>,
+    pub standing: Arc<Mutex<PeerStatus>>,
     pub metrics: Metrics,
     _stop: oneshot::Sender<()>,
     serving: JoinHandle<()>,
@@ -95,14 +95,14 @@ impl Node {
         address: SocketAddr,
         call_metadata: CallMetadata,
     ) -> Self {
-        let id = pki.identity(k3s_server::pki::Role::Peer).node;
+        let id = pki.identity(k3s_server::pki::CertificateRole::Peer).node;
         let listeners = Listeners::bind(&[address], Security::ClosedUntilTls, "peers");
         let listeners = listeners.unwrap();
         let address = listeners.addresses().unwrap()[0];
         let member = member(id, &[address]);
         let peers = Peers::new(pki.clone(), call_metadata, &member, Arc::clone(&env.entropy));
         let echo = Arc::new(Echo::default());
-        let standing = Arc::new(Mutex::new(Standing::Member));
+        let standing = Arc::new(Mutex::new(PeerStatus::Member));
         let versions = Versions { server: "3.6.5", cluster: "3.6", daemon: "0.1.0" };
         let metrics = Metrics::new(versions, SystemTime::UNIX_EPOCH);
         let doors = InboundPeers {
@@ -111,10 +111,10 @@ impl Node {
         };
         let incoming = listeners.accept_peers(doors, metrics.connections.clone());
         let (stop, stopped) = oneshot::channel::<()>();
-        let standings: Arc<dyn Standings> = {
+        let standings: Arc<dyn PeerStatuses> = {
             let standing = Arc::clone(&standing);
             let echo = Arc::clone(&echo);
-            Arc::new(move |visitor: &Visitor| {
+            Arc::new(move |visitor: &CallingPeer| {
                 echo.visitors.lock().unwrap().push(visitor.clone());
                 standing.lock().unwrap().clone()
             })
@@ -170,7 +170,7 @@ pub fn member(id: NodeId, addresses: &[SocketAddr]) -> Member {
 /// Answers with what it got, and does a few other things when told to.
 pub struct Echo {
     pub calls: Mutex<Vec<(NodeId, Method, Bytes)>>,
-    pub visitors: Mutex<Vec<Visitor>>,
+    pub visitors: Mutex<Vec<CallingPeer>>,
     /// Said to every call instead of an answer.
     pub refusal: Mutex<Option<Refused>>,
     /// [`HANG`] was asked for.

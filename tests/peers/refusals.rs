@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use k3s_server::env::Env;
-use k3s_server::peers::{CallMetadata, Standing};
+use k3s_server::peers::{CallMetadata, PeerStatus};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
 use k3s_server::testkit::ManualClock;
@@ -93,7 +93,7 @@ async fn a_removed_node_hears_it_and_may_still_say_hello() {
     let replies = one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
 
     let removed = Refused::Removed("its card was lost".to_owned());
-    *two.standing.lock().unwrap() = Standing::Removed("its card was lost".to_owned());
+    *two.standing.lock().unwrap() = PeerStatus::Removed("its card was lost".to_owned());
     two.peers.forget(id(1));
     // What was open is cut.
     let (_, end) = two.echo.ended().await;
@@ -128,7 +128,7 @@ async fn a_second_process_with_the_same_id_can_be_told_apart() {
     assert!(visitors.iter().all(|visitor| visitor.node == id(1)));
     assert_eq!(incarnations.len(), 2);
 
-    *two.standing.lock().unwrap() = Standing::Duplicate("it is at 10.0.0.1".to_owned());
+    *two.standing.lock().unwrap() = PeerStatus::Duplicate("it is at 10.0.0.1".to_owned());
     let reply = clone.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
     let expected = "another incarnation of the caller is alive: it is at 10.0.0.1";
     assert_eq!(reply.unwrap_err().to_string(), expected);

@@ -69,7 +69,7 @@ async fn a_stream_that_is_refused_sends_nothing(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let removed = "it was lost".to_owned();
-    *two.standing.lock().unwrap() = k3s_server::peers::Standing::Removed(removed.clone());
+    *two.standing.lock().unwrap() = k3s_server::peers::PeerStatus::Removed(removed.clone());
     let requests = stream::once(async { panic!("a message was asked for") });
     let opened = open(&one.peers, &two.member(), StreamMethod::Append, Box::pin(requests)).await;
     assert_eq!(opened.err(), Some(CallError::Refused(Refused::Removed(removed))));

@@ -20,13 +20,13 @@ use k3s_server::testkit::disk::{Fate, SyncDelay, random};
 use k3s_server::testkit::{FaultDisk, Random};
 use k3s_server::types::LogId;
 use k3s_server::wal::format::{BLOCK, SlotHeader, decode_frame};
-use k3s_server::wal::{Record, inspect};
+use k3s_server::wal::{LogRecord, inspect};
 
 use crate::log_model::{Held, LogModel, rank};
 
 /// Called with the records of every frame that has become durable, and the log as it is after them. The card is locked
 /// meanwhile, so it must not be asked anything.
-pub(crate) type OnDurable = Arc<dyn Fn(&[Record], &LogModel) + Send + Sync>;
+pub(crate) type OnDurable = Arc<dyn Fn(&[LogRecord], &LogModel) + Send + Sync>;
 
 /// A simulated card. Clones share it.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ struct Log {
 struct Written {
     number: u64,
     path: PathBuf,
-    records: Vec<Record>,
+    records: Vec<LogRecord>,
 }
 
 /// How long fsyncs take.
@@ -237,7 +237,7 @@ impl Card {
 
     /// A snapshot that covers everything up to `last` is durable on this node, wherever its log ends.
     pub(crate) fn covered(&self, last: LogId) {
-        lock(&self.log).durable.apply(&Record::Purge(last));
+        lock(&self.log).durable.apply(&LogRecord::Purge(last));
     }
 
     /// The card, for a process that starts now.
@@ -291,15 +291,15 @@ impl Card {
 }
 
 impl Log {
-    fn note_frame(&mut self, records: &[Record]) {
+    fn note_frame(&mut self, records: &[LogRecord]) {
         self.last_frame = records.iter().find_map(|record| match record {
-            Record::Entry { id, .. } => Some(id.index.get()),
-            Record::Vote(_)
-            | Record::Committed(_)
-            | Record::TruncateAfter(_)
-            | Record::Purge(_) => None,
+            LogRecord::Entry { id, .. } => Some(id.index.get()),
+            LogRecord::Vote(_)
+            | LogRecord::Committed(_)
+            | LogRecord::TruncateAfter(_)
+            | LogRecord::Purge(_) => None,
         });
-        self.last_frame_votes = records.iter().any(|record| matches!(record, Record::Vote(_)));
+        self.last_frame_votes = records.iter().any(|record| matches!(record, LogRecord::Vote(_)));
     }
 }
 
@@ -327,11 +327,11 @@ fn read_log(disk: &FaultDisk, wal: &Path) -> Result<LogModel, String> {
     let state = dump.state();
     model.vote = state.vote;
     if let Some(purged) = state.purged {
-        model.apply(&Record::Purge(purged));
+        model.apply(&LogRecord::Purge(purged));
     }
     for entry in dump {
         let entry = entry.map_err(|error| format!("log: {error}"))?;
-        model.apply(&Record::Entry { id: entry.id, payload: entry.payload });
+        model.apply(&LogRecord::Entry { id: entry.id, payload: entry.payload });
     }
     Ok(model)
 }

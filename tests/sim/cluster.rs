@@ -41,7 +41,7 @@ impl Cluster {
     /// Without machines yet.
     pub(crate) fn new(
         world: World,
-        raft: k3s_server::raft::Options,
+        raft: k3s_server::raft::NodeOptions,
         typical_sync: Duration,
     ) -> Self {
         let oracle = Oracle::new(world.clone());

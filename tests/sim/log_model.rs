@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use k3s_server::types::{LogId, NodeId, Vote};
-use k3s_server::wal::Record;
+use k3s_server::wal::LogRecord;
 
 use crate::membership::Voters;
 
@@ -40,9 +40,9 @@ pub(crate) fn hash_of(payload: &[u8]) -> u64 {
 
 impl LogModel {
     /// Replays one record.
-    pub(crate) fn apply(&mut self, record: &Record) {
+    pub(crate) fn apply(&mut self, record: &LogRecord) {
         match record {
-            Record::Entry { id, payload } => {
+            LogRecord::Entry { id, payload } => {
                 let index = id.index.get();
                 let held = Held { id: *id, payload_hash: hash_of(payload) };
                 if self.entries.get(&index) != Some(&held) {
@@ -53,12 +53,12 @@ impl LogModel {
                     self.memberships.insert(index, voters);
                 }
             }
-            Record::Vote(vote) => self.vote = Some(*vote),
-            Record::Committed(_) => {}
-            Record::TruncateAfter(last) => {
+            LogRecord::Vote(vote) => self.vote = Some(*vote),
+            LogRecord::Committed(_) => {}
+            LogRecord::TruncateAfter(last) => {
                 self.truncate_from(last.map_or(0, |last| last.index.get() + 1));
             }
-            Record::Purge(upto) => self.purge(*upto),
+            LogRecord::Purge(upto) => self.purge(*upto),
         }
     }
 

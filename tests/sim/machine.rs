@@ -24,25 +24,26 @@ use k3s_server::boards::{self, Boards};
 use k3s_server::command::Command;
 use k3s_server::env::Clock as _;
 use k3s_server::env::{BoxFuture, Env};
-use k3s_server::identity::{Identity, Phase};
+use k3s_server::identity::{Identity, MembershipPhase};
 use k3s_server::limits;
 use k3s_server::mutants::{Mutant, is_planted};
 use k3s_server::mvcc::{self, DrainOn, Store};
 use k3s_server::proto::node::cluster_change::Change;
 use k3s_server::proto::node::{Boot, ClusterChange, StoredMembership};
 use k3s_server::proto::node::{HelloReply, HelloRequest};
-use k3s_server::raft::storage::checkpoint::Policy;
+use k3s_server::raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server::raft::transport::{
     Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
 };
-use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, Options, Parts, Status};
-use k3s_server::start_check::verdict::Own;
+use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, NodeOptions, NodeParts, Status};
+use k3s_server::start_check::verdict::LocalState;
 use k3s_server::start_check::{
-    self, Answerer, Asked, Finding, Hello, HelloBook, Inquirer, Verdict, Witness,
+    self, CheckResponder, DataProblem, PeerRecords, RecordingTransport, RunningCheck, StartupCheck,
+    StartupCheckParts, StartupDecision,
 };
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
 use k3s_server::types::{ByteCount, ClusterId, NodeId, Revision, Term, Vote};
-use k3s_server::wal::{self, Record, Urgency, Wal};
+use k3s_server::wal::{self, LogRecord, Urgency, Wal};
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -66,17 +67,17 @@ pub(crate) struct Surroundings {
     pub(crate) world: World,
     pub(crate) network: Network,
     pub(crate) oracle: Oracle,
-    pub(crate) raft: Options,
+    pub(crate) raft: NodeOptions,
 }
 
 /// Small limits, so that a run of two minutes sees checkpoints, purges and snapshots.
-pub(crate) fn raft_options() -> Options {
-    Options {
+pub(crate) fn raft_options() -> NodeOptions {
+    NodeOptions {
         heartbeat: limits::HEARTBEAT,
         election_min: limits::ELECTION_MIN,
         election_max: limits::election_max(limits::ELECTION_MIN),
         learner_silent_max: limits::LEARNER_SILENT_MAX,
-        checkpoint: Policy {
+        checkpoint: CheckpointPolicy {
             interval: Duration::from_secs(20),
             log_bytes: ByteCount::new(512 << 10),
         },
@@ -116,7 +117,7 @@ struct State {
     /// When it last applied an entry, by its own clock.
     served: Option<SystemTime>,
     /// What answers hellos, while it runs.
-    answerer: Weak<Answerer>,
+    answerer: Weak<CheckResponder>,
 }
 
 /// One instance of the process.
@@ -262,13 +263,13 @@ impl Machine {
         let entropy = Arc::new(SeededEntropy::new(1));
         let disk = Arc::new(self.card.mount());
         let env = Env { disk, clock: Arc::new(self.clock.clone()), entropy };
-        let owner = wal::Identity { cluster: CLUSTER, node: self.id };
+        let owner = wal::LogIdentity { cluster: CLUSTER, node: self.id };
         let (log, _recovery, writer) =
             Wal::open(&env, &Self::log_dir(), owner, LOG).await.map_err(text)?;
         let writing = tokio::spawn(writer.run());
         let before = log.hard_state().vote.unwrap_or_default();
         let term = Term::new(before.term.get() + terms);
-        let vote = Record::Vote(Vote { term, node: self.id, committed: false });
+        let vote = LogRecord::Vote(Vote { term, node: self.id, committed: false });
         log.append(vec![vote], Urgency::Urgent, |_| {}).map_err(text)?;
         log.close().await.map_err(text)?;
         writing.await.map_err(text)
@@ -425,7 +426,7 @@ impl Machine {
         let _lock = env.disk.lock(&dir.join("lock")).map_err(text)?;
         let identity = self.identify(&env, founder).await?;
         let store = Store::open(&env, &dir.join("state.redb"), &STORE).map_err(text)?;
-        let owner = wal::Identity { cluster: identity.cluster, node: identity.node };
+        let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
         let (log, _recovery, writer) =
             Wal::open(&env, &dir.join("wal"), owner, LOG).await.map_err(text)?;
         raft::reconcile(&log, store.read().map_err(text)?.applied()).map_err(text)?;
@@ -436,7 +437,7 @@ impl Machine {
         let ties = Ties::new(&env, wire, identity, &store, &log)?;
         self.around.network.listen(who, Arc::clone(&ties.desk) as Arc<dyn Answer>);
         let own = self.greet(&env, &ties, identity, &store, &log).await?;
-        let inquirer = own.map(|own| Inquirer {
+        let inquirer = own.map(|own| RunningCheck {
             cluster: identity.cluster,
             incarnation: ties.incarnation,
             own,
@@ -446,7 +447,7 @@ impl Machine {
         let follower = Applied { machine: self.clone(), who, store: store.clone() };
         let member = self.member();
         let mut store_failed = Box::pin(store.failed());
-        let parts = Parts {
+        let parts = NodeParts {
             env: env.clone(),
             cluster: identity.cluster,
             member: member.clone(),
@@ -481,7 +482,7 @@ impl Machine {
         tokio::select! {
             biased;
             outdated = outdated => {
-                self.give_up(matches!(outdated, Finding::Restored(_)));
+                self.give_up(matches!(outdated, DataProblem::Restored(_)));
                 Err(format!("{outdated:?}"))
             }
             failure = &mut store_failed => Err(failure.to_string()),
@@ -498,8 +499,11 @@ impl Machine {
         let identity = match Identity::load(env, dir).map_err(text)? {
             Some(identity) => identity,
             None => {
-                let phase =
-                    if founder { Phase::Founding } else { Phase::Joining { replaces: None } };
+                let phase = if founder {
+                    MembershipPhase::Founding
+                } else {
+                    MembershipPhase::Joining { replaces: None }
+                };
                 let identity = Identity { cluster: CLUSTER, node: self.id, epoch: 0, phase };
                 identity.store(env, dir).await.map_err(text)?;
                 identity
@@ -516,14 +520,14 @@ impl Machine {
         identity: Identity,
         store: &Store,
         log: &Wal,
-    ) -> Result<Option<Own>, String> {
+    ) -> Result<Option<LocalState>, String> {
         lock(&self.state).answerer = Arc::downgrade(&ties.desk.hello);
         if is_planted(Mutant::RollbackAccepted) {
             return Ok(None);
         }
         let contacts = self.contacts(identity).await;
         let served = lock(&self.state).served;
-        let asked = Asked {
+        let asked = StartupCheckParts {
             env,
             transport: Arc::clone(&ties.transport),
             book: Arc::clone(&ties.book),
@@ -536,20 +540,21 @@ impl Machine {
             served,
             compare: Arc::new(|_| None),
         };
-        let hello = Hello::new(asked)?;
+        let hello = StartupCheck::new(asked)?;
         let own = hello.own().clone();
         let verdict = hello.run().await;
         trace!(self.around.world, "hello {}: {verdict:?}", self.id);
         match verdict {
-            Verdict::Welcome | Verdict::Wait { .. } => Ok(Some(own)),
-            verdict
-            @ (Verdict::Amnesia { .. } | Verdict::Retired { .. } | Verdict::Restored(_)) => {
-                self.give_up(matches!(verdict, Verdict::Restored(_)));
+            StartupDecision::Welcome | StartupDecision::Wait { .. } => Ok(Some(own)),
+            verdict @ (StartupDecision::Amnesia { .. }
+            | StartupDecision::Retired { .. }
+            | StartupDecision::Restored(_)) => {
+                self.give_up(matches!(verdict, StartupDecision::Restored(_)));
                 Err(format!("{verdict:?}"))
             }
-            verdict @ (Verdict::Duplicate { .. }
-            | Verdict::Incompatible { .. }
-            | Verdict::FlagsDiffer { .. }) => Err(format!("{verdict:?}")),
+            verdict @ (StartupDecision::Duplicate { .. }
+            | StartupDecision::Incompatible { .. }
+            | StartupDecision::FlagsDiffer { .. }) => Err(format!("{verdict:?}")),
         }
     }
 
@@ -557,7 +562,7 @@ impl Machine {
     async fn contacts(&self, identity: Identity) -> Option<StoredMembership> {
         loop {
             let contacts = lock(&self.state).contacts.clone();
-            if contacts.is_some() || !matches!(identity.phase, Phase::Joining { .. }) {
+            if contacts.is_some() || !matches!(identity.phase, MembershipPhase::Joining { .. }) {
                 return contacts;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -634,7 +639,7 @@ impl Machine {
 
 /// What binds a node to the others.
 struct Ties {
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     desk: Arc<Desk>,
     incarnation: u64,
@@ -648,9 +653,10 @@ impl Ties {
         store: &Store,
         log: &Wal,
     ) -> Result<Self, String> {
-        let (book, incarnation) = (Arc::new(HelloBook::default()), env.entropy.next_u64());
-        let transport: Arc<dyn Transport> = Arc::new(Witness::new(wire, Arc::clone(&book)));
-        let answerer = Answerer::new(start_check::answer::Parts {
+        let (book, incarnation) = (Arc::new(PeerRecords::default()), env.entropy.next_u64());
+        let transport: Arc<dyn Transport> =
+            Arc::new(RecordingTransport::new(wire, Arc::clone(&book)));
+        let answerer = CheckResponder::new(start_check::answer::ResponderParts {
             cluster: identity.cluster,
             node: identity.node,
             incarnation,
@@ -673,7 +679,7 @@ impl Ties {
 /// Answers hellos at once, and everything else when the node takes part, as the server's dispatch
 /// does.
 struct Desk {
-    hello: Arc<Answerer>,
+    hello: Arc<CheckResponder>,
     node: OnceLock<Node>,
     boards: OnceLock<Boards>,
 }
@@ -724,10 +730,10 @@ pub(crate) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-pub(crate) const STORE: mvcc::Options =
-    mvcc::Options { cache_bytes: 512 << 10, drain: DrainOn::Task };
+pub(crate) const STORE: mvcc::StoreOptions =
+    mvcc::StoreOptions { cache_bytes: 512 << 10, drain: DrainOn::Task };
 
-pub(crate) const LOG: wal::Options = wal::Options {
+pub(crate) const LOG: wal::WalOptions = wal::WalOptions {
     linger: Duration::from_millis(250),
     batch_bytes_max: 64 << 10,
     segment_bytes: 128 << 10,

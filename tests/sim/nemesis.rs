@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use k3s_server::testkit::Random;
-use k3s_server::testkit::disk::{Failure, Fault, changes};
+use k3s_server::testkit::disk::{FailureMode, Fault, changes};
 use k3s_server::types::NodeId;
 use tokio::time::sleep;
 
@@ -180,7 +180,7 @@ impl Nemesis {
                 machine.card.set_typical(Duration::from_millis(millis));
             }
             Trouble::WriteError => {
-                self.fail(&machine, Fault { only: changes, ..Fault::once(1, Failure::Eio) });
+                self.fail(&machine, Fault { only: changes, ..Fault::once(1, FailureMode::Eio) });
             }
             Trouble::FullCard => self.fill(&machine),
             Trouble::ClockStep => {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k3s_server::env::{Clock as _, Disk, Env};
-use k3s_server::etcd_file::database::Facts;
-use k3s_server::identity::{Identity, Phase};
-use k3s_server::import::convert::{self, Heir};
-use k3s_server::import::source::{ReadError, Source};
-use k3s_server::mvcc::{Change, DrainOn, Store, Written};
+use k3s_server::etcd_file::database::DatabaseFacts;
+use k3s_server::identity::{Identity, MembershipPhase};
+use k3s_server::import::convert::{self, TargetNode};
+use k3s_server::import::source::{ImportSource, SourceReadError};
+use k3s_server::mvcc::{DrainOn, KeyChange, Store, WrittenValue};
 use k3s_server::proto::mvccpb::event::EventType;
 use k3s_server::proto::node::Reset;
 use k3s_server::raft::{self, Member, reset};
-use k3s_server::restore::former::Former;
+use k3s_server::restore::former::ReplacedHistory;
 use k3s_server::testkit::{FaultDisk, SeededEntropy};
 use k3s_server::types::{Revision, Term, Vote, unix_millis};
 use k3s_server::wal::{self, Beginning, Old, Wal};
@@ -24,8 +24,8 @@ use crate::machine::{CLUSTER, DIR, LOG, Live, Machine, STORE, text};
 /// What a backup holds.
 #[derive(Clone)]
 pub(crate) struct Backup {
-    facts: Facts,
-    changes: Vec<Change>,
+    facts: DatabaseFacts,
+    changes: Vec<KeyChange>,
     records: Vec<(String, Bytes)>,
     members: Vec<Member>,
     is_read: bool,
@@ -43,9 +43,9 @@ impl Backup {
                 for (event, sub) in one.events.iter().zip(0..) {
                     let kv = event.kv.clone().unwrap_or_default();
                     let (create, version) = (kv.create_revision, kv.version);
-                    let written = Written { create, version, lease: 0, value: kv.value };
+                    let written = WrittenValue { create, version, lease: 0, value: kv.value };
                     let written = (event.r#type() == EventType::Put).then_some(written);
-                    changes.push(Change {
+                    changes.push(KeyChange {
                         revision: one.revision.get(),
                         sub,
                         key: kv.key,
@@ -55,23 +55,23 @@ impl Backup {
             }
             from = looked_at.next();
         }
-        let facts = Facts {
+        let facts = DatabaseFacts {
             revision: view.revision().get(),
             compacted: (0 < compacted).then_some(compacted),
             applied: view.applied().map(|applied| (applied.term, applied.index)),
-            ..Facts::default()
+            ..DatabaseFacts::default()
         };
         let (records, members) = (view.records("").map_err(text)?, live.node.status().members);
         Ok(Self { facts, changes, records, members: members.to_vec(), is_read: false })
     }
 }
 
-impl Source for Backup {
-    fn facts(&self) -> &Facts {
+impl ImportSource for Backup {
+    fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }
 
-    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+    fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError> {
         let was_read = std::mem::replace(&mut self.is_read, true);
         Ok(if was_read { Vec::new() } else { self.changes.clone() })
     }
@@ -92,7 +92,7 @@ async fn with_data<T>(
 ) -> Result<T, String> {
     let env = env(machine, Arc::new(machine.card.mount()));
     let store = Store::open(&env, &Path::new(DIR).join("state.redb"), &STORE).map_err(text)?;
-    let owner = wal::Identity { cluster: CLUSTER, node: machine.id };
+    let owner = wal::LogIdentity { cluster: CLUSTER, node: machine.id };
     let (log, _recovery, writer) =
         Wal::open(&env, &Machine::log_dir(), owner, LOG).await.map_err(text)?;
     raft::reconcile(&log, store.read().map_err(text)?.applied()).map_err(text)?;
@@ -124,10 +124,11 @@ pub(crate) async fn restore(
     let dir = Path::new(DIR);
     let before = Identity::load(&env(machine, Arc::new(machine.card.mount())), dir);
     let before = before.map_err(text)?;
-    let mut former = Former::default();
+    let mut former = ReplacedHistory::default();
     if before.is_some() {
-        let read =
-            async |store: &Store, log: &Wal| Former::of_data(&store.read().map_err(text)?, log);
+        let read = async |store: &Store, log: &Wal| {
+            ReplacedHistory::of_data(&store.read().map_err(text)?, log)
+        };
         (former, _) = with_data(machine, read).await?;
     }
     former.add_backup(&backup.members, &backup.records).map_err(text)?;
@@ -142,15 +143,16 @@ pub(crate) async fn restore(
     let image = FaultDisk::with_dir(dir);
     let env = env(machine, Arc::new(image.clone()));
     let epoch = before.map_or(0, |identity| identity.epoch + 1);
-    let identity = Identity { cluster: CLUSTER, node: machine.id, epoch, phase: Phase::Founding };
-    let heir = Heir { identity, name: &member.name, succession: Some(&succession) };
+    let identity =
+        Identity { cluster: CLUSTER, node: machine.id, epoch, phase: MembershipPhase::Founding };
+    let heir = TargetNode { identity, name: &member.name, succession: Some(&succession) };
     let (state, source) = (dir.join("state.redb"), &mut backup.clone());
     let converted = convert::convert(&env, &state, DrainOn::Task, source, &heir, &mut |_| {}).await;
     let (applied, _summary) = converted.map_err(text)?;
     let term = Term::new(applied.term.get() + 1);
     let vote = Some(Vote { term, node: machine.id, committed: false });
     let beginning = Beginning { after: Some(applied), vote, entries: Vec::new() };
-    let owner = wal::Identity { cluster: CLUSTER, node: machine.id };
+    let owner = wal::LogIdentity { cluster: CLUSTER, node: machine.id };
     let log_dir = Machine::log_dir();
     wal::start_over(&env, &log_dir, owner, &LOG, &beginning, Old::Remove).await.map_err(text)?;
     identity.store(&env, dir).await.map_err(text)?;

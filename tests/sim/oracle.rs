@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k3s_server::mvcc::{RevisionEvents, StateHash};
 use k3s_server::raft::AppliedBatch;
 use k3s_server::types::{LogId, NodeId, Revision, Vote};
-use k3s_server::wal::{self, Record, Wal};
+use k3s_server::wal::{self, LogRecord, Wal};
 
 use crate::card::Card;
 use crate::log_model::{LogModel, hash_of, rank};
@@ -111,19 +111,19 @@ impl Oracle {
     }
 
     /// Records became durable on a node's card.
-    pub(crate) fn durable(&self, node: NodeId, records: &[Record], log: &LogModel) {
+    pub(crate) fn durable(&self, node: NodeId, records: &[LogRecord], log: &LogModel) {
         let mut seen = self.lock();
         if seen.apart.contains(&node.get()) {
             return;
         }
         for record in records {
             match record {
-                Record::Entry { id, payload } => {
+                LogRecord::Entry { id, payload } => {
                     if let Err(what) = seen.entry(node, *id, payload, log) {
                         self.world.violation(|| what);
                     }
                 }
-                Record::Vote(vote) => {
+                LogRecord::Vote(vote) => {
                     let before = seen.votes.insert(node.get(), *vote);
                     if let Some(before) = before.filter(|before| rank(*vote) < rank(*before)) {
                         self.world.violation(|| {
@@ -131,7 +131,7 @@ impl Oracle {
                         });
                     }
                 }
-                Record::Committed(_) | Record::TruncateAfter(_) | Record::Purge(_) => {}
+                LogRecord::Committed(_) | LogRecord::TruncateAfter(_) | LogRecord::Purge(_) => {}
             }
         }
     }
@@ -453,6 +453,6 @@ fn memberships_after(log: &Wal, id: LogId) -> Vec<(u64, Voters)> {
     let end = log.hard_state().last.map_or(start, |last| last.index.next().max(start));
     let entries = log.entries(start..end, u64::MAX).unwrap_or_default();
     let voters =
-        |entry: &wal::Entry| Some((entry.id.index.get(), Voters::of_payload(&entry.payload)?));
+        |entry: &wal::LogEntry| Some((entry.id.index.get(), Voters::of_payload(&entry.payload)?));
     entries.iter().filter_map(voters).collect()
 }

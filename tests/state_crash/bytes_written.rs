@@ -45,8 +45,11 @@ fn map_adds_little_to_what_a_checkpoint_writes() {
 
     let disk = card::new();
     // Without the fsyncs that let the log have its turn; these have their own test.
-    let options =
-        Options { held_bytes_max: usize::MAX, burst_bytes: usize::MAX, ..Options::default() };
+    let options = BackendOptions {
+        held_bytes_max: usize::MAX,
+        burst_bytes: usize::MAX,
+        ..BackendOptions::default()
+    };
     let Node { database, backend, mut drain } = Node::open(&card::env(&disk, 1), options).unwrap();
     let poll = || {
         let mut context = Context::from_waker(Waker::noop());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use k3s_server::env::{BoxFuture, Clock, Env};
-use k3s_server::testkit::disk::{Failure, Fault, Operation, polls, random};
+use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fault, polls, random};
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
 use tokio::sync::watch;
 
@@ -35,8 +35,8 @@ pub fn stall(disk: &FaultDisk) -> watch::Sender<()> {
 }
 
 /// Lets the card fail after so many more operations, once or for good.
-pub fn fail_after(disk: &FaultDisk, operations: u64, failure: Failure, for_good: bool) {
-    let only = |operation| !matches!(operation, Operation::Look | Operation::CreateDir);
+pub fn fail_after(disk: &FaultDisk, operations: u64, failure: FailureMode, for_good: bool) {
+    let only = |operation| !matches!(operation, DiskOperation::Look | DiskOperation::CreateDir);
     disk.fail(Fault { nth: operations + 1, only, failure, for_good });
 }
 

@@ -6,8 +6,9 @@ use super::*;
 
 /// Opens and reads all that redb could read. What is wrong, if it is noticed.
 fn raw_read(disk: &FaultDisk) -> Result<Vec<u8>, String> {
-    let (backend, _drain) = Backend::open(&card::env(disk, 2), Path::new(PATH), Options::default())
-        .map_err(|error| error.to_string())?;
+    let (backend, _drain) =
+        Backend::open(&card::env(disk, 2), Path::new(PATH), BackendOptions::default())
+            .map_err(|error| error.to_string())?;
     let mut bytes = vec![0; backend.len().unwrap() as usize];
     backend.read(0, &mut bytes).map_err(|error| error.to_string())?;
     Ok(bytes)
@@ -28,7 +29,7 @@ fn len(disk: &FaultDisk) -> usize {
 /// Which blocks are where, found by damaging one sector after the other.
 fn blocks(disk: &FaultDisk) -> Vec<Stored> {
     let (backend, _drain) =
-        Backend::open(&card::env(disk, 2), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(disk, 2), Path::new(PATH), BackendOptions::default()).unwrap();
     let count = (backend.len().unwrap() / 4096) as u32;
     let mut found: Vec<Stored> = Vec::new();
     for sector in (0..len(disk)).step_by(SECTOR) {
@@ -38,7 +39,7 @@ fn blocks(disk: &FaultDisk) -> Vec<Stored> {
         assert_eq!((scrubbed.checked, scrubbed.next), (count, None));
         match &scrubbed.damaged[..] {
             [] => {}
-            [Failure::Damaged(damage)] => {
+            [BackendFailure::Damaged(damage)] => {
                 let begin = damage.offset as usize;
                 let bytes = begin..sector + SECTOR;
                 match found.last_mut().filter(|last| last.bytes.start == begin) {
@@ -77,7 +78,7 @@ fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
     let whole = blocks.iter().filter(|stored| stored.bytes.len() == 4096).count();
     assert!(0 < whole && whole + 5 < blocks.len(), "{whole} of {}", blocks.len());
     let (backend, _drain) =
-        Backend::open(&card::env(&disk, 2), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 2), Path::new(PATH), BackendOptions::default()).unwrap();
     let mut bytes = vec![0; 4096];
 
     for Stored { bytes: stored, block } in blocks {
@@ -88,7 +89,7 @@ fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
             card::flip(&disk, bit);
         }
     }
-    assert!(matches!(*backend.failure().borrow(), Some(Failure::Damaged(_))));
+    assert!(matches!(*backend.failure().borrow(), Some(BackendFailure::Damaged(_))));
 }
 
 /// The root, the map, and what is unused.
@@ -131,7 +132,7 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
     for part in &parts {
         let disk = master.fork();
         lose(&disk, *part);
-        let node = Node::open(&card::env(&disk, 3), Options::default()).unwrap();
+        let node = Node::open(&card::env(&disk, 3), BackendOptions::default()).unwrap();
         commit(&node.database, Commit::QuickRepair, &[(99, Some(vec![1]))]).unwrap();
         node.close().unwrap();
         for other in others(&disk).into_iter().step_by(7) {
@@ -185,7 +186,8 @@ fn damage_reaches_the_owner_through_redb_with_its_block() {
         let disk = master.fork();
         card::flip(&disk, stored.bytes.start * 8 + 99);
         let (backend, _drain) =
-            Backend::open(&card::env(&disk, 2), Path::new(PATH), Options::default()).unwrap();
+            Backend::open(&card::env(&disk, 2), Path::new(PATH), BackendOptions::default())
+                .unwrap();
         let error = match redb_over(backend.clone()) {
             Err(redb::DatabaseError::Storage(error)) => error,
             Err(other) => panic!("{other}"),
@@ -198,7 +200,7 @@ fn damage_reaches_the_owner_through_redb_with_its_block() {
         let damage = DamagedBlock::cause_of(&error).unwrap();
         assert_eq!(damage.offset as usize, stored.bytes.start);
         let reported = backend.failure().borrow().clone();
-        assert!(matches!(reported, Some(Failure::Damaged(reported)) if reported == damage));
+        assert!(matches!(reported, Some(BackendFailure::Damaged(reported)) if reported == damage));
         seen += 1;
     }
     assert!(seen > 3, "{seen}");
@@ -214,8 +216,8 @@ fn file_of_another_kind_is_refused_and_left_as_it_is() {
     drop(database);
     let before = disk.content(Path::new(PATH)).unwrap();
 
-    let error = Backend::open(&env, Path::new(PATH), Options::default()).unwrap_err();
+    let error = Backend::open(&env, Path::new(PATH), BackendOptions::default()).unwrap_err();
 
-    assert!(matches!(error, OpenError::Root), "{error}");
+    assert!(matches!(error, StateOpenError::Root), "{error}");
     assert!(disk.content(Path::new(PATH)).unwrap() == before);
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::task::{Context, Waker};
 
-use k3s_server::mvcc::backend::{Backend, Options};
+use k3s_server::mvcc::backend::{Backend, BackendOptions};
 use redb::StorageBackend;
 
 use crate::PATH;
@@ -23,7 +23,7 @@ fn block_of(epoch: u64) -> Vec<u8> {
 /// waits for the card, `look` is told the epoch, and how much that was.
 fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
     let (backend, drain) =
-        Backend::open(&card::env(disk, 1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();
     let mut drain = Box::pin(drain.run());
     backend.set_len(BLOCKS * BLOCK).unwrap();
     // A file without the header of redb counts as empty.
@@ -53,7 +53,7 @@ fn it_costs_the_card_little_more_than_the_records_between() {
 #[test]
 fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
     let (disk, mut chance) = (card::new(), Random::new(1));
-    let turn = Options::default().burst_bytes as u64;
+    let turn = BackendOptions::default().burst_bytes as u64;
     let mut turns = 0;
     write_epochs(&disk, 100, |epoch, written| {
         assert!(written <= turn, "the log would wait for {written} bytes");
@@ -64,7 +64,7 @@ fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
         let cut = disk.fork();
         card::power_cut(&cut, chance.next_u64());
         let (found, _drain) =
-            Backend::open(&card::env(&cut, 2), Path::new(PATH), Options::default()).unwrap();
+            Backend::open(&card::env(&cut, 2), Path::new(PATH), BackendOptions::default()).unwrap();
         let mut block = block_of(0);
         found.read((BLOCKS - 1) * BLOCK, &mut block).unwrap();
         assert!(block == block_of(epoch - 1), "turn {turns}");

@@ -23,9 +23,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use k3s_server::env::{Disk, DiskFile, Env, Open};
-use k3s_server::mvcc::backend::{self, Backend, DamagedBlock, Epoch, Failure, OpenError, Options};
-use k3s_server::testkit::disk::{self, Fate, Operation};
-use k3s_server::testkit::{FaultDisk, Random, Watched};
+use k3s_server::mvcc::backend::{
+    self, Backend, BackendFailure, BackendOptions, DamagedBlock, Epoch, StateOpenError,
+};
+use k3s_server::testkit::disk::{self, DiskOperation, Fate};
+use k3s_server::testkit::{FaultDisk, Random, WatchedDisk};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
@@ -42,17 +44,17 @@ struct Node {
     drain: Running,
 }
 
-type Running = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
+type Running = Pin<Box<dyn Future<Output = Result<(), BackendFailure>>>>;
 
 impl Node {
-    fn open(env: &Env, options: Options) -> Result<Self, String> {
+    fn open(env: &Env, options: BackendOptions) -> Result<Self, String> {
         let (backend, drain) =
             Backend::open(env, Path::new(PATH), options).map_err(|error| error.to_string())?;
         let database = redb_over(backend.clone()).map_err(|error| error.to_string())?;
         Ok(Self { database, backend, drain: Box::pin(drain.run()) })
     }
 
-    fn poll(&mut self, times: u64) -> Option<Result<(), Failure>> {
+    fn poll(&mut self, times: u64) -> Option<Result<(), BackendFailure>> {
         let mut context = Context::from_waker(Waker::noop());
         for _ in 0..times {
             if let Poll::Ready(result) = self.drain.as_mut().poll(&mut context) {
@@ -67,7 +69,7 @@ impl Node {
     }
 
     /// Closes redb and drains everything.
-    fn close(self) -> Result<(), Failure> {
+    fn close(self) -> Result<(), BackendFailure> {
         let Self { database, backend, drain } = self;
         drop(database);
         let result = finish(drain);
@@ -77,7 +79,7 @@ impl Node {
     }
 }
 
-fn finish(mut drain: Running) -> Result<(), Failure> {
+fn finish(mut drain: Running) -> Result<(), BackendFailure> {
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..1_000_000 {
         if let Poll::Ready(result) = drain.as_mut().poll(&mut context) {
@@ -87,7 +89,7 @@ fn finish(mut drain: Running) -> Result<(), Failure> {
     panic!("the drain does not finish");
 }
 
-fn is_ready_ok(future: impl Future<Output = Result<(), Failure>>) -> bool {
+fn is_ready_ok(future: impl Future<Output = Result<(), BackendFailure>>) -> bool {
     matches!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
 }
 
@@ -192,14 +194,14 @@ fn summary(contents: &Contents) -> Vec<(u64, usize, u8)> {
     contents.iter().map(|(key, value)| (*key, value.len(), *value.last().unwrap_or(&0))).collect()
 }
 
-fn options(chance: &mut Random) -> Options {
+fn options(chance: &mut Random) -> BackendOptions {
     let epoch_bytes_max = [16 << 10, 64 << 10, 8 << 20][chance.below(3) as usize];
-    Options {
+    BackendOptions {
         epoch_bytes_max,
         burst_bytes: 64 << 10,
         chunk_bytes: 16 << 10,
         spare_zones: chance.below(3) as usize,
-        ..Options::default()
+        ..BackendOptions::default()
     }
 }
 
@@ -286,7 +288,7 @@ fn power_cut_run(seed: u64) -> Seen {
             1 => 1 + chance.below(150),
             _ => 1 + chance.below(600),
         };
-        card::fail_after(&disk, cut, disk::Failure::PowerLoss, true);
+        card::fail_after(&disk, cut, disk::FailureMode::PowerLoss, true);
         if let Ok(node) = Node::open(&card::env(&disk, chance.next_u64()), options(&mut chance)) {
             if let Ok(found) = read_all(&node.database) {
                 promises.assert_allows(&found, seed);
@@ -311,8 +313,8 @@ fn power_cut_run(seed: u64) -> Seen {
 }
 
 fn check_at_rest(env: &Env, promises: &Promises, seed: u64) {
-    let mut node =
-        Node::open(env, Options::default()).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let mut node = Node::open(env, BackendOptions::default())
+        .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let found = read_all(&node.database).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     promises.assert_allows(&found, seed);
     assert!(node.database.check_integrity().unwrap(), "seed {seed}: integrity");
@@ -353,7 +355,7 @@ fn after_any_power_cut_the_state_is_one_that_was_promised() {
 
 /// A cleanly closed database with a few pages in each tree, and what it holds.
 fn small_database(disk: &FaultDisk) -> Contents {
-    let mut node = Node::open(&card::env(disk, 1), Options::default()).unwrap();
+    let mut node = Node::open(&card::env(disk, 1), BackendOptions::default()).unwrap();
     let mut contents = Contents::new();
     let mut chance = Random::new(1);
     for round in 0..6_u64 {
@@ -381,7 +383,7 @@ fn small_database(disk: &FaultDisk) -> Contents {
 
 /// Opens, reads everything and closes. What is wrong, if it is noticed.
 fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
-    let node = Node::open(&card::env(disk, 2), Options::default())?;
+    let node = Node::open(&card::env(disk, 2), BackendOptions::default())?;
     let found = read_all(&node.database).map_err(|error| error.to_string())?;
     node.close().map_err(|error| error.to_string())?;
     Ok(found)
@@ -390,7 +392,7 @@ fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
 /// The workload of the failure tests. Stops at the first error; the promises tell what may be found
 /// then.
 fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), String> {
-    let mut node = Node::open(&card::env(disk, 3), Options::default())?;
+    let mut node = Node::open(&card::env(disk, 3), BackendOptions::default())?;
     let mut chance = Random::new(5);
     let mut marker = 0;
     for round in 0..12 {
@@ -430,7 +432,7 @@ fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), Str
 
 #[test]
 fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
-    for kind in [disk::Failure::Eio, disk::Failure::Enospc] {
+    for kind in [disk::FailureMode::Eio, disk::FailureMode::Enospc] {
         for for_good in [false, true] {
             for power_cut in [false, true] {
                 let mut k = 0;
@@ -444,8 +446,11 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
                     disk.heal();
                     // A write that was refused for lack of room is tried again, and so is a read,
                     // whatever the reason.
-                    let again = kind == disk::Failure::Enospc
-                        || matches!(struck, Some(Operation::Read | Operation::ReadUncached));
+                    let again = kind == disk::FailureMode::Enospc
+                        || matches!(
+                            struck,
+                            Some(DiskOperation::Read | DiskOperation::ReadUncached)
+                        );
                     let forgiven = again && !for_good;
                     assert!(result.is_err() == failed || forgiven, "operation {k}: {result:?}");
                     if !failed {
@@ -466,12 +471,12 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
 #[test]
 fn full_card_is_told_from_other_failures() {
     let disk = card::new();
-    let mut node = Node::open(&card::env(&disk, 1), Options::default()).unwrap();
+    let mut node = Node::open(&card::env(&disk, 1), BackendOptions::default()).unwrap();
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![1]))]).unwrap();
     node.poll(10_000);
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![2]))]).unwrap();
     let last = node.backend.epoch();
-    card::fail_after(&disk, 0, disk::Failure::Enospc, true);
+    card::fail_after(&disk, 0, disk::FailureMode::Enospc, true);
 
     assert!(node.poll(1_000).is_none(), "a full card is no failure");
     assert!(!node.is_durable(last));
@@ -481,11 +486,11 @@ fn full_card_is_told_from_other_failures() {
     assert!(node.is_durable(last));
 
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![3]))]).unwrap();
-    card::fail_after(&disk, 0, disk::Failure::Enospc, true);
+    card::fail_after(&disk, 0, disk::FailureMode::Enospc, true);
     assert!(node.poll(1_000).is_none());
     let failure = node.close().unwrap_err();
     assert!(failure.is_full(), "{failure}");
-    assert!(!Failure::Abandoned.is_full());
+    assert!(!BackendFailure::Abandoned.is_full());
 }
 
 #[test]
@@ -516,7 +521,7 @@ fn installed_database_replaces_another_one_at_any_power_cut() {
     let new = Contents::from([(1, vec![1; 1])]);
     {
         let env = card::env(&master, 9);
-        let (backend, drain) = Backend::open(&env, from, Options::default()).unwrap();
+        let (backend, drain) = Backend::open(&env, from, BackendOptions::default()).unwrap();
         let database = redb_over(backend).unwrap();
         commit(&database, Commit::QuickRepair, &[(1, Some(vec![1; 1]))]).unwrap();
         drop(database);
@@ -527,7 +532,7 @@ fn installed_database_replaces_another_one_at_any_power_cut() {
     for cut in 0..8 {
         for seed in 0..4 {
             let disk = master.fork();
-            card::fail_after(&disk, cut, disk::Failure::PowerLoss, true);
+            card::fail_after(&disk, cut, disk::FailureMode::PowerLoss, true);
             let done = backend::install(&card::env(&disk, 1), from, to).is_ok();
             card::power_cut(&disk, seed);
             let found = open_and_read(&disk).unwrap();

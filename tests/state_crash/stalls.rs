@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn stalled_card_delays_no_commit_and_no_read() {
     let disk = card::new();
-    let mut node = Node::open(&card::env(&disk, 1), Options::default()).unwrap();
+    let mut node = Node::open(&card::env(&disk, 1), BackendOptions::default()).unwrap();
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![1]))]).unwrap();
     node.poll(10_000);
     let stall = card::stall(&disk);
@@ -30,8 +30,11 @@ fn stalled_card_delays_no_commit_and_no_read() {
 #[test]
 fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
     let disk = card::new();
-    let options =
-        Options { held_bytes_max: 1 << 20, epoch_bytes_max: 256 << 10, ..Options::default() };
+    let options = BackendOptions {
+        held_bytes_max: 1 << 20,
+        epoch_bytes_max: 256 << 10,
+        ..BackendOptions::default()
+    };
     let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
     let stall = card::stall(&disk);
@@ -66,13 +69,13 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
 fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     const BLOCKS: u64 = 64;
     let disk = card::new();
-    let options = Options {
+    let options = BackendOptions {
         epoch_bytes_max: 128 << 10,
         eased_bytes: 160 << 10,
         chunk_bytes: 4096,
         burst_bytes: 16 << 10,
         pause: std::time::Duration::ZERO,
-        ..Options::default()
+        ..BackendOptions::default()
     };
     let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let mut drain = Box::pin(drain.run());
@@ -95,7 +98,7 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     let stats = backend.stats();
     assert_eq!(stats.held_bytes as u64, BLOCKS * 4096, "no epoch is through yet: {stats:?}");
     assert!(stats.data_bytes >= 96 << 10, "{stats:?}");
-    card::fail_after(&disk, 0, disk::Failure::Eio, true);
+    card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
     let mut eased = pin!(backend.eased());
     while drain.as_mut().poll(&mut context).is_pending() {}
     assert!(eased.as_mut().poll(&mut context).is_ready(), "waiting is no use any more");
@@ -107,7 +110,8 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
 fn blocks_from_everywhere_are_written_in_a_row() {
     let writes = |stride: u64| {
         let disk = card::new();
-        let options = Options { pause: std::time::Duration::ZERO, ..Options::default() };
+        let options =
+            BackendOptions { pause: std::time::Duration::ZERO, ..BackendOptions::default() };
         let (backend, drain) =
             Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
         let mut drain = Box::pin(drain.run());
@@ -128,8 +132,11 @@ fn blocks_from_everywhere_are_written_in_a_row() {
 #[test]
 fn waiting_writer_is_released_by_a_failure() {
     let disk = card::new();
-    let options =
-        Options { held_bytes_max: 64 << 10, epoch_bytes_max: 32 << 10, ..Options::default() };
+    let options = BackendOptions {
+        held_bytes_max: 64 << 10,
+        epoch_bytes_max: 32 << 10,
+        ..BackendOptions::default()
+    };
     let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
     let stall = card::stall(&disk);
@@ -145,12 +152,12 @@ fn waiting_writer_is_released_by_a_failure() {
         std::thread::yield_now();
     }
 
-    card::fail_after(&disk, 0, disk::Failure::Eio, true);
+    card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
     drop(stall);
 
     let error = writer.join().unwrap().unwrap_err();
-    let failure = error.get_ref().unwrap().downcast_ref::<Failure>().unwrap();
-    assert!(matches!(failure, Failure::Io { .. }), "{failure}");
+    let failure = error.get_ref().unwrap().downcast_ref::<BackendFailure>().unwrap();
+    assert!(matches!(failure, BackendFailure::Io { .. }), "{failure}");
     thread.join().unwrap().unwrap_err();
     assert!(backend.close().is_err());
 }
@@ -160,13 +167,13 @@ fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
     let disk = card::new();
     let before_read = Arc::new(Mutex::new(None::<Box<dyn FnOnce() + Send>>));
     let planned = Arc::clone(&before_read);
-    let watched = Watched::new(disk.clone(), move |operation, _| {
-        let event = planned.lock().unwrap().take_if(|_| operation == Operation::Read);
+    let watched = WatchedDisk::new(disk.clone(), move |operation, _| {
+        let event = planned.lock().unwrap().take_if(|_| operation == DiskOperation::Read);
         event.into_iter().for_each(|event| event());
         Ok(())
     });
     let env = Env { disk: Arc::new(watched), ..card::env(&disk, 1) };
-    let (backend, drain) = Backend::open(&env, Path::new(PATH), Options::default()).unwrap();
+    let (backend, drain) = Backend::open(&env, Path::new(PATH), BackendOptions::default()).unwrap();
     let drain = Arc::new(Mutex::new(Box::pin(drain.run())));
     let write = {
         let (backend, drain) = (backend.clone(), drain.clone());
@@ -194,7 +201,7 @@ fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
 fn blocks_rewritten_and_drained_while_they_are_read_are_read_whole() {
     const BLOCKS: u64 = 8;
     let disk = card::new();
-    let options = Options { epoch_bytes_max: 8 << 10, ..Options::default() };
+    let options = BackendOptions { epoch_bytes_max: 8 << 10, ..BackendOptions::default() };
     let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
     backend.set_len(BLOCKS * 4096).unwrap();
@@ -228,7 +235,7 @@ fn blocks_rewritten_and_drained_while_they_are_read_are_read_whole() {
 fn database_dropped_over_a_threaded_drain_is_durable_when_drop_returns() {
     let disk = card::new();
     let (backend, drain) =
-        Backend::open(&card::env(&disk, 1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();
     let thread = drain.spawn_thread().unwrap();
     let database = redb_over(backend).unwrap();
     commit(&database, Commit::None, &[(4, Some(vec![4; 100]))]).unwrap();
@@ -244,7 +251,7 @@ fn database_dropped_over_a_threaded_drain_is_durable_when_drop_returns() {
 fn dropped_drain_is_reported_to_whoever_waits() {
     let disk = card::new();
     let (backend, drain) =
-        Backend::open(&card::env(&disk, 1), Path::new(PATH), Options::default()).unwrap();
+        Backend::open(&card::env(&disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();
     backend.set_len(4096).unwrap();
     backend.write(0, &[1; 4096]).unwrap();
     backend.sync_data().unwrap();
@@ -253,6 +260,6 @@ fn dropped_drain_is_reported_to_whoever_waits() {
     drop(drain);
 
     let result = pin!(waiting).poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(result, Poll::Ready(Err(Failure::Abandoned))));
+    assert!(matches!(result, Poll::Ready(Err(BackendFailure::Abandoned))));
     assert!(backend.write(0, &[0; 4096]).is_err());
 }

@@ -63,7 +63,9 @@ pub fn from_files(dir: &Path, name: &str) -> Shown {
 /// The name in one of our server's certificates.
 pub fn uri(dir: &Path, name: &str) -> String {
     let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt")));
-    k3s_server::pki::Identity::of(&certificate.expect("a certificate")).expect("a name").to_string()
+    k3s_server::pki::CertificateIdentity::of(&certificate.expect("a certificate"))
+        .expect("a name")
+        .to_string()
 }
 
 /// The CA in a server's directory: the worst case is a certificate that it really signed.

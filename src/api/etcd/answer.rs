@@ -7,7 +7,7 @@
 //!
 //! # Shape
 //!
-//! A [`Meter`] is a [`Permit`] that an answer in the making grows ([`Room`]). [`Held`] is an answer
+//! A [`Meter`] is a [`Permit`] that an answer in the making grows ([`ResponseBudget`]). [`Held`] is an answer
 //! with its room; [`Held::respond`] and [`stream`] make tonic responses whose message is empty and
 //! whose real bytes are in an extension; [`unwrap_body`], which runs outside of tonic's services,
 //! puts them in place. Long lists come encoded from the store: [`super::list`].
@@ -32,7 +32,7 @@ use tonic::{Response, Status};
 
 use super::budget::Permit;
 use k3s_server_base::limits;
-use k3s_server_store::apply::Room;
+use k3s_server_store::apply::ResponseBudget;
 
 /// In front of each gRPC message: a flag and a length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -71,7 +71,7 @@ impl Meter {
     }
 }
 
-impl Room for Meter {
+impl ResponseBudget for Meter {
     fn keep(&self, bytes: usize) -> bool {
         let bytes = bytes as u64;
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;

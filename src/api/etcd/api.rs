@@ -15,13 +15,13 @@ use super::error::{EtcdError, store_failed};
 use super::intake::Intake;
 use super::timeout::asked_timeout;
 use super::validate::Cost;
-use super::{Parts, Settings};
+use super::{ApiParts, ApiSettings};
 use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::Revision;
 use k3s_server_raft as raft;
 use k3s_server_raft::ReadBarrier;
-use k3s_server_store::apply::{Outcome, ReadError, Refusal, Reply};
+use k3s_server_store::apply::{Outcome, QueryError, Refusal, Reply};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
@@ -42,7 +42,7 @@ const FIRST_BYTES_MANY_KEYS: u64 = limits::ANSWER_BYTES_PER_CONNECTION_MIN;
 /// The services' common ground. Clones are the same one.
 #[derive(Clone)]
 pub struct Api {
-    parts: Arc<Parts>,
+    parts: Arc<ApiParts>,
     status: watch::Receiver<raft::Status>,
     scans: Arc<Semaphore>,
     lookups: Arc<Semaphore>,
@@ -99,7 +99,7 @@ impl fmt::Debug for Api {
 
 impl Api {
     /// Takes the parts.
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: ApiParts) -> Self {
         let status = parts.node.watch_status();
         let budget = Budget::new(Arc::clone(&parts.env.clock));
         let intake = Intake::new(&parts.env.clock);
@@ -159,11 +159,11 @@ impl Api {
         Call { deadline, latest: deadline, account: caller.clone() }
     }
 
-    pub(super) fn parts(&self) -> &Parts {
+    pub(super) fn parts(&self) -> &ApiParts {
         &self.parts
     }
 
-    pub(super) fn settings(&self) -> &Settings {
+    pub(super) fn settings(&self) -> &ApiSettings {
         &self.parts.settings
     }
 
@@ -265,7 +265,7 @@ impl Api {
         call: &Call,
         freshness: &Freshness,
         extent: Extent,
-        read: impl Fn(&ReadTxn, &Meter) -> Result<Result<T, Refusal>, ReadError>
+        read: impl Fn(&ReadTxn, &Meter) -> Result<Result<T, Refusal>, QueryError>
         + Clone
         + Send
         + 'static,
@@ -296,9 +296,9 @@ impl Api {
                     let found = found.map_err(EtcdError::from)?;
                     return Ok((found, revision, meter.into_permit()));
                 }
-                Err(ReadError::Store(error)) => return Err(store_failed(&error)),
-                Err(ReadError::NoRoom) if meter.is_absurd() => return Err(answer_too_large()),
-                Err(ReadError::NoRoom) => bytes = 2 * meter.used().max(bytes),
+                Err(QueryError::Store(error)) => return Err(store_failed(&error)),
+                Err(QueryError::NoRoom) if meter.is_absurd() => return Err(answer_too_large()),
+                Err(QueryError::NoRoom) => bytes = 2 * meter.used().max(bytes),
             }
         }
     }

@@ -20,7 +20,7 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_store::mvcc::KeyRange;
-use k3s_server_store::watch::{Body, Create, Options, Part, WatchStream};
+use k3s_server_store::watch::{Body, Create, Part, WatchStream, WatcherOptions};
 
 /// Time of a lease made for a caller that brought none: etcd's session default.
 const SESSION_TTL_SECS: i64 = 60;
@@ -176,7 +176,7 @@ impl Api {
         start: i64,
         caller: &Account,
     ) -> Result<(), Status> {
-        let options = Options { no_put: true, ..Options::default() };
+        let options = WatcherOptions { no_put: true, ..WatcherOptions::default() };
         let events = self.follow(KeyRange::One(key), start, options)?;
         while next_events(&events, caller).await?.0.is_empty() {}
         Ok(())
@@ -187,7 +187,7 @@ impl Api {
         &self,
         range: KeyRange,
         start: i64,
-        options: Options,
+        options: WatcherOptions,
     ) -> Result<WatchStream<k3s_server_store::mvcc::Store>, Status> {
         let stream = self.parts().hub.open(self.parts().node.store().clone());
         stream.create(Create { id: 0, range, start, options }, self.revision()?);

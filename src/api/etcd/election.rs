@@ -23,7 +23,7 @@ use k3s_server_base::proto::v3electionpb::{
 };
 use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{KeyRange, Store};
-use k3s_server_store::watch::{Options, WatchStream};
+use k3s_server_store::watch::{WatchStream, WatcherOptions};
 
 /// Answers etcd's Election RPCs.
 #[derive(Debug)]
@@ -161,12 +161,12 @@ impl Observer {
             }
         };
         let range = KeyRange::One(kv.key.clone());
-        self.following = Some(self.api.follow(range, revision + 1, Options::default())?);
+        self.following = Some(self.api.follow(range, revision + 1, WatcherOptions::default())?);
         Ok(answer::frame(vec![self.tell(kv, revision)], room))
     }
 
     async fn first_put(&self, since: i64) -> Result<(KeyValue, i64, Permit), Status> {
-        let options = Options { no_delete: true, ..Options::default() };
+        let options = WatcherOptions { no_delete: true, ..WatcherOptions::default() };
         let stream = self.api.follow(self.queue.range(), since, options)?;
         loop {
             let (events, room) = next_events(&stream, &self.caller).await?;

@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use super::Settings;
+use super::ApiSettings;
 use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -160,7 +160,10 @@ impl Leases {
     /// Starts with what the store says, as a follower.
     pub fn new(clock: Arc<dyn Clock>, store: &Store) -> Result<Self, StoreError> {
         let leases = Self {
-            lessor: Mutex::new(Led { lessor: Lessor::new(lease::Settings::default()), term: None }),
+            lessor: Mutex::new(Led {
+                lessor: Lessor::new(lease::LessorSettings::default()),
+                term: None,
+            }),
             clock,
             due: Notify::new(),
             changes: watch::Sender::new(()),
@@ -199,7 +202,7 @@ impl Leases {
     /// The store was replaced.
     pub fn restored(&self, store: &Store) -> Result<(), StoreError> {
         let records = store.read()?.leases()?;
-        let records = records.into_iter().map(|record| lease::Record {
+        let records = records.into_iter().map(|record| lease::ReplicatedLease {
             id: record.id,
             ttl_secs: record.ttl_secs,
             checkpoint_secs: record.remaining_secs,
@@ -273,7 +276,7 @@ impl Leases {
     pub async fn run(
         self: Arc<Self>,
         node: Node,
-        settings: Settings,
+        settings: ApiSettings,
         stop: impl Future<Output = ()>,
     ) {
         self.run_with(node, settings, stop).await;
@@ -282,7 +285,7 @@ impl Leases {
     async fn run_with(
         self: Arc<Self>,
         node: impl Leadership,
-        settings: Settings,
+        settings: ApiSettings,
         stop: impl Future<Output = ()>,
     ) {
         let mut task = ExpiryTask {
@@ -315,7 +318,7 @@ impl Leases {
 
 struct ExpiryTask<L> {
     node: L,
-    settings: Settings,
+    settings: ApiSettings,
     status: watch::Receiver<Status>,
     leases: Arc<Leases>,
     revocations: JoinSet<()>,

@@ -11,7 +11,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::testkit::ManualClock;
 use k3s_server_base::types::Revision;
 use k3s_server_store::apply::Reply;
-use k3s_server_store::mvcc::{DrainOn, Options};
+use k3s_server_store::mvcc::{DrainOn, StoreOptions};
 
 const LEASE: LeaseId = LeaseId::new(7);
 
@@ -40,7 +40,7 @@ struct MemberNode {
 }
 
 fn store(dir: &Path) -> Store {
-    let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     Store::open(&host::env(), &dir.join("state.redb"), &options).unwrap()
 }
 
@@ -63,7 +63,7 @@ impl Cluster {
         for number in 0..2 {
             let node = MemberNode { number, cluster: Arc::clone(&cluster) };
             let leases = Arc::clone(&cluster.members[number]);
-            tokio::spawn(leases.run_with(node, Settings::default(), std::future::pending()));
+            tokio::spawn(leases.run_with(node, ApiSettings::default(), std::future::pending()));
         }
         cluster.settle().await;
         cluster
@@ -200,7 +200,7 @@ async fn new_leader_gives_every_lease_its_time_again_and_an_election_more() {
     cluster.pass(9_000).await;
     cluster.elect(1, 2).await;
     cluster.tell_deposed(0).await;
-    let election = u64::try_from(Settings::default().election_timeout.as_millis()).unwrap();
+    let election = u64::try_from(ApiSettings::default().election_timeout.as_millis()).unwrap();
     cluster.pass(10_000 + election - 1).await;
     assert!(cluster.is_alive());
     cluster.pass(1).await;

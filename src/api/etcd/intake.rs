@@ -37,7 +37,7 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use tonic::Status;
 
-use super::Settings;
+use super::ApiSettings;
 use super::budget::{Account, Budget, Permit};
 use super::error::EtcdError;
 use super::timeout::asked_timeout;
@@ -142,7 +142,7 @@ impl TakenIn {
 /// is answered.
 pub(super) fn meter(
     clock: &Arc<dyn Clock>,
-    settings: &Settings,
+    settings: &ApiSettings,
     request: Request,
 ) -> (Request, TakenIn) {
     let taken_in = TakenIn::default();

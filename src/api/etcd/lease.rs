@@ -21,7 +21,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::lease_server::Lease;
 use k3s_server_base::types::{LeaseId, NodeId, Term};
 use k3s_server_raft::{ReadError, Role};
-use k3s_server_store::apply::{ReadError as ReadFailure, Reply, Room as _};
+use k3s_server_store::apply::{QueryError as ReadFailure, Reply, ResponseBudget as _};
 use k3s_server_store::command::{Command, lease_id_from};
 use k3s_server_store::lease::RenewError;
 use k3s_server_store::mvcc::ReadTxn;

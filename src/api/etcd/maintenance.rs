@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use super::answer::{self, NoMessages};
 use super::api::{Api, Call, Freshness, wrong_reply};
 use super::error::{EtcdError, store_failed};
-use super::{Backup, CLUSTER_VERSION, VERSION};
+use super::{BackupStream, CLUSTER_VERSION, VERSION};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
 use k3s_server_base::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -194,13 +194,13 @@ fn is_version(text: &str) -> bool {
 
 /// A backup on its way: each blob is read when the client takes it.
 enum Sending {
-    Data { backup: Backup, left: u64, hash: Sha256 },
+    Data { backup: BackupStream, left: u64, hash: Sha256 },
     Hash(Sha256),
     Done,
 }
 
 impl Sending {
-    fn start(backup: Backup) -> Self {
+    fn start(backup: BackupStream) -> Self {
         let left = backup.bytes;
         Self::Data { backup, left, hash: Sha256::new() }.settle()
     }
@@ -339,7 +339,7 @@ mod tests {
     fn blobs(bytes: usize, claimed: u64) -> std::io::Result<Vec<pb::SnapshotResponse>> {
         let data: Vec<u8> = (0..bytes).map(|n| u8::try_from(n % 251).unwrap()).collect();
         let reader = Box::new(std::io::Cursor::new(data));
-        let mut sending = Sending::start(Backup { bytes: claimed, reader });
+        let mut sending = Sending::start(BackupStream { bytes: claimed, reader });
         let mut out = Vec::new();
         while let Some((blob, next)) = sending.step()? {
             out.push(blob);

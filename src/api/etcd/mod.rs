@@ -2,7 +2,7 @@
 //!
 //! # Shape
 //!
-//! [`Parts`] is what the assembly provides; [`Api`] is what the services share: deadlines, fsyncs,
+//! [`ApiParts`] is what the assembly provides; [`Api`] is what the services share: deadlines, fsyncs,
 //! headers, the way to propose. One file a service: `kv` (with `range_stream` and `counts`),
 //! `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin` for our own
 //! commands. `validate` and `error` hold what is decided about requests and answers without a node.
@@ -81,7 +81,7 @@ pub const CLUSTER_VERSION: &str = "3.6.0";
 
 /// What an operator may set, under etcd's names (`etcd-arg`) where etcd has one.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct ApiSettings {
     /// `max-request-bytes`.
     pub request_bytes_max: usize,
     /// `max-txn-ops`.
@@ -96,7 +96,7 @@ pub struct Settings {
     pub election_timeout: Duration,
 }
 
-impl Default for Settings {
+impl Default for ApiSettings {
     fn default() -> Self {
         Self {
             request_bytes_max: usize_from(limits::REQUEST_BYTES_MAX),
@@ -109,7 +109,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl ApiSettings {
     /// How long a request may take, as in etcd: 5 s and two elections, of which K3s lets each take
     /// 5 s. Ours are shorter, so that a dead leader is missed sooner; but cards pause as long as
     /// ever.
@@ -196,7 +196,7 @@ pub trait LeaderLeases: Send + Sync + 'static {
 }
 
 /// Makes, lists and removes the backups that are stored on this server.
-pub trait Backups: Send + Sync + 'static {
+pub trait BackupManagement: Send + Sync + 'static {
     /// Does what is asked for. What was begun is finished if the caller no longer waits.
     fn carry_out(
         &self,
@@ -205,7 +205,7 @@ pub trait Backups: Send + Sync + 'static {
 }
 
 /// A backup as etcd's tools read it, being made.
-pub struct Backup {
+pub struct BackupStream {
     /// Exactly how many bytes `reader` returns.
     pub bytes: u64,
     /// The bytes of a bbolt file.
@@ -213,7 +213,7 @@ pub struct Backup {
 }
 
 /// Starts a backup of the store as it is now. May block.
-pub type BackupSource = Arc<dyn Fn() -> io::Result<Backup> + Send + Sync>;
+pub type BackupSource = Arc<dyn Fn() -> io::Result<BackupStream> + Send + Sync>;
 
 /// Gives back the space of the store's file that holds nothing. May block.
 pub type Defragment = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
@@ -230,7 +230,7 @@ pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsRepl
 
 /// What the services are made of.
 #[derive(Clone)]
-pub struct Parts {
+pub struct ApiParts {
     /// The node.
     pub node: Node,
     /// Its watchers.
@@ -246,7 +246,7 @@ pub struct Parts {
     /// `etcdctl snapshot save`.
     pub backup: BackupSource,
     /// `k3s-server etcd-snapshot`.
-    pub backups: Arc<dyn Backups>,
+    pub backups: Arc<dyn BackupManagement>,
     /// `k3s-server status`, for all boards.
     pub boards: BoardReports,
     /// `k3s-server notify test`.
@@ -254,12 +254,12 @@ pub struct Parts {
     /// `etcdctl defrag`.
     pub defragment: Defragment,
     /// What an operator may set.
-    pub settings: Settings,
+    pub settings: ApiSettings,
     /// This server's critical flags.
     pub flags: Arc<CriticalFlags>,
 }
 
-impl fmt::Debug for Parts {
+impl fmt::Debug for ApiParts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Parts").field("settings", &self.settings).finish_non_exhaustive()
     }

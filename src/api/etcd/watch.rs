@@ -31,7 +31,7 @@ use k3s_server_base::proto::etcdserverpb::watch_request::RequestUnion;
 use k3s_server_base::proto::etcdserverpb::watch_server::Watch;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::watch::{
-    Body, Create, Message, WatchError, WatchStream, fragments, response,
+    Body, Create, WatchError, WatchMessage, WatchStream, fragments, response,
 };
 
 /// Messages handed to gRPC before it asks for more. Their bytes are accounted for.
@@ -82,7 +82,7 @@ impl Watch for WatchService {
 pub(super) async fn next_messages(
     stream: &WatchStream<Store>,
     caller: &Account,
-) -> Result<(Vec<Message>, Permit), Status> {
+) -> Result<(Vec<WatchMessage>, Permit), Status> {
     loop {
         let bytes = stream.upcoming().await.map_err(|error| stream_failed(&error))?;
         // Once as they are, once encoded.
@@ -172,7 +172,7 @@ impl Session {
     }
 
     /// `false` when the client is gone.
-    async fn send(&self, messages: Vec<Message>, mut permit: Permit) -> Result<bool, Status> {
+    async fn send(&self, messages: Vec<WatchMessage>, mut permit: Permit) -> Result<bool, Status> {
         let mut pieces = Vec::with_capacity(messages.len());
         for message in messages {
             let cut = matches!(&message.body, Body::Events { options, .. } if options.fragment);
@@ -197,7 +197,7 @@ impl Session {
         Ok(self.outbox.send(Ok(answer::frame(pieces, permit))).await.is_ok())
     }
 
-    async fn response(&self, message: Message) -> Result<pb::WatchResponse, Status> {
+    async fn response(&self, message: WatchMessage) -> Result<pb::WatchResponse, Status> {
         let header = self.api.header();
         let lookups = lookups(&message);
         let result = if lookups == 0 {
@@ -214,7 +214,7 @@ impl Session {
 }
 
 /// How many previous versions a message needs at most.
-fn lookups(message: &Message) -> usize {
+fn lookups(message: &WatchMessage) -> usize {
     match &message.body {
         Body::Events { parts, options } if options.prev_kv => {
             parts.iter().map(|part| part.events().count()).sum()
@@ -230,7 +230,7 @@ fn lookups(message: &Message) -> usize {
 
 fn with_previous(
     store: &Store,
-    message: Message,
+    message: WatchMessage,
     header: pb::ResponseHeader,
 ) -> Result<pb::WatchResponse, StoreError> {
     let mut view = None;

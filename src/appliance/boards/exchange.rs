@@ -12,12 +12,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::record::RecordError;
-use super::reports::{Board, Boards, Report};
+use super::reports::{Boards, Report, ReportedBoard};
 use k3s_server_base::duty;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 use k3s_server_raft::{Member, member_from_wire, wire_member};
 
@@ -77,7 +77,7 @@ pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
 
 /// All that a server knows, for a command.
 pub fn reply(boards: &Boards) -> BoardsReply {
-    let report = |board: Board| BoardReport {
+    let report = |board: ReportedBoard| BoardReport {
         member: Some(wire_member(&board.member)),
         learner: board.member.learner,
         own: board.is_own,
@@ -89,9 +89,9 @@ pub fn reply(boards: &Boards) -> BoardsReply {
 }
 
 /// Every member as the server behind this connection knows it. Needs no quorum.
-pub async fn ask(connection: &Connection) -> Result<Vec<Board>, RecordError> {
+pub async fn ask(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
     let reply = AdminClient::new(connection.open().await?).boards(Nothing {}).await?;
-    let board = |one: BoardReport| Board {
+    let board = |one: BoardReport| ReportedBoard {
         member: Member { learner: one.learner, ..member_from_wire(one.member.unwrap_or_default()) },
         is_own: one.own,
         silent_for: Duration::from_millis(one.silent_millis),

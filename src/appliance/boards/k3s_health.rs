@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::k3s_probe::Probe;
-use super::reports::{Boards, Section};
+use super::reports::{Boards, ReportSection};
 use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
@@ -54,7 +54,7 @@ pub struct K3sHealth {
     pub restarts: u32,
 }
 
-impl Section for K3sHealth {
+impl ReportSection for K3sHealth {
     const NAME: &'static str = "k3s";
 }
 

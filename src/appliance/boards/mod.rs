@@ -2,7 +2,7 @@
 //!
 //! # Shape
 //!
-//! Each server has a *report* made of [`Section`]s, which the parts of the program publish.
+//! Each server has a *report* made of [`ReportSection`]s, which the parts of the program publish.
 //! [`Boards`] holds the newest report of every member, and `exchange` carries them between the
 //! servers. [`K3sHealth`] is the section that most others build on. What must outlast a power cut
 //! is a [`record`].
@@ -21,4 +21,4 @@ pub mod silence;
 
 pub use exchange::{answer, ask, exchange, reply};
 pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};
-pub use reports::{Board, Boards, Changes, Section};
+pub use reports::{Boards, ReportChanges, ReportSection, ReportedBoard};

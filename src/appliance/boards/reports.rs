@@ -14,7 +14,7 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::{Member, Status};
 
 /// A part of a server's report. Other releases read it, so a new field needs a default.
-pub trait Section: Serialize + DeserializeOwned {
+pub trait ReportSection: Serialize + DeserializeOwned {
     /// Its name in the report, for ever.
     const NAME: &'static str;
 }
@@ -45,7 +45,7 @@ impl Report {
 
 /// One member, as the server that was asked knows it.
 #[derive(Clone, Debug)]
-pub struct Board {
+pub struct ReportedBoard {
     /// Which.
     pub member: Member,
     /// It is the server that was asked.
@@ -57,7 +57,7 @@ pub struct Board {
     pub(super) report: Arc<Report>,
 }
 
-impl Board {
+impl ReportedBoard {
     /// A member that was heard just now and has published nothing.
     pub fn new(member: Member, is_own: bool) -> Self {
         let (silent_for, report) = (Duration::ZERO, Arc::default());
@@ -66,14 +66,14 @@ impl Board {
 
     /// The same with one more section.
     #[must_use]
-    pub fn with<S: Section>(mut self, section: &S) -> Self {
+    pub fn with<S: ReportSection>(mut self, section: &S) -> Self {
         let value = serde_json::to_value(section).unwrap_or_default();
         Arc::make_mut(&mut self.report).sections.insert(S::NAME.to_owned(), value);
         self
     }
 
     /// What it has published last, however long it has been silent since.
-    pub fn section<S: Section>(&self) -> Option<S> {
+    pub fn section<S: ReportSection>(&self) -> Option<S> {
         S::deserialize(self.report.sections.get(S::NAME)?).ok()
     }
 }
@@ -103,9 +103,9 @@ impl std::fmt::Debug for Boards {
 
 /// Tells that a report has changed.
 #[derive(Debug)]
-pub struct Changes(watch::Receiver<BTreeMap<NodeId, Heard>>);
+pub struct ReportChanges(watch::Receiver<BTreeMap<NodeId, Heard>>);
 
-impl Changes {
+impl ReportChanges {
     /// Waits until a report has changed since the last call. Silence is no change.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
@@ -122,7 +122,7 @@ impl Boards {
     }
 
     /// Puts a section into the own report. The other servers get a change at once.
-    pub fn publish<S: Section>(&self, section: &S) {
+    pub fn publish<S: ReportSection>(&self, section: &S) {
         let value = serde_json::to_value(section).unwrap_or_default();
         let has_changed = self.own.send_if_modified(|report| {
             let is_new = report.sections.get(S::NAME) != Some(&value);
@@ -139,19 +139,19 @@ impl Boards {
     }
 
     /// A section of the own report.
-    pub fn own<S: Section>(&self) -> Option<S> {
+    pub fn own<S: ReportSection>(&self) -> Option<S> {
         S::deserialize(self.own_report().sections.get(S::NAME)?).ok()
     }
 
     /// Every member, by name.
-    pub fn all(&self) -> Vec<Board> {
+    pub fn all(&self) -> Vec<ReportedBoard> {
         let (now, status, own) = (self.clock.now(), self.status(), self.own_report());
         let others = self.others.borrow();
         let board = |member: &Member| {
             let (is_own, heard) = (member.id == status.node, others.get(&member.id));
             let report =
                 if is_own { Some(&own) } else { heard.and_then(|one| one.report.as_ref()) };
-            Board {
+            ReportedBoard {
                 member: member.clone(),
                 is_own,
                 silent_for: heard.map_or(Duration::ZERO, |one| now.duration_since(one.at)),
@@ -159,14 +159,14 @@ impl Boards {
                 report: report.cloned().unwrap_or_default(),
             }
         };
-        let mut all: Vec<Board> = status.members.iter().map(board).collect();
+        let mut all: Vec<ReportedBoard> = status.members.iter().map(board).collect();
         all.sort_by(|a, b| (&a.member.name, a.member.id).cmp(&(&b.member.name, b.member.id)));
         all
     }
 
     /// To wait for the next change of any report.
-    pub fn changes(&self) -> Changes {
-        Changes(self.others.subscribe())
+    pub fn changes(&self) -> ReportChanges {
+        ReportChanges(self.others.subscribe())
     }
 
     /// Whether this server follows a leader, or is one.
@@ -224,7 +224,7 @@ mod tests {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Fan(u32);
 
-    impl Section for Fan {
+    impl ReportSection for Fan {
         const NAME: &'static str = "fan";
     }
 

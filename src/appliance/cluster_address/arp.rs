@@ -9,7 +9,7 @@ use nix::sys::socket::{LinkAddr, bind};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::protocol::{Heard, Mac};
+use super::protocol::{ArpObservations, Mac};
 
 const ETHER_TYPE: u16 = 0x0806;
 
@@ -55,7 +55,7 @@ impl Packet {
 
     /// Notes what this packet of another device says of the address. A plain request from the
     /// address is no claim: a deaf board's kernel sends those for its old connections.
-    pub(super) fn note(&self, address: Ipv4Addr, heard: &mut Heard) {
+    pub(super) fn note(&self, address: Ipv4Addr, heard: &mut ArpObservations) {
         let (mac, from) = self.sender;
         let is_claim = from == address && (self.is_reply || self.target.1 == address);
         if is_claim && !heard.claims.contains(&mac) && heard.claims.len() < CLAIMS_MAX {
@@ -133,7 +133,8 @@ mod tests {
             (Packet::demand(MAC, ADDRESS), false, true, true),
             (Packet::demand(MAC, OTHER), false, false, false),
         ] {
-            let (packet, mut heard) = (Packet::decode(&packet.encode()).unwrap(), Heard::default());
+            let (packet, mut heard) =
+                (Packet::decode(&packet.encode()).unwrap(), ArpObservations::default());
             packet.note(ADDRESS, &mut heard);
             let found =
                 (heard.claims == [MAC], heard.demand, packet.answer((MAC, ADDRESS)).is_some());

@@ -20,8 +20,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want};
-use crate::boards::Section;
+use super::protocol::{
+    ArpRequest, DesiredState, LIFETIME, Mac, NetworkLink, Obstacle, UnitAnswer, UnitRequest,
+};
+use crate::boards::ReportSection;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
 
@@ -69,7 +71,7 @@ pub enum Fitness {
 /// The section of a server's report on the address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Standing {
+pub struct AddressReport {
     /// The address as that server knows it.
     pub address: Option<Ipv4Addr>,
     /// How well it would do.
@@ -84,35 +86,35 @@ pub struct Standing {
     pub conflict: Option<Mac>,
 }
 
-impl Section for Standing {
+impl ReportSection for AddressReport {
     const NAME: &'static str = "cluster-address";
 }
 
 /// Another member.
 #[derive(Clone, Debug)]
-pub struct Other {
+pub struct OtherServer {
     /// Which.
     pub id: NodeId,
     /// Since its last report.
     pub silent_for: Duration,
     /// In that report; the default if it says nothing of this address.
-    pub standing: Standing,
+    pub standing: AddressReport,
 }
 
 /// What a server knows apart from the wire.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct ElectionView {
     /// This server.
     pub own: NodeId,
     /// As far as its daemon and its K3s go.
     pub fitness: Fitness,
     /// All other members.
-    pub others: Vec<Other>,
+    pub others: Vec<OtherServer>,
 }
 
-impl View {
+impl ElectionView {
     /// Those whose reports arrive.
-    pub fn near(&self) -> impl Iterator<Item = &Other> {
+    pub fn near(&self) -> impl Iterator<Item = &OtherServer> {
         self.others.iter().filter(|other| other.silent_for < SILENCE)
     }
 
@@ -131,7 +133,7 @@ impl View {
 
 /// Why a holder gave the address up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum ReleaseReason {
     /// Its daemon stops.
     Stops,
     /// It cannot hold it.
@@ -142,7 +144,7 @@ pub enum Reason {
     Claimed(Mac),
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stops => f.write_str("this server stops"),
@@ -182,11 +184,11 @@ enum Role {
 /// by an [`Election::see`].
 #[derive(Debug)]
 pub struct Election {
-    standing: Standing,
+    standing: AddressReport,
     role: Role,
     /// `None` before the unit's first answer, and with an obstacle.
-    link: Option<Link>,
-    gave_up: Option<Reason>,
+    link: Option<NetworkLink>,
+    gave_up: Option<ReleaseReason>,
     /// When the unit was last told to hold the address, unless it has confirmed a release since.
     renewed: Option<Instant>,
     outranked_since: Option<Instant>,
@@ -198,7 +200,7 @@ pub struct Election {
     heard: Option<Instant>,
     /// When it last heard nothing. Probes from before that prove nothing.
     deaf: Option<Instant>,
-    sent: BTreeMap<Request, Instant>,
+    sent: BTreeMap<ArpRequest, Instant>,
 }
 
 fn is_within(now: Instant, at: Option<Instant>, time: Duration) -> bool {
@@ -209,7 +211,7 @@ impl Election {
     /// For a server that has just learned of this address.
     pub fn new(address: Ipv4Addr) -> Self {
         Self {
-            standing: Standing { address: Some(address), ..Standing::default() },
+            standing: AddressReport { address: Some(address), ..AddressReport::default() },
             role: Role::Standby,
             link: None,
             gave_up: None,
@@ -226,7 +228,7 @@ impl Election {
     }
 
     /// What the other servers are to be told.
-    pub const fn standing(&self) -> &Standing {
+    pub const fn standing(&self) -> &AddressReport {
         &self.standing
     }
 
@@ -236,12 +238,12 @@ impl Election {
     }
 
     /// Why it gave the address up last.
-    pub const fn gave_up(&self) -> Option<&Reason> {
+    pub const fn gave_up(&self) -> Option<&ReleaseReason> {
         self.gave_up.as_ref()
     }
 
     /// Decides.
-    pub fn step(&mut self, now: Instant, view: &View) -> Order {
+    pub fn step(&mut self, now: Instant, view: &ElectionView) -> UnitRequest {
         self.standing.fitness = match self.link {
             None => Fitness::Unfit,
             Some(_) if view.has_majority() => view.fitness,
@@ -256,12 +258,12 @@ impl Election {
         } else if let Some(reason) = self.reason_to_give_up(now, view) {
             (self.role, self.gave_up, self.outranked_since) = (Role::Standby, Some(reason), None);
         }
-        let want = if self.is_holder() { Want::Hold } else { Want::Release };
-        if want == Want::Hold {
+        let want = if self.is_holder() { DesiredState::Hold } else { DesiredState::Release };
+        if want == DesiredState::Hold {
             self.renewed = Some(now);
         }
         self.standing.holds = is_within(now, self.renewed, LIFETIME + Duration::from_secs(1));
-        Order { want, send: self.requests(now, view) }
+        UnitRequest { want, send: self.requests(now, view) }
     }
 
     /// Takes the unit's answer to the last order, or why there is none.
@@ -305,7 +307,7 @@ impl Election {
     }
 
     /// Forgets claims that have ended, and finds the one of a foreign device.
-    fn review_claims(&mut self, now: Instant, view: &View) {
+    fn review_claims(&mut self, now: Instant, view: &ElectionView) {
         let count = self.claims.len();
         let is_withdrawn = |mac: &Mac| {
             view.near().any(|other| !other.standing.holds && other.standing.macs.contains(mac))
@@ -332,15 +334,20 @@ impl Election {
     }
 
     /// Whether a report or any ARP packet has arrived within this time.
-    fn hears(&self, now: Instant, view: &View, time: Duration) -> bool {
+    fn hears(&self, now: Instant, view: &ElectionView, time: Duration) -> bool {
         let has_report = view.others.iter().any(|other| other.silent_for < time);
         view.others.is_empty() || has_report || is_within(now, self.heard, time)
     }
 
-    fn reason_to_give_up(&mut self, now: Instant, view: &View) -> Option<Reason> {
+    fn reason_to_give_up(&mut self, now: Instant, view: &ElectionView) -> Option<ReleaseReason> {
         let fitness = self.standing.fitness;
         let Some(link) = self.link.as_ref().filter(|_| fitness != Fitness::Unfit) else {
-            return Some(self.standing.obstacle.clone().map_or(Reason::Stops, Reason::Obstacle));
+            return Some(
+                self.standing
+                    .obstacle
+                    .clone()
+                    .map_or(ReleaseReason::Stops, ReleaseReason::Obstacle),
+            );
         };
         let is_outranked = view.near().any(|other| fitness < other.standing.fitness);
         self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
@@ -348,7 +355,7 @@ impl Election {
         let is_early =
             view.fitness == Fitness::Ready && is_within(now, self.outranked_since, SILENCE);
         if is_outranked && !is_early || self.is_outbid(now) {
-            return Some(Reason::Fitter);
+            return Some(ReleaseReason::Fitter);
         }
         // A single packet of another device, such as a repeater's proxy answer, moves nothing.
         let patience = |mac: Mac| match (mac < link.mac, view.is_server(mac)) {
@@ -357,13 +364,13 @@ impl Election {
             (false, _) => CONTEST,
         };
         let wins = |(mac, claim): &(&Mac, &Claim)| patience(**mac) <= claim.length();
-        self.claims.iter().find(wins).map(|(mac, _)| Reason::Claimed(*mac))
+        self.claims.iter().find(wins).map(|(mac, _)| ReleaseReason::Claimed(*mac))
     }
 
     /// The next role of a server that is not the holder.
-    fn stand(&self, now: Instant, view: &View) -> Role {
+    fn stand(&self, now: Instant, view: &ElectionView) -> Role {
         let rank = (self.standing.fitness, Reverse(view.own));
-        let goes_first = |other: &Other| {
+        let goes_first = |other: &OtherServer| {
             other.standing.holds || rank < (other.standing.fitness, Reverse(other.id))
         };
         if self.standing.fitness == Fitness::Unfit || view.near().any(goes_first) {
@@ -386,25 +393,25 @@ impl Election {
     }
 
     /// What is due to be sent.
-    fn requests(&mut self, now: Instant, view: &View) -> Vec<Request> {
+    fn requests(&mut self, now: Instant, view: &ElectionView) -> Vec<ArpRequest> {
         let pace = |since, later| if is_within(now, Some(since), BURST) { QUICK } else { later };
         let mut wanted = match self.role {
             Role::Standby => vec![],
             Role::Candidate(since) if self.standing.fitness == Fitness::Ready => {
-                vec![(Request::Demand, pace(since, TICK))]
+                vec![(ArpRequest::Demand, pace(since, TICK))]
             }
-            Role::Candidate(since) => vec![(Request::Probe, pace(since, TICK))],
+            Role::Candidate(since) => vec![(ArpRequest::Probe, pace(since, TICK))],
             Role::Holder(_) if !self.hears(now, view, SILENCE) => vec![],
             Role::Holder(since) => vec![
                 (
-                    Request::Announcement,
+                    ArpRequest::Announcement,
                     if since == now { <_>::default() } else { pace(since, REPEAT) },
                 ),
-                (Request::Probe, if self.claims.is_empty() { RECHECK } else { TICK }),
+                (ArpRequest::Probe, if self.claims.is_empty() { RECHECK } else { TICK }),
             ],
         };
         if view.is_alone() {
-            wanted.push((Request::Gateway, REPEAT));
+            wanted.push((ArpRequest::Gateway, REPEAT));
         }
         wanted.retain(|(request, pause)| !is_within(now, self.sent.get(request).copied(), *pause));
         self.sent.extend(wanted.iter().map(|(request, _)| (*request, now)));
@@ -414,7 +421,7 @@ impl Election {
 
 #[cfg(test)]
 mod tests {
-    use super::super::protocol::Heard;
+    use super::super::protocol::ArpObservations;
     use super::*;
 
     const HOLDER: Mac = Mac([2, 0, 0, 0, 0, 2]);
@@ -424,11 +431,14 @@ mod tests {
         let (mut election, start) = (Election::new([10, 0, 0, 50].into()), Instant::now());
         let mut conflict = |second, macs: &[Mac], claims: &[Mac]| {
             let now = start + Duration::from_secs(second);
-            let standing = Standing { holds: true, macs: macs.to_vec(), ..Standing::default() };
-            let others = vec![Other { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
-            let heard = Heard { claims: claims.to_vec(), ..Heard::default() };
+            let standing =
+                AddressReport { holds: true, macs: macs.to_vec(), ..AddressReport::default() };
+            let others =
+                vec![OtherServer { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
+            let heard = ArpObservations { claims: claims.to_vec(), ..ArpObservations::default() };
             election.see(now, Ok(UnitAnswer { link: Err(Obstacle::Unit(String::new())), heard }));
-            election.step(now, &View { own: NodeId::new(1), fitness: Fitness::Ready, others });
+            election
+                .step(now, &ElectionView { own: NodeId::new(1), fitness: Fitness::Ready, others });
             election.standing().conflict
         };
         assert!((0..5).all(|second| conflict(second, &[HOLDER], &[HOLDER]).is_none()));

@@ -2,7 +2,7 @@
 //!
 //! Before K3s stops, its unit runs [`hand_over`], which connects to a socket in the runtime
 //! directory; the task closes the connection when the address has moved, or is to stay. Before the
-//! daemon itself stops it calls [`Handle::give_up`].
+//! daemon itself stops it calls [`AddressHandle::give_up`].
 
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
-use super::election::{Election, Fitness, Other, Standing, View};
-use super::protocol::{Obstacle, Order, UnitAnswer};
+use super::election::{AddressReport, Election, ElectionView, Fitness, OtherServer};
+use super::protocol::{Obstacle, UnitAnswer, UnitRequest};
 use super::session::Session;
 use super::setting;
-use crate::boards::{Board, Boards, K3sHealth, K3sState, Section};
+use crate::boards::{Boards, K3sHealth, K3sState, ReportSection, ReportedBoard};
 use k3s_server_base::announce;
 use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
@@ -48,19 +48,19 @@ struct Turn {
     is_leaving: bool,
 }
 
-impl Section for Turn {
+impl ReportSection for Turn {
     const NAME: &'static str = "rollout";
 }
 
 /// What the rest of the daemon has of the address. It outlasts the instances of a node.
 #[derive(Clone, Debug, Default)]
-pub struct Handle {
+pub struct AddressHandle {
     address: watch::Sender<Option<IpAddr>>,
     /// The task has the only receiver, while the cluster has an address.
     stops: watch::Sender<bool>,
 }
 
-impl Handle {
+impl AddressHandle {
     /// The address, wherever it is held.
     pub fn watch(&self) -> watch::Receiver<Option<IpAddr>> {
         self.address.subscribe()
@@ -91,18 +91,18 @@ pub fn hand_over(runtime_dir: &Path) {
 }
 
 /// Runs the election of the cluster address, and carries out its result.
-pub struct Keeper {
+pub struct AddressController {
     /// This server.
     pub node: Node,
     /// All servers.
     pub boards: Boards,
     /// The rest of the daemon.
-    pub handle: Handle,
+    pub handle: AddressHandle,
     /// `cluster-address`.
     pub written: Option<Ipv4Addr>,
 }
 
-impl Keeper {
+impl AddressController {
     /// Follows the record, for as long as the node runs.
     pub fn follow(&self) -> impl Future<Output = ()> + use<> {
         setting::follow(self.node.clone(), self.written, self.handle.address.clone())
@@ -121,7 +121,7 @@ impl Keeper {
             };
             tokio::select! {
                 () = keeps => {}
-                _ = addresses.changed() => self.boards.publish(&Standing::default()),
+                _ = addresses.changed() => self.boards.publish(&AddressReport::default()),
             }
         }
     }
@@ -144,7 +144,7 @@ struct Term<'a> {
 }
 
 impl<'a> Term<'a> {
-    fn new(keeper: &'a Keeper, address: Ipv4Addr) -> Self {
+    fn new(keeper: &'a AddressController, address: Ipv4Addr) -> Self {
         Self {
             boards: &keeper.boards,
             clock: Arc::clone(&keeper.node.env().clock),
@@ -186,7 +186,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> ElectionView {
         let (now, boards, own) = (self.clock.now(), self.boards, self.node.status().node);
         let is_ready = boards.own::<K3sHealth>().is_some_and(|k3s| k3s.state == K3sState::Ready)
             && !self.node.is_fenced(own)
@@ -197,9 +197,9 @@ impl<'a> Term<'a> {
             (false, false) => Fitness::Alive,
             (false, true) => Fitness::Ready,
         };
-        let other = |board: Board| {
-            let standing = board.section::<Standing>();
-            Other {
+        let other = |board: ReportedBoard| {
+            let standing = board.section::<AddressReport>();
+            OtherServer {
                 id: board.member.id,
                 silent_for: if board.was_heard { board.silent_for } else { Duration::MAX },
                 standing: standing
@@ -208,10 +208,10 @@ impl<'a> Term<'a> {
             }
         };
         let others = boards.all().into_iter().filter(|board| !board.is_own).map(other).collect();
-        View { own, fitness, others }
+        ElectionView { own, fitness, others }
     }
 
-    async fn step(&mut self, view: &View) {
+    async fn step(&mut self, view: &ElectionView) {
         let (was_holder, before) = (self.election.is_holder(), self.election.standing().conflict);
         let order = self.election.step(self.clock.now(), view);
         if self.election.is_holder() {
@@ -235,7 +235,7 @@ impl<'a> Term<'a> {
         self.tell_obstacle();
     }
 
-    async fn ask(&mut self, order: &Order) -> Result<UnitAnswer, String> {
+    async fn ask(&mut self, order: &UnitRequest) -> Result<UnitAnswer, String> {
         let now = self.clock.now();
         let session = match (self.session.take(), &self.started) {
             (Some(session), _) => Ok(session),

@@ -8,7 +8,7 @@ use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
 
 use super::interface::INTERFACE;
-use super::protocol::{Link, Mac, Obstacle};
+use super::protocol::{Mac, NetworkLink, Obstacle};
 
 /// One IPv4 address of the board.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,13 +35,13 @@ pub(super) struct Port {
     pub(super) own: Ipv4Addr,
     /// The router there.
     pub(super) gateway: Option<Ipv4Addr>,
-    pub(super) link: Link,
+    pub(super) link: NetworkLink,
     /// Of every interface of the board: what they send is no other device's.
     pub(super) own_macs: Vec<Mac>,
 }
 
 /// The first interface in the address' network that works: on a Pi, Ethernet comes before Wi-Fi.
-fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, Link), Obstacle> {
+fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, NetworkLink), Obstacle> {
     if let Some(own) = all.iter().find(|one| one.own == address) {
         return Err(Obstacle::Own(own.interface.clone()));
     }
@@ -56,7 +56,7 @@ fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, Link), 
     if !best.has_carrier {
         return Err(Obstacle::NoCarrier(best.interface.clone()));
     }
-    Ok((best, Link { mac, macs: inside().filter_map(|one| one.mac).collect() }))
+    Ok((best, NetworkLink { mac, macs: inside().filter_map(|one| one.mac).collect() }))
 }
 
 /// As it is now.

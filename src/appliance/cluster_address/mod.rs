@@ -2,10 +2,10 @@
 //!
 //! # Shape
 //!
-//! The cluster remembers the address ([`setting`]). On each server a task ([`Keeper`]) feeds the
+//! The cluster remembers the address ([`setting`]). On each server a task ([`AddressController`]) feeds the
 //! other servers' reports and what is heard on the wire to the pure [`election`], and sends its
 //! orders ([`protocol`]) to a process of `k3s-server-cluster-address@.service` ([`unit`]). Only
-//! that process has privileges; it decides nothing. [`Overview`] is what people are shown.
+//! that process has privileges; it decides nothing. [`AddressOverview`] is what people are shown.
 //!
 //! # Invariants
 //!
@@ -25,7 +25,7 @@ pub mod session;
 pub mod setting;
 pub mod unit;
 
-pub use election::Standing;
+pub use election::AddressReport;
 pub use interface::INTERFACE;
-pub use keeper::{Handle, Keeper, hand_over};
-pub use overview::Overview;
+pub use keeper::{AddressController, AddressHandle, hand_over};
+pub use overview::AddressOverview;

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use super::election::{SILENCE, Standing};
+use super::election::{AddressReport, SILENCE};
 use super::protocol::{Mac, Obstacle};
-use crate::boards::Board;
+use crate::boards::ReportedBoard;
 
 /// The address as one server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Overview {
+pub struct AddressOverview {
     /// The address.
     pub address: Ipv4Addr,
     /// The name of the server that holds it. There is none for a moment in every move.
@@ -20,13 +20,14 @@ pub struct Overview {
     pub obstacles: Vec<(String, Obstacle)>,
 }
 
-impl Overview {
+impl AddressOverview {
     /// `None` if the cluster has no address. A silent server's last report does not count.
-    pub fn of(boards: &[Board]) -> Option<Self> {
-        let address = boards.iter().find(|board| board.is_own)?.section::<Standing>()?.address?;
+    pub fn of(boards: &[ReportedBoard]) -> Option<Self> {
+        let address =
+            boards.iter().find(|board| board.is_own)?.section::<AddressReport>()?.address?;
         let mut overview = Self { address, holder: None, conflict: None, obstacles: Vec::new() };
         for board in boards.iter().filter(|board| board.silent_for < SILENCE) {
-            let standing = board.section::<Standing>();
+            let standing = board.section::<AddressReport>();
             let Some(standing) = standing.filter(|one| one.address == Some(address)) else {
                 continue;
             };
@@ -39,7 +40,7 @@ impl Overview {
     }
 }
 
-impl fmt::Display for Overview {
+impl fmt::Display for AddressOverview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, held by {}", self.address, self.holder.as_deref().unwrap_or("no server"))?;
         self.conflict.map_or(Ok(()), |mac| write!(f, "; the device {mac} answers for it"))
@@ -56,16 +57,22 @@ mod tests {
         let board = |name: &str, last, holds| {
             let member = Member { name: name.to_owned(), ..Member::default() };
             let address = Some(Ipv4Addr::new(10, 0, 0, last));
-            Board::new(member, name == "own").with(&Standing { address, holds, ..<_>::default() })
+            ReportedBoard::new(member, name == "own").with(&AddressReport {
+                address,
+                holds,
+                ..<_>::default()
+            })
         };
         let mut boards =
             vec![board("own", 50, false), board("behind", 49, true), board("off", 50, true)];
         boards[2].silent_for = SILENCE;
-        let line = |boards: &[Board]| Overview::of(boards).map(|overview| overview.to_string());
+        let line = |boards: &[ReportedBoard]| {
+            AddressOverview::of(boards).map(|overview| overview.to_string())
+        };
         assert_eq!(line(&boards).unwrap(), "10.0.0.50, held by no server");
 
         boards.push(board("pi-4", 50, true));
         assert_eq!(line(&boards).unwrap(), "10.0.0.50, held by pi-4");
-        assert_eq!(line(&[Board::new(Member::default(), true)]), None);
+        assert_eq!(line(&[ReportedBoard::new(Member::default(), true)]), None);
     }
 }

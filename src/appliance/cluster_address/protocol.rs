@@ -1,6 +1,6 @@
 //! What the daemon and the network unit tell each other: lines of JSON on a Unix socket.
 //!
-//! The first line is the address. After that each [`Order`] is answered by a [`UnitAnswer`]. Both
+//! The first line is the address. After that each [`UnitRequest`] is answered by a [`UnitAnswer`]. Both
 //! ends are the same program, and the unit ends with the connection.
 
 use std::fmt;
@@ -31,7 +31,7 @@ impl fmt::Display for Mac {
 
 /// What becomes of the address on this board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Want {
+pub enum DesiredState {
     /// It is here.
     Hold,
     /// It is not here, whichever process has added it.
@@ -42,7 +42,7 @@ pub enum Want {
 
 /// An ARP request to all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Request {
+pub enum ArpRequest {
     /// Asks whether a device has the address (RFC 5227).
     Probe,
     /// A probe with a mark: the sender's K3s is ready, and it reaches a majority of the servers.
@@ -55,16 +55,16 @@ pub enum Request {
 
 /// What the unit is to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct UnitRequest {
     /// First this.
-    pub want: Want,
+    pub want: DesiredState,
     /// Then these are sent.
-    pub send: Vec<Request>,
+    pub send: Vec<ArpRequest>,
 }
 
 /// How this board is attached to the network of the address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
+pub struct NetworkLink {
     /// Of the interface that is used.
     pub mac: Mac,
     /// Of all its interfaces in that network: the kernel answers on each.
@@ -114,10 +114,10 @@ fn listed(networks: &[String]) -> String {
 
 /// What was heard from other devices since the last answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heard {
+pub struct ArpObservations {
     /// These have announced the address, or answered for it.
     pub claims: Vec<Mac>,
-    /// A [`Request::Demand`].
+    /// A [`ArpRequest::Demand`].
     pub demand: bool,
     /// Any ARP packet.
     pub anything: bool,
@@ -127,7 +127,7 @@ pub struct Heard {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitAnswer {
     /// With an obstacle the address is not here.
-    pub link: Result<Link, Obstacle>,
+    pub link: Result<NetworkLink, Obstacle>,
     /// On that link.
-    pub heard: Heard,
+    pub heard: ArpObservations,
 }

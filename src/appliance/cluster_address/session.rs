@@ -9,7 +9,9 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::election::SILENCE;
-use super::protocol::{LEASE, Mac, Obstacle, Order, Request, SOCKET, UnitAnswer, Want};
+use super::protocol::{
+    ArpRequest, DesiredState, LEASE, Mac, Obstacle, SOCKET, UnitAnswer, UnitRequest,
+};
 
 /// The first answer waits for a process that starts from a card.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,9 +33,9 @@ impl Session {
     }
 
     /// After an error the session is of no further use.
-    pub(super) async fn ask(&mut self, order: &Order) -> io::Result<UnitAnswer> {
+    pub(super) async fn ask(&mut self, order: &UnitRequest) -> io::Result<UnitAnswer> {
         // Only an address that may be held has to be renewed in time.
-        let next = if order.want == Want::Look { START_TIMEOUT } else { LEASE };
+        let next = if order.want == DesiredState::Look { START_TIMEOUT } else { LEASE };
         let patience = std::mem::replace(&mut self.patience, next);
         let asked = async {
             self.stream.write_all((serde_json::to_string(order)? + "\n").as_bytes()).await?;
@@ -51,7 +53,8 @@ impl Session {
 pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let failed = |error: io::Error| Obstacle::Unit(error.to_string());
     let mut session = Session::open(address).await.map_err(failed)?;
-    let (order, mut began) = (Order { want: Want::Look, send: vec![Request::Probe] }, None);
+    let (order, mut began) =
+        (UnitRequest { want: DesiredState::Look, send: vec![ArpRequest::Probe] }, None);
     loop {
         let UnitAnswer { link, heard } = session.ask(&order).await.map_err(failed)?;
         link?;

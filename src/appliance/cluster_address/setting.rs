@@ -9,11 +9,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::boards::record::{self, Record, RecordError};
+use crate::boards::record::{self, ClusterRecord, RecordError};
 use k3s_server_base::announce;
 use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 use k3s_server_store::mvcc::Store;
@@ -24,23 +24,23 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Setting {
+pub struct AddressSetting {
     /// `None`: it was removed, and a line that is left in a file does not bring it back.
     pub address: Option<Ipv4Addr>,
 }
 
-impl Record for Setting {
+impl ClusterRecord for AddressSetting {
     const NAME: &'static str = "cluster-address";
 }
 
 /// The address on this card, before the node runs. What cannot be read is reported elsewhere.
 pub fn stored(store: &Store) -> Option<Ipv4Addr> {
-    record::get_stored::<Setting>(store).ok()?.value?.address
+    record::get_stored::<AddressSetting>(store).ok()?.value?.address
 }
 
 /// The address that this host's server knows, or is about to give its cluster.
 pub async fn ask(config: &Config) -> Result<Option<Ipv4Addr>, RecordError> {
-    let found = record::get_local_through::<Setting>(&Connection::of(config)).await?;
+    let found = record::get_local_through::<AddressSetting>(&ClientTarget::of(config)).await?;
     Ok(found.value.map_or(config.cluster_address, |setting| setting.address))
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn follow(
 ) {
     let mut compared = None;
     loop {
-        match record::get::<Setting>(&node).map(|found| found.value) {
+        match record::get::<AddressSetting>(&node).map(|found| found.value) {
             Ok(Some(setting)) => {
                 tell(setting.address, &to);
                 if compared.replace(setting) != Some(setting) {
@@ -62,7 +62,7 @@ pub(super) async fn follow(
             Ok(None) => {
                 tell(None, &to);
                 // Only the first write succeeds. After a failure the next round tries again.
-                let first = Setting { address: written };
+                let first = AddressSetting { address: written };
                 if written.is_some() && record::swap(&node, 0, Some(&first)).await.unwrap_or(false)
                 {
                     tell(written, &to);

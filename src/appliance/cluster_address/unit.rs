@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep_until};
 use super::arp::{ArpSocket, Packet};
 use super::interface;
 use super::link::{self, Port};
-use super::protocol::{Heard, LEASE, LIFETIME, Order, Request, UnitAnswer, Want};
+use super::protocol::{
+    ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, UnitAnswer, UnitRequest,
+};
 
 /// Each renewal wakes every program that follows the host's addresses.
 const RENEWAL: Duration = Duration::from_millis(900);
@@ -38,7 +40,7 @@ pub async fn run() -> io::Result<()> {
 struct Unit {
     address: Ipv4Addr,
     wire: Option<(Port, ArpSocket)>,
-    heard: Heard,
+    heard: ArpObservations,
     /// When the address was added or renewed, while it is held.
     renewed: Option<Instant>,
     /// When the last order came that was more than a look.
@@ -47,7 +49,13 @@ struct Unit {
 
 impl Unit {
     fn new(address: Ipv4Addr) -> Self {
-        Self { address, wire: None, heard: Heard::default(), renewed: None, ordered: None }
+        Self {
+            address,
+            wire: None,
+            heard: ArpObservations::default(),
+            renewed: None,
+            ordered: None,
+        }
     }
 
     async fn serve(&mut self, stream: BufReader<UnixStream>) -> io::Result<()> {
@@ -78,7 +86,7 @@ impl Unit {
         }
     }
 
-    fn obey(&mut self, order: &Order) -> io::Result<UnitAnswer> {
+    fn obey(&mut self, order: &UnitRequest) -> io::Result<UnitAnswer> {
         let found = link::find(self.address)?;
         self.wire = match (self.wire.take(), found.clone()) {
             (Some((known, socket)), Ok(port)) if known.hardware == port.hardware => {
@@ -87,8 +95,8 @@ impl Unit {
             (_, Ok(port)) => Some(ArpSocket::open(&port.hardware).map(|socket| (port, socket))?),
             (_, Err(_)) => None,
         };
-        if order.want != Want::Look {
-            self.keep(order.want == Want::Hold && self.wire.is_some())?;
+        if order.want != DesiredState::Look {
+            self.keep(order.want == DesiredState::Hold && self.wire.is_some())?;
         }
         order.send.iter().for_each(|request| self.send(*request));
         Ok(UnitAnswer { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
@@ -111,14 +119,16 @@ impl Unit {
         Ok(())
     }
 
-    fn send(&self, request: Request) {
+    fn send(&self, request: ArpRequest) {
         let Some((port, socket)) = &self.wire else { return };
         let (mac, address) = (port.link.mac, self.address);
         let packet = match request {
-            Request::Probe => Some(Packet::request((mac, Ipv4Addr::UNSPECIFIED), address)),
-            Request::Demand => Some(Packet::demand(mac, address)),
-            Request::Announcement => self.renewed.map(|_| Packet::request((mac, address), address)),
-            Request::Gateway => {
+            ArpRequest::Probe => Some(Packet::request((mac, Ipv4Addr::UNSPECIFIED), address)),
+            ArpRequest::Demand => Some(Packet::demand(mac, address)),
+            ArpRequest::Announcement => {
+                self.renewed.map(|_| Packet::request((mac, address), address))
+            }
+            ArpRequest::Gateway => {
                 port.gateway.map(|gateway| Packet::request((mac, port.own), gateway))
             }
         };

@@ -131,7 +131,7 @@ fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Opti
 mod tests {
     use super::*;
     use crate::conditions::examples::{board, rollout};
-    use crate::conditions::sections::Backup;
+    use crate::conditions::sections::BackupSummary;
 
     fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut Overview)) -> Vec<String> {
         let copies = Copies { are_taken: true, ..Copies::default() };
@@ -177,7 +177,7 @@ mod tests {
         ] {
             let said = found(servers, |facts, overview| {
                 let servers = vec!["pi-1".to_owned(); holders];
-                overview.backup = Some(Backup { servers, ..Backup::default() });
+                overview.backup = Some(BackupSummary { servers, ..BackupSummary::default() });
                 (overview.is_backup_in_s3, facts.copies.go_elsewhere) = (in_s3, elsewhere);
             });
             assert_eq!(said, Vec::from_iter(expected), "{servers} {holders} {in_s3} {elsewhere}");
@@ -188,7 +188,7 @@ mod tests {
     fn reboot_of_one_of_two_servers_is_no_alarm_until_it_takes_too_long() {
         let first = |away_for| {
             found(2, |_, overview| {
-                overview.shared.rollout = Some(rollout(crate::rollout::State::Running));
+                overview.shared.rollout = Some(rollout(crate::rollout::RolloutState::Running));
                 (overview.boards[1].is_own, overview.boards[1].away_for) = (false, Some(away_for));
             })
             .remove(0)

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::condition::{Condition, Kind};
 use super::tracker::{Finding, Tracker};
 use super::words::{one_line, unix};
-use crate::boards::{Boards, Section};
-use k3s_server_base::duty::{Ailment, Duties};
+use crate::boards::{Boards, ReportSection};
+use k3s_server_base::duty::{TaskFailure, TaskHealth};
 use k3s_server_base::timings::Timings;
 
 const LOOK: Duration = Duration::from_secs(5);
@@ -19,12 +19,12 @@ const LOOK: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ailing(pub(super) Vec<Condition>);
 
-impl Section for Ailing {
+impl ReportSection for Ailing {
     const NAME: &str = "duties";
 }
 
 /// Publishes them for the server with this name.
-pub async fn watch_duties(duties: &Duties, boards: &Boards, name: &str) -> Infallible {
+pub async fn watch_duties(duties: &TaskHealth, boards: &Boards, name: &str) -> Infallible {
     let (mut tracker, clock) = (Tracker::default(), boards.clock());
     loop {
         let found = finding(name, &duties.ailing()).into_iter().collect();
@@ -33,8 +33,8 @@ pub async fn watch_duties(duties: &Duties, boards: &Boards, name: &str) -> Infal
     }
 }
 
-fn finding(name: &str, ailing: &[Ailment]) -> Option<Finding> {
-    let words = |Ailment { duty, why }: &Ailment| match why {
+fn finding(name: &str, ailing: &[TaskFailure]) -> Option<Finding> {
+    let words = |TaskFailure { duty, why }: &TaskFailure| match why {
         Some(why) => format!("\"{duty}\" fails: {why}"),
         None => format!("\"{duty}\" hangs"),
     };

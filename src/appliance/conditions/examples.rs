@@ -6,23 +6,23 @@ use k3s_server_raft::Member;
 
 use super::condition::{Condition, Kind, Severity};
 use super::history::{History, Usage};
-use super::sections::{Counters, Verdict, Vitals};
-use crate::boards::Board;
-use crate::rollout::{Action, Rollout, Stage, State, Step};
+use super::sections::{BoardMeasurements, Counters, Verdict};
+use crate::boards::ReportedBoard;
+use crate::rollout::{Action, PlannedStep, Rollout, RolloutState, StepStage};
 
 /// The time in the tests.
 pub(crate) const WALL: i64 = 1_800_000_000;
 
 /// A voter that is well. The first one is the own.
-pub(crate) fn board(number: u64) -> Board {
+pub(crate) fn board(number: u64) -> ReportedBoard {
     let member = Member {
         id: NodeId::new(number),
         name: format!("pi-{number}"),
         peer_urls: vec![format!("https://10.0.0.{number}:2380")],
         ..Member::default()
     };
-    Board::new(member, number == 1)
-        .with(&Vitals { clock: WALL, ..Vitals::default() })
+    ReportedBoard::new(member, number == 1)
+        .with(&BoardMeasurements { clock: WALL, ..BoardMeasurements::default() })
         .with(&Verdict::default())
 }
 
@@ -64,8 +64,8 @@ pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
 }
 
 /// A reboot of three boards, at the second one.
-pub(crate) fn rollout(state: State) -> Rollout {
-    let step = |number| Step { board: format!("pi-{number}"), action: Action::Reboot };
+pub(crate) fn rollout(state: RolloutState) -> Rollout {
+    let step = |number| PlannedStep { board: format!("pi-{number}"), action: Action::Reboot };
     Rollout {
         id: 1,
         name: "reboot".to_owned(),
@@ -73,7 +73,7 @@ pub(crate) fn rollout(state: State) -> Rollout {
         state,
         steps: (1..=3).map(step).collect(),
         done: 1,
-        stage: Stage::Rebooting,
+        stage: StepStage::Rebooting,
         job: None,
         errand: None,
         cordoned: None,

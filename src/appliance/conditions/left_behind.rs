@@ -3,22 +3,22 @@
 
 use std::collections::BTreeSet;
 
-use super::sections::LeftBehind;
+use super::sections::MissingServers;
 use k3s_server_base::proto::node::{NodeRecord, Reset};
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::Leaving;
 use serde::{Deserialize, Serialize};
 
 use super::overview::Overview;
 use super::words::one_line;
-use crate::boards::record::{self, Record, RecordError};
+use crate::boards::record::{self, ClusterRecord, RecordError};
 
 /// The ids of those that the owner has given up.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct GivenUp(BTreeSet<u64>);
 
-impl Record for GivenUp {
+impl ClusterRecord for GivenUp {
     const NAME: &'static str = "given-up";
 }
 
@@ -27,18 +27,18 @@ pub(super) fn missed(
     reset: &Reset,
     nodes: &[(NodeId, NodeRecord)],
     given_up: &GivenUp,
-) -> Vec<LeftBehind> {
+) -> Vec<MissingServers> {
     let has_started_since = |name: &String| {
         let is_later = |record: &NodeRecord| !Leaving::was_reset(&record.retired_reason);
         nodes.iter().any(|(_, record)| record.name == *name && is_later(record))
     };
     let left = reset.left.iter().filter(|one| 0 < reset.at_millis && !given_up.0.contains(&one.id));
     let left = left.filter(|one| !has_started_since(&one.name));
-    left.map(|one| LeftBehind { id: one.id, name: one_line(&one.name) }).collect()
+    left.map(|one| MissingServers { id: one.id, name: one_line(&one.name) }).collect()
 }
 
 /// Stops missing the server with this name. Returns whether one was missed.
-pub async fn give_up(connection: &Connection, name: &str) -> Result<bool, RecordError> {
+pub async fn give_up(connection: &ClientTarget, name: &str) -> Result<bool, RecordError> {
     let missed = Overview::of(&crate::boards::ask(connection).await?).left_behind;
     let Some(server) = missed.iter().find(|one| one.name == name) else { return Ok(false) };
     record::discard_unreadable::<GivenUp>(connection).await?;
@@ -78,7 +78,7 @@ mod tests {
         let given_up = GivenUp([5].into());
         assert_eq!(
             missed(&reset, &nodes, &given_up),
-            [LeftBehind { id: 2, name: "pi-2".to_owned() }]
+            [MissingServers { id: 2, name: "pi-2".to_owned() }]
         );
         assert_eq!(missed(&Reset { at_millis: 0, ..reset }, &nodes, &given_up), []);
     }

@@ -46,16 +46,16 @@ pub use history::{Graph, Usage};
 pub use monitor::{Monitor, Snapshot, Wait};
 pub use overview::Overview;
 pub use recent::Event;
-pub use sections::{Backup, LeftBehind, Vitals};
+pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
 pub use shared::ClusterOverview;
-pub use slow::{Slowly, Watched, look_slowly};
+pub use slow::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use task::run;
 
-use crate::boards::Board;
+use crate::boards::ReportedBoard;
 
 /// What is wrong in the cluster of these boards, the most urgent first.
-pub fn list(boards: &[Board]) -> Vec<Condition> {
+pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
     Overview::of(boards).conditions
 }
 

@@ -16,8 +16,8 @@ use super::sections::Verdict;
 use super::tracker::Tracker;
 use super::words::unix;
 use super::{cluster, resets};
-use crate::boards::Board;
-use k3s_server_cluster::start_check::LackOfRoom;
+use crate::boards::ReportedBoard;
+use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
 
 /// Events that are kept.
@@ -36,7 +36,7 @@ pub struct Wait<'a> {
     /// Whom it waits for, unless it waits for room.
     pub outage: &'a Outage,
     /// Its card is too full to join.
-    pub lack: Option<LackOfRoom>,
+    pub lack: Option<LackOfSpace>,
     /// Servers that go on without it.
     pub splits: &'a [Split],
 }
@@ -127,14 +127,14 @@ impl Monitor {
     pub fn waits(&self, &Wait { members, own, outage, lack, splits }: &Wait<'_>) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
-            let mut board = Board::new(member.clone(), member.id == own);
+            let mut board = ReportedBoard::new(member.clone(), member.id == own);
             if outage.silent.iter().any(|(name, _)| *name == member.name) {
                 board.silent_for =
                     now.saturating_duration_since(outage.since).max(crate::boards::silence::AWAY);
             }
             board
         };
-        let mut boards: Vec<Board> = members.iter().map(board).collect();
+        let mut boards: Vec<ReportedBoard> = members.iter().map(board).collect();
         boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
         let facts = cluster::ClusterFacts {
             outage: lack.is_none().then(|| outage.clone()),
@@ -153,7 +153,8 @@ impl Monitor {
             }
         }
         let verdict = Verdict { cluster, ..Verdict::default() };
-        let boards: Vec<Board> = boards.into_iter().map(|board| board.with(&verdict)).collect();
+        let boards: Vec<ReportedBoard> =
+            boards.into_iter().map(|board| board.with(&verdict)).collect();
         self.show(Overview::of(&boards));
     }
 

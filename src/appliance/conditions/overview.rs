@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use super::condition::{Condition, Kind, Severity};
 use super::duties::Ailing;
-use super::sections::LeftBehind;
-use super::sections::{Backup, Verdict};
+use super::sections::MissingServers;
+use super::sections::{BackupSummary, Verdict};
 use super::servers::{self, BoardOverview};
 use super::shared::ClusterOverview;
 use super::tracker::Finding;
-use crate::boards::Board;
+use crate::boards::ReportedBoard;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
 
@@ -35,18 +35,18 @@ pub struct Overview {
     /// How many more servers may fail before writes wait.
     pub may_fail: usize,
     /// The newest backup that a server knows.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupSummary>,
     /// Whether that is in S3.
     pub is_backup_in_s3: bool,
     /// The address, the rollout and the certificates.
     pub shared: ClusterOverview,
     /// The servers that a reset has left behind, and that are still missed.
-    pub left_behind: Vec<LeftBehind>,
+    pub left_behind: Vec<MissingServers>,
 }
 
 impl Overview {
     /// Of these reports.
-    pub fn of(reports: &[Board]) -> Self {
+    pub fn of(reports: &[ReportedBoard]) -> Self {
         let verdicts: Vec<Verdict> =
             reports.iter().map(|board| board.section().unwrap_or_default()).collect();
         let own = reports.iter().zip(&verdicts).find(|(board, _)| board.is_own);
@@ -194,7 +194,7 @@ mod tests {
                 .into_iter()
                 .chain([(5, 1, 0, 1), (5, 1, 1, 0), (3, 0, 1, 0), (3, 2, 0, 0)])
         {
-            let mut boards: Vec<Board> = (1..=voters + 1).map(board).collect();
+            let mut boards: Vec<ReportedBoard> = (1..=voters + 1).map(board).collect();
             boards.last_mut().unwrap().member.learner = true;
             boards.iter_mut().skip(1).take(away).for_each(|one| one.silent_for = AWAY);
             let own = vec![condition(Kind::CardFull, Some("pi-1"), Severity::Critical, 0); full];
@@ -252,7 +252,7 @@ mod tests {
     fn well_is_said_only_of_servers_that_answer_and_have_judged_themselves() {
         let with_second = |second| said(&Overview::of(&[board(1), second, board(3)]));
         assert_eq!(with_second(board(2)), [""; 0]);
-        let mute = Board::new(board(2).member, false);
+        let mute = ReportedBoard::new(board(2).member, false);
         assert_eq!(with_second(mute), [r#"unknown Some("pi-2") 1800000000"#]);
         let mut silent = board(2);
         silent.silent_for = AWAY;

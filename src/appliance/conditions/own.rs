@@ -9,7 +9,7 @@ use k3s_server_base::hardware::THROTTLING_CELSIUS;
 
 use super::condition::{Kind, Severity};
 use super::history::Usage;
-use super::sections::Vitals;
+use super::sections::BoardMeasurements;
 use super::tracker::{Finding, Tracker};
 use super::words::{micros, size, span, to_the_minute};
 use crate::boards::K3sState;
@@ -44,7 +44,7 @@ const RESTARTS: usize = 3;
 /// See [`RESTARTS`].
 pub(super) const RESTARTS_WITHIN: Duration = Duration::from_secs(900);
 
-/// Clocks differ from so many seconds on. Well above the age of another board's [`Vitals`].
+/// Clocks differ from so many seconds on. Well above the age of another board's [`BoardMeasurements`].
 const CLOCKS_DIFFER: u64 = 120;
 /// The others' reports may be old when this process has stood still.
 const CLOCK_PATIENCE: Duration = Duration::from_secs(30);
@@ -56,7 +56,7 @@ pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that board
 pub(super) struct BoardFacts {
     pub(super) name: String,
     pub(super) wall: i64,
-    pub(super) vitals: Vitals,
+    pub(super) vitals: BoardMeasurements,
     /// The card has room for deletes only.
     pub(super) is_full: bool,
     /// How long the running fsync has taken.
@@ -267,7 +267,8 @@ mod tests {
     /// Looks at a healthy board after each change, `seconds` apart. What each look found.
     fn looks(seconds: u64, changes: &[Change]) -> Vec<String> {
         let (mut tracker, mut now) = (Tracker::default(), Instant::now());
-        let vitals = Vitals { total_bytes: Some(30 << 30), ..Vitals::default() };
+        let vitals =
+            BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
         let mut facts =
             BoardFacts { name: "pi-1".to_owned(), wall: WALL, vitals, ..BoardFacts::default() };
         let look = |change: &Change| {

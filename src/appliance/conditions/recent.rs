@@ -106,7 +106,7 @@ fn backup(before: &Overview, now: &Overview) -> Option<String> {
 mod tests {
     use super::*;
     use crate::conditions::examples::{WALL, board, condition};
-    use crate::conditions::sections::Backup;
+    use crate::conditions::sections::BackupSummary;
 
     #[test]
     fn a_board_that_goes_and_returns_is_told_and_its_heat_is_not_over_meanwhile() {
@@ -118,7 +118,7 @@ mod tests {
             (Some(crate::boards::silence::AWAY), None);
         away.boards[0].is_leader = true;
         let backup = |made| Overview {
-            backup: Some(Backup { made, bytes: 2_048, ..Backup::default() }),
+            backup: Some(BackupSummary { made, bytes: 2_048, ..BackupSummary::default() }),
             ..well.clone()
         };
         let (old, fresh, alone) = (backup(WALL - 600), backup(WALL + 1), Overview::of(&[board(1)]));

@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::Reset;
-use k3s_server_cluster::start_check::LackOfRoom;
+use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
 
 use super::condition::{Kind, Severity};
-use super::sections::LeftBehind;
+use super::sections::MissingServers;
 use super::slow::SlowFacts;
 use super::tracker::Finding;
 use super::words::{one_line, size, to_the_minute, unix};
@@ -33,7 +33,7 @@ pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     Some(Finding::new(Kind::SplitCluster, one_line(&sentence), remedy).with(Severity::Critical))
 }
 
-pub(super) fn missed(LeftBehind { name, .. }: &LeftBehind) -> Finding {
+pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
     let remedy = format!(
         "switch {name} on, where `k3s-server status` says what it waits for; if it is gone for good, run \
          `k3s-server member remove {name}`"
@@ -42,7 +42,7 @@ pub(super) fn missed(LeftBehind { name, .. }: &LeftBehind) -> Finding {
     Finding::new(Kind::ServerAway, sentence, &remedy).on(name)
 }
 
-pub(super) fn no_room(name: &str, LackOfRoom { needed, free }: LackOfRoom) -> Finding {
+pub(super) fn no_room(name: &str, LackOfSpace { needed, free }: LackOfSpace) -> Finding {
     let (needed, free) = (size(needed), size(free));
     let sentence = format!(
         "{name} cannot join: the cluster's data needs {needed}, and its card has {free} free"

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::condition::Condition;
-use crate::boards::Section;
+use crate::boards::ReportSection;
 
 /// What a server has measured on its board, renewed a few times a minute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Vitals {
+pub struct BoardMeasurements {
     /// The release of k3s-server.
     pub release: String,
     /// Such as "Raspberry Pi 4 Model B Rev 1.4".
@@ -28,12 +28,12 @@ pub struct Vitals {
     /// What the card has done.
     pub counters: Counters,
     /// The cluster's newest backup, as far as this server knows.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupSummary>,
     /// The newest backup that this server has brought to S3.
     pub in_s3: Option<String>,
 }
 
-impl Section for Vitals {
+impl ReportSection for BoardMeasurements {
     const NAME: &str = "vitals";
 }
 
@@ -58,7 +58,7 @@ pub struct Counters {
 /// A backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Backup {
+pub struct BackupSummary {
     /// Its file's name.
     pub name: String,
     /// When it was made, in seconds since 1970.
@@ -72,7 +72,7 @@ pub struct Backup {
 /// A server that has not joined again since a reset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LeftBehind {
+pub struct MissingServers {
     /// The id that it had.
     pub id: u64,
     /// Its name.
@@ -90,9 +90,9 @@ pub(super) struct Verdict {
     /// With the cluster, as it is seen from here.
     pub(super) cluster: Vec<Condition>,
     /// The servers that a reset has left behind, and that are still missed.
-    pub(super) left_behind: Vec<LeftBehind>,
+    pub(super) left_behind: Vec<MissingServers>,
 }
 
-impl Section for Verdict {
+impl ReportSection for Verdict {
     const NAME: &str = "conditions";
 }

@@ -10,10 +10,10 @@ use k3s_server_base::metrics::backups;
 use k3s_server_raft::Node;
 use nix::sys::statvfs::statvfs;
 
-use super::sections::{Backup, Counters, Vitals};
+use super::sections::{BackupSummary, BoardMeasurements, Counters};
 use super::words::{one_line, unix};
 use k3s_server_base::run_dir;
-use k3s_server_host::supply::Supply;
+use k3s_server_host::supply::PowerSupply;
 
 /// The kernel counts in sectors of this size, whatever the device has.
 const SECTOR_BYTES: u64 = 512;
@@ -31,7 +31,7 @@ pub(super) struct Sensors {
 impl Sensors {
     /// For a node with its data in `directory`.
     pub(super) fn find(node: &Node, directory: PathBuf) -> Self {
-        let hardware::Board { model, card, .. } =
+        let hardware::BoardHardware { model, card, .. } =
             blocking(|| hardware::look(Path::new("/"), &directory));
         let runtime_dir = run_dir::own().map(PathBuf::from).unwrap_or_default();
         let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
@@ -43,18 +43,18 @@ impl Sensors {
         self.card.as_ref()?.warning().as_deref().map(one_line)
     }
 
-    pub(super) fn supply(&self) -> Option<Supply> {
-        Supply::read(Path::new("/"), &self.runtime_dir)
+    pub(super) fn supply(&self) -> Option<PowerSupply> {
+        PowerSupply::read(Path::new("/"), &self.runtime_dir)
     }
 
-    pub(super) fn vitals(&self, node: &Node) -> Vitals {
+    pub(super) fn vitals(&self, node: &Node) -> BoardMeasurements {
         let clock = &node.env().clock;
         let room = statvfs(&self.directory).ok();
         let (fsyncs, seen) = (node.wal().stats().barrier_micros, backups::seen());
         let running = clock.now().saturating_duration_since(self.started);
         #[allow(clippy::cast_possible_truncation, reason = "made of an i32 of thousandths")]
         let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);
-        Vitals {
+        BoardMeasurements {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             model: self.model.as_deref().map(one_line),
             clock: unix(clock.wall()),
@@ -73,7 +73,7 @@ impl Sensors {
                 datastore_bytes: host::written_bytes(),
                 card_bytes: self.card_bytes(),
             },
-            backup: seen.newest.map(|newest| Backup {
+            backup: seen.newest.map(|newest| BackupSummary {
                 name: one_line(&newest.name),
                 made: unix(newest.made),
                 bytes: newest.bytes,

@@ -6,11 +6,11 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
 
 use super::condition::{Kind, Severity};
-use super::sections::Vitals;
+use super::sections::BoardMeasurements;
 use super::tracker::Finding;
 use super::words::one_line;
 use crate::boards::silence::AWAY;
-use crate::boards::{Board, K3sHealth, K3sState};
+use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 
 pub(super) const RESET_REMEDY: &str = "if the others are lost for good, stop k3s-server here, remove `server` from the \
     configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again";
@@ -35,11 +35,11 @@ pub struct BoardOverview {
     /// `None` while it is away, and from an older release.
     pub k3s: Option<K3sHealth>,
     /// `None` while it is away, and from an older release.
-    pub vitals: Option<Vitals>,
+    pub vitals: Option<BoardMeasurements>,
 }
 
 impl BoardOverview {
-    pub(super) fn of(board: &Board, leader: Option<u64>) -> Self {
+    pub(super) fn of(board: &ReportedBoard, leader: Option<u64>) -> Self {
         let member = &board.member;
         let away_for = Some(board.silent_for).filter(|silent| AWAY <= *silent);
         let place = member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));

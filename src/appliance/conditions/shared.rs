@@ -10,10 +10,10 @@ use k3s_server_base::timings::Timings;
 use super::condition::{Kind, Severity};
 use super::tracker::Finding;
 use super::words::one_line;
-use crate::boards::Board;
+use crate::boards::ReportedBoard;
 use crate::cluster_address;
 use crate::rollout::certificates::{day, is_overdue};
-use crate::rollout::{Rollout, STOPPED_REMEDY, State, View};
+use crate::rollout::{Rollout, RolloutState, RolloutView, STOPPED_REMEDY};
 
 /// A certificate that ends within so many seconds is critical.
 const LAST_WEEK: i64 = 7 * 86_400;
@@ -34,7 +34,7 @@ const TURN_LIMITS: u32 = 13;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterOverview {
     /// The cluster's address, if it has one.
-    pub address: Option<cluster_address::Overview>,
+    pub address: Option<cluster_address::AddressOverview>,
     /// The rollout, unless it is over.
     pub rollout: Option<Rollout>,
     /// Each worker, and whether it answers.
@@ -46,15 +46,15 @@ pub struct ClusterOverview {
 }
 
 impl ClusterOverview {
-    pub(super) fn of(reports: &[Board]) -> Self {
-        let View { boards, rollout, .. } = View::of(reports);
+    pub(super) fn of(reports: &[ReportedBoard]) -> Self {
+        let RolloutView { boards, rollout, .. } = RolloutView::of(reports);
         let facts =
             || boards.iter().filter_map(|one| Some((&one.name, &one.state.as_ref()?.facts)));
         let ends =
             facts().filter_map(|(name, facts)| Some((one_line(name), facts.certificates_end?)));
         let workers = boards.iter().filter(|board| board.is_worker);
         Self {
-            address: cluster_address::Overview::of(reports),
+            address: cluster_address::AddressOverview::of(reports),
             rollout,
             workers: workers.map(|one| (one_line(&one.name), one.state.is_some())).collect(),
             certificates: ends.collect(),
@@ -75,9 +75,9 @@ impl ClusterOverview {
     /// `idle`, `running` or `stopped`. One that its owner has paused counts as running.
     pub fn rollout_state(&self) -> &'static str {
         match self.rollout.as_ref().map(|rollout| &rollout.state) {
-            None | Some(State::Done | State::Cancelled(_)) => "idle",
-            Some(State::Running | State::Paused) => "running",
-            Some(State::Stopped(_)) => "stopped",
+            None | Some(RolloutState::Done | RolloutState::Cancelled(_)) => "idle",
+            Some(RolloutState::Running | RolloutState::Paused) => "running",
+            Some(RolloutState::Stopped(_)) => "stopped",
         }
     }
 
@@ -94,7 +94,7 @@ impl ClusterOverview {
         clock: impl Fn(Option<&str>) -> i64,
     ) -> Vec<Finding> {
         let mut found = Vec::new();
-        if let Some(Rollout { name, state: State::Stopped(why), .. }) = &self.rollout {
+        if let Some(Rollout { name, state: RolloutState::Stopped(why), .. }) = &self.rollout {
             let sentence = one_line(&format!("The rollout \"{name}\" has stopped: {why}"));
             found.push(Finding::new(Kind::RolloutStopped, sentence, STOPPED_REMEDY));
         }
@@ -117,14 +117,14 @@ impl ClusterOverview {
 }
 
 /// No certificate is renewed by a rollout while another one is under way.
-pub(super) fn waiting(view: &View) -> Option<Finding> {
+pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.goes_on())?;
     let (name, limit) = (&rollout.name, Timings::of_process().turn_patience);
     let (how, patience, excused) = match (rollout.turn(), &rollout.state) {
         (Some(board), _) => {
             (format!("does not end the turn of {board}"), limit * TURN_LIMITS, Duration::ZERO)
         }
-        (None, State::Paused) => ("is paused".to_owned(), Duration::ZERO, PAUSE_EXCUSED),
+        (None, RolloutState::Paused) => ("is paused".to_owned(), Duration::ZERO, PAUSE_EXCUSED),
         (None, _) => {
             let why = view.unwell(Some(&rollout.step()?.board));
             let why = why.unwrap_or_else(|| "a node is not uncordoned yet".to_owned());
@@ -162,7 +162,7 @@ fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
     })
 }
 
-fn address(seen: &cluster_address::Overview) -> Vec<Finding> {
+fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
     let address = seen.address;
     let conflict = seen.conflict.map(|mac| {
         let sentence = format!("The device {mac} answers for the cluster's address {address}");
@@ -190,12 +190,12 @@ fn address(seen: &cluster_address::Overview) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_address::Standing;
+    use crate::cluster_address::AddressReport;
     use crate::cluster_address::protocol::{Mac, Obstacle};
     use crate::conditions::examples::{WALL, board, rollout};
-    use crate::rollout::Report;
+    use crate::rollout::RolloutReport;
 
-    fn found(boards: &[Board]) -> Vec<String> {
+    fn found(boards: &[ReportedBoard]) -> Vec<String> {
         let shared = ClusterOverview::of(boards);
         let found = shared.judge(&shared.certificates, |_| WALL);
         found.iter().map(|one| format!("{}: {}", one.severity.word(), one.sentence)).collect()
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn certificates_are_named_when_their_renewal_is_overdue() {
         let ending = |number, days: i64| {
-            let mut report = Report::default();
+            let mut report = RolloutReport::default();
             report.board.facts.certificates_end = Some(WALL + days * 86_400);
             board(number).with(&report)
         };
@@ -220,9 +220,12 @@ mod tests {
 
     #[test]
     fn a_rollout_that_stops_is_a_condition_and_excuses_no_board() {
-        let with =
-            |state| [board(1).with(&Report { rollout: Some(rollout(state)), ..Report::default() })];
-        let (running, stopped) = (with(State::Running), with(State::Stopped("late".to_owned())));
+        let with = |state| {
+            [board(1)
+                .with(&RolloutReport { rollout: Some(rollout(state)), ..RolloutReport::default() })]
+        };
+        let (running, stopped) =
+            (with(RolloutState::Running), with(RolloutState::Stopped("late".to_owned())));
         assert!(found(&running).is_empty());
         assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
         let [running, stopped] = [running, stopped].map(|boards| ClusterOverview::of(&boards));
@@ -232,11 +235,14 @@ mod tests {
 
     #[test]
     fn a_conflict_that_one_server_hears_is_the_clusters() {
-        let quiet = || Standing { address: Some([10, 0, 0, 50].into()), ..Standing::default() };
+        let quiet =
+            || AddressReport { address: Some([10, 0, 0, 50].into()), ..AddressReport::default() };
         let boards = [
-            board(1)
-                .with(&Standing { obstacle: Some(Obstacle::NoArp("wg0".to_owned())), ..quiet() }),
-            board(2).with(&Standing { conflict: Some(Mac([2, 0, 0, 0, 0, 9])), ..quiet() }),
+            board(1).with(&AddressReport {
+                obstacle: Some(Obstacle::NoArp("wg0".to_owned())),
+                ..quiet()
+            }),
+            board(2).with(&AddressReport { conflict: Some(Mac([2, 0, 0, 0, 0, 9])), ..quiet() }),
         ];
         assert_eq!(
             found(&boards),
@@ -251,7 +257,7 @@ mod tests {
     fn a_worker_is_away_when_no_server_hears_it() {
         let hearing = |number, state| {
             let workers = [("pi-4".to_owned(), state)].into();
-            board(number).with(&Report { workers, ..Report::default() })
+            board(number).with(&RolloutReport { workers, ..RolloutReport::default() })
         };
         assert!(found(&[hearing(1, None), hearing(2, Some(<_>::default()))]).is_empty());
         assert_eq!(

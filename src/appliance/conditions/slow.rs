@@ -10,19 +10,19 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::Reset;
 use k3s_server_base::timings::Timings;
-use k3s_server_data::recovery::aside::{self, Aside};
+use k3s_server_data::recovery::aside::{self, QuarantineDirectory};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::left_behind::{self, GivenUp};
-use super::sections::LeftBehind;
+use super::sections::MissingServers;
 use crate::boards::Boards;
 use crate::boards::{api_address, record};
 use crate::cluster_address;
-use k3s_server_cluster::start_check::HelloBook;
-use k3s_server_data::data_dir::scrub::Progress;
+use k3s_server_cluster::start_check::PeerRecords;
+use k3s_server_data::data_dir::scrub::ScrubProgress;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -35,7 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is looked at.
 #[derive(Clone)]
-pub struct Watched {
+pub struct IoCheckInputs {
     /// The node.
     pub node: Node,
     /// The reports.
@@ -45,11 +45,11 @@ pub struct Watched {
     /// Its data directory.
     pub path: PathBuf,
     /// The check of its card.
-    pub scrub: Arc<Progress>,
+    pub scrub: Arc<ScrubProgress>,
     /// What it knows of other sides of a reset.
-    pub book: Arc<HelloBook>,
-    /// What [`look_slowly`] finds.
-    pub slowly: Slowly,
+    pub book: Arc<PeerRecords>,
+    /// What [`run_io_checks`] finds.
+    pub slowly: IoCheckResults,
 }
 
 /// What the last look has found.
@@ -57,19 +57,19 @@ pub struct Watched {
 pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) last_reset: Option<Reset>,
-    pub(super) left_behind: Vec<LeftBehind>,
-    pub(super) aside: Vec<Aside>,
+    pub(super) left_behind: Vec<MissingServers>,
+    pub(super) aside: Vec<QuarantineDirectory>,
     /// This server holds the cluster's address, and its K3s listens, but not there.
     pub(super) refuses_at: Option<SocketAddr>,
 }
 
 /// Carries them to the task that lists the conditions, which must wait for no card.
 #[derive(Clone, Debug, Default)]
-pub struct Slowly(pub(super) watch::Sender<Option<SlowFacts>>);
+pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 
 /// Looks again and again, for as long as the node runs.
-pub async fn look_slowly(watched: Watched) {
-    let Watched { node, path, slowly, .. } = &watched;
+pub async fn run_io_checks(watched: IoCheckInputs) {
+    let IoCheckInputs { node, path, slowly, .. } = &watched;
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched)) {
@@ -85,7 +85,7 @@ pub async fn look_slowly(watched: Watched) {
     }
 }
 
-fn stored(Watched { node, .. }: &Watched) -> Result<SlowFacts, StoreError> {
+fn stored(IoCheckInputs { node, .. }: &IoCheckInputs) -> Result<SlowFacts, StoreError> {
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
@@ -99,8 +99,8 @@ fn stored(Watched { node, .. }: &Watched) -> Result<SlowFacts, StoreError> {
     Ok(facts)
 }
 
-async fn refuses_at(Watched { boards, config, .. }: &Watched) -> Option<SocketAddr> {
-    let seen = cluster_address::Overview::of(&boards.all())?;
+async fn refuses_at(IoCheckInputs { boards, config, .. }: &IoCheckInputs) -> Option<SocketAddr> {
+    let seen = cluster_address::AddressOverview::of(&boards.all())?;
     seen.holder.filter(|holder| *holder == config.node_name)?;
     let own = api_address(config);
     let shared = SocketAddr::new(seen.address.into(), own.port());

@@ -13,16 +13,16 @@ use k3s_server_settings::config::keys::KEYS;
 use super::cluster::{self, Copies};
 use super::monitor::Monitor;
 use super::overview::Overview;
-use super::sections::LeftBehind;
+use super::sections::MissingServers;
 use super::sections::Verdict;
 use super::sensors::Sensors;
 use super::servers::BoardOverview;
-use super::slow::{SlowFacts, Watched};
+use super::slow::{IoCheckInputs, SlowFacts};
 use super::tracker::Tracker;
 use super::words::{one_line, unix};
 use super::{kubernetes, own, resets, shared};
-use crate::boards::{Board, K3sHealth};
-use crate::rollout::View;
+use crate::boards::{K3sHealth, ReportedBoard};
+use crate::rollout::RolloutView;
 use k3s_server_base::duty;
 use k3s_server_base::events::trouble;
 
@@ -35,7 +35,7 @@ const MEASURE: Duration = Duration::from_secs(10);
 const COPY_PAUSES: u32 = 6;
 
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
-pub async fn run(watched: Watched, monitor: Monitor) {
+pub async fn run(watched: IoCheckInputs, monitor: Monitor) {
     let node = watched.node.clone();
     let sensors = Sensors::find(&node, watched.path.clone());
     watched.boards.publish(&sensors.vitals(&node));
@@ -61,9 +61,9 @@ pub async fn run(watched: Watched, monitor: Monitor) {
 
 /// Waits until each server has answered or counts as away: before that, all would look well.
 /// Not for long for the card, which may be what hangs.
-async fn hear_all(Watched { node, boards, slowly, .. }: &Watched) {
+async fn hear_all(IoCheckInputs { node, boards, slowly, .. }: &IoCheckInputs) {
     let is_known =
-        |board: &Board| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
+        |board: &ReportedBoard| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
     let mut slow = slowly.0.subscribe();
     tokio::select! {
         _ = slow.wait_for(Option::is_some) => {}
@@ -116,7 +116,7 @@ fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
 }
 
 struct Looker {
-    watched: Watched,
+    watched: IoCheckInputs,
     monitor: Monitor,
     sensors: Sensors,
     measured: Option<Instant>,
@@ -147,7 +147,7 @@ impl Looker {
         self.gather(&overview, now);
         self.facts.refuses_at = slow.refuses_at;
 
-        let Watched { node, boards, config, .. } = &self.watched;
+        let IoCheckInputs { node, boards, config, .. } = &self.watched;
         let facts = cluster::ClusterFacts {
             outage: Outage::of(node),
             alarms: slow.alarms.clone(),
@@ -164,7 +164,7 @@ impl Looker {
         of_all.extend(
             overview.shared.judge(&self.certificates, |board| clock(&overview, board, wall)),
         );
-        let view = View::of(&reports);
+        let view = RolloutView::of(&reports);
         of_all.extend(shared::waiting(&view));
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
         let mut splits = self.watched.book.splits.all(now);
@@ -172,8 +172,9 @@ impl Looker {
         splits.retain(|split| !split.is_call || self.watched.book.serves());
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
-        let is_silent =
-            |one: &&LeftBehind| splits.iter().all(|split| !split.side.names.contains(&one.name));
+        let is_silent = |one: &&MissingServers| {
+            splits.iter().all(|split| !split.side.names.contains(&one.name))
+        };
         of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
         of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
         let verdict = Verdict {
@@ -191,7 +192,7 @@ impl Looker {
     }
 
     fn measure(&mut self) {
-        let (Watched { node, boards, config, .. }, facts) = (&self.watched, &mut self.facts);
+        let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.watched, &mut self.facts);
         facts.vitals = self.sensors.vitals(node);
         boards.publish(&facts.vitals);
         let supply = self.sensors.supply();
@@ -203,7 +204,7 @@ impl Looker {
 
     /// What costs nothing to look at.
     fn gather(&mut self, overview: &Overview, now: Instant) {
-        let (Watched { node, boards, scrub, .. }, facts) = (&self.watched, &mut self.facts);
+        let (IoCheckInputs { node, boards, scrub, .. }, facts) = (&self.watched, &mut self.facts);
         let (wall, status) = (node.env().clock.wall(), node.status());
         (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
         let others = overview.boards.iter().filter(|board| !board.is_own);

@@ -8,7 +8,7 @@ use serde::Serialize;
 /// How a test ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum TestResult {
     /// A fact for the reader of a bug report.
     Info,
     /// In order.
@@ -23,19 +23,19 @@ pub enum Verdict {
 
 /// One line of the report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct DoctorFinding {
     /// What was tested.
     pub test: &'static str,
     /// How it ended.
-    pub verdict: Verdict,
+    pub verdict: TestResult,
     /// What was found.
     pub found: String,
     /// What to do.
     pub fix: Option<String>,
 }
 
-impl Finding {
-    pub(super) fn new(test: &'static str, verdict: Verdict, found: impl Into<String>) -> Self {
+impl DoctorFinding {
+    pub(super) fn new(test: &'static str, verdict: TestResult, found: impl Into<String>) -> Self {
         Self { test, verdict, found: found.into(), fix: None }
     }
 
@@ -44,14 +44,14 @@ impl Finding {
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for DoctorFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mark = match self.verdict {
-            Verdict::Info => "",
-            Verdict::Ok => "ok",
-            Verdict::Untested => "untested",
-            Verdict::Warning => "WARNING",
-            Verdict::Failed => "FAILED",
+            TestResult::Info => "",
+            TestResult::Ok => "ok",
+            TestResult::Untested => "untested",
+            TestResult::Warning => "WARNING",
+            TestResult::Failed => "FAILED",
         };
         writeln!(f, "{}", hanging(&format!("{mark:<8} {:<11} ", self.test), &self.found))?;
         match &self.fix {
@@ -62,13 +62,13 @@ impl fmt::Display for Finding {
 }
 
 /// The last line of the report.
-pub fn summary(findings: &[Finding]) -> String {
+pub fn summary(findings: &[DoctorFinding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
     format!(
         "{} ok, {} failed, {} with a warning, {} untested",
-        count(Verdict::Ok),
-        count(Verdict::Failed),
-        count(Verdict::Warning),
-        count(Verdict::Untested)
+        count(TestResult::Ok),
+        count(TestResult::Failed),
+        count(TestResult::Warning),
+        count(TestResult::Untested)
     )
 }

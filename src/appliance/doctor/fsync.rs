@@ -14,7 +14,7 @@ use std::time::Duration;
 use k3s_server_base::env::Env;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 
-use super::finding::{Finding, Verdict};
+use super::finding::{DoctorFinding, TestResult};
 use super::sharing::{beside_writer, sync};
 
 const BLOCK_BYTES: usize = 4096;
@@ -62,8 +62,8 @@ impl Times {
 }
 
 /// Tests the file system that holds `directory`, or will hold it, for at most about `length`.
-pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<Finding> {
-    let untested = |why: &str| vec![Finding::new("fsync", Verdict::Untested, why)];
+pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorFinding> {
+    let untested = |why: &str| vec![DoctorFinding::new("fsync", TestResult::Untested, why)];
     let directory = directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."));
     if env.disk.free_bytes(directory).is_ok_and(|free| free < FREE_BYTES_MIN) {
         return untested(&format!("needs {} MiB of free space", FREE_BYTES_MIN >> 20));
@@ -75,7 +75,11 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<Finding
             untested("the file system cannot make or reserve a file without a name")
         }
         Err(error) => {
-            vec![Finding::new("fsync", Verdict::Failed, format!("a write failed: {error}"))]
+            vec![DoctorFinding::new(
+                "fsync",
+                TestResult::Failed,
+                format!("a write failed: {error}"),
+            )]
         }
     }
 }
@@ -115,13 +119,13 @@ fn ms(time: Duration) -> String {
 }
 
 /// No verdict: whether the settings are in force is known without a clock.
-fn shared(Times { count, median, slowest, .. }: Times) -> Finding {
+fn shared(Times { count, median, slowest, .. }: Times) -> DoctorFinding {
     let (median, slowest) = (ms(median), ms(slowest));
     let found = format!("{count} fsyncs beside a writer: median {median} ms, slowest {slowest} ms");
-    Finding::new("shared card", Verdict::Info, found)
+    DoctorFinding::new("shared card", TestResult::Info, found)
 }
 
-fn judge(in_order: Times, scattered: Times) -> Finding {
+fn judge(in_order: Times, scattered: Times) -> DoctorFinding {
     let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
     let own = |name, of: fn(Times) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
     let mut table = row("ms for 4 KiB", "in order", "scattered")
@@ -142,9 +146,9 @@ fn judge(in_order: Times, scattered: Times) -> Finding {
         format!("the card paused for {} ms", ms(slowest))
     } else {
         let found = format!("quick enough in {} writes{table}", in_order.count + scattered.count);
-        return Finding::new("fsync", Verdict::Ok, found);
+        return DoctorFinding::new("fsync", TestResult::Ok, found);
     };
-    Finding::new("fsync", Verdict::Warning, trouble + &table)
+    DoctorFinding::new("fsync", TestResult::Warning, trouble + &table)
         .fix("repeat the test while the board is idle; if it stays so, use an A1 or A2 card")
 }
 
@@ -174,7 +178,10 @@ mod tests {
     #[test]
     fn old_and_worn_cards_and_long_pauses_get_a_warning() {
         let verdicts = PROFILES.map(|(_, left, right)| judge(steady(left), steady(right)).verdict);
-        assert_eq!(verdicts, [Verdict::Ok, Verdict::Ok, Verdict::Warning, Verdict::Warning]);
+        assert_eq!(
+            verdicts,
+            [TestResult::Ok, TestResult::Ok, TestResult::Warning, TestResult::Warning]
+        );
 
         let mut times: Vec<_> = (1..200).rev().map(|at| Duration::from_micros(at * 10)).collect();
         times.insert(7, Duration::from_secs(3));

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use flate2::read::GzDecoder;
 
-use super::finding::{Finding, Verdict};
+use super::finding::{DoctorFinding, TestResult};
 
 /// Each as its module and its option: for containerd, flannel, kube-proxy and network policies.
 const FEATURES: [(&str, &str); 15] = [
@@ -45,12 +45,12 @@ pub(super) fn release(root: &Path) -> String {
 
 /// A feature counts if it is built in, loaded, or installed as a module of the running kernel. One
 /// that the configuration calls a module does not: an upgrade may have removed the file.
-pub(super) fn features(root: &Path) -> Finding {
+pub(super) fn features(root: &Path) -> DoctorFinding {
     let release = release(root);
     let (modules, options) = (modules(root, &release), options(root, &release));
     if modules.is_none() && options.is_none() {
         let found = format!("neither the modules nor the configuration of {release} are here");
-        return Finding::new("kernel", Verdict::Untested, found);
+        return DoctorFinding::new("kernel", TestResult::Untested, found);
     }
     let (modules, options) = (modules.unwrap_or_default(), options.unwrap_or_default());
     let lacks = |(module, option): &(&str, &str)| {
@@ -64,9 +64,9 @@ pub(super) fn features(root: &Path) -> Finding {
     let missing: Vec<_> = needed.filter(lacks).map(|(module, _)| module).collect();
     if missing.is_empty() {
         let found = format!("has the {} modules that K3s needs", FEATURES.len() + filter.len());
-        return Finding::new("kernel", Verdict::Ok, found);
+        return DoctorFinding::new("kernel", TestResult::Ok, found);
     }
-    Finding::new("kernel", Verdict::Failed, format!("lacks {}", missing.join(", ")))
+    DoctorFinding::new("kernel", TestResult::Failed, format!("lacks {}", missing.join(", ")))
         .fix("reboot if the kernel was upgraded; else install a kernel that has these modules")
 }
 
@@ -88,7 +88,7 @@ fn options(root: &Path, release: &str) -> Option<String> {
 }
 
 /// `memory_fix`: how the memory controller is switched on, where it is known to be off.
-pub(super) fn cgroups(root: &Path, memory_fix: Option<&str>) -> Finding {
+pub(super) fn cgroups(root: &Path, memory_fix: Option<&str>) -> DoctorFinding {
     let offered = fs::read_to_string(root.join("sys/fs/cgroup/cgroup.controllers"));
     let found = match offered {
         Ok(offered) => {
@@ -96,13 +96,13 @@ pub(super) fn cgroups(root: &Path, memory_fix: Option<&str>) -> Finding {
             let missing: Vec<_> = CONTROLLERS.into_iter().filter(lacks).collect();
             if missing.is_empty() {
                 let found = format!("v2 with {}", CONTROLLERS.join(", "));
-                return Finding::new("cgroups", Verdict::Ok, found);
+                return DoctorFinding::new("cgroups", TestResult::Ok, found);
             }
             format!("v2 without {}: the kubelet does not start", missing.join(", "))
         }
         Err(_) => "no cgroup v2, which the kubelet needs since Kubernetes 1.35".to_owned(),
     };
-    Finding::new("cgroups", Verdict::Failed, found).fix(memory_fix.unwrap_or(
+    DoctorFinding::new("cgroups", TestResult::Failed, found).fix(memory_fix.unwrap_or(
         "remove `cgroup_disable` and `systemd.unified_cgroup_hierarchy=0` from the kernel's \
          command line, and reboot",
     ))
@@ -117,7 +117,7 @@ mod tests {
     fn a_module_counts_when_the_running_kernel_can_load_it() {
         let tree = Tree::new();
         tree.write("proc/sys/kernel/osrelease", "6.18.1\n");
-        assert_eq!(features(tree.root()).verdict, Verdict::Untested);
+        assert_eq!(features(tree.root()).verdict, TestResult::Untested);
 
         let config = FEATURES.map(|(_, option)| format!("CONFIG_{option}=m\n")).concat();
         tree.write("boot/config-6.18.1", &config.replace("OVERLAY_FS=m", "OVERLAY_FS=y"));
@@ -129,25 +129,25 @@ mod tests {
         let found = features(tree.root());
         assert_eq!(
             (found.verdict, found.found.as_str()),
-            (Verdict::Failed, "lacks veth, vxlan, nf_tables, nft_compat")
+            (TestResult::Failed, "lacks veth, vxlan, nf_tables, nft_compat")
         );
 
         tree.write("sys/module/ip_tables/refcnt", "0\n");
         tree.write("sys/module/iptable_nat/refcnt", "0\n");
         tree.write("sys/module/veth/refcnt", "0\n");
         tree.write("lib/modules/6.18.1/modules.dep", &(listed + "kernel/vxlan.ko:\n"));
-        assert_eq!(features(tree.root()).verdict, Verdict::Ok);
+        assert_eq!(features(tree.root()).verdict, TestResult::Ok);
     }
 
     #[test]
     fn the_kubelet_needs_cgroup_v2_with_its_controllers() {
         let tree = Tree::new();
-        assert_eq!(cgroups(tree.root(), None).verdict, Verdict::Failed);
+        assert_eq!(cgroups(tree.root(), None).verdict, TestResult::Failed);
         tree.write("sys/fs/cgroup/cgroup.controllers", "cpuset cpu io pids\n");
         let found = cgroups(tree.root(), Some("that word"));
         assert!(found.found.starts_with("v2 without memory:"), "{found}");
-        assert_eq!((found.verdict, found.fix.as_deref()), (Verdict::Failed, Some("that word")));
+        assert_eq!((found.verdict, found.fix.as_deref()), (TestResult::Failed, Some("that word")));
         tree.write("sys/fs/cgroup/cgroup.controllers", "cpuset cpu io memory pids\n");
-        assert_eq!(cgroups(tree.root(), None).verdict, Verdict::Ok);
+        assert_eq!(cgroups(tree.root(), None).verdict, TestResult::Ok);
     }
 }

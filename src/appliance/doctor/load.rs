@@ -9,18 +9,23 @@ use k3s_server_base::env::Env;
 use k3s_server_base::hardware::{self, THROTTLING_CELSIUS, VoltageAlarm};
 use sha2::{Digest as _, Sha256};
 
-use super::finding::{Finding, Verdict};
-use k3s_server_host::supply::{REMEDY, Supply};
+use super::finding::{DoctorFinding, TestResult};
+use k3s_server_host::supply::{PowerSupply, REMEDY};
 
 const SAMPLE: Duration = Duration::from_millis(250);
 
 /// Keeps all cores busy for `length`, where the board has the alarm. The load ends at the first
 /// sign of trouble: a brown-out is what the test is there to prevent.
-pub(super) fn test(env: &Env, root: &Path, runtime_dir: &Path, length: Duration) -> Vec<Finding> {
-    let Some((alarm, supply)) = VoltageAlarm::find(root).zip(Supply::read(root, runtime_dir))
+pub(super) fn test(
+    env: &Env,
+    root: &Path,
+    runtime_dir: &Path,
+    length: Duration,
+) -> Vec<DoctorFinding> {
+    let Some((alarm, supply)) = VoltageAlarm::find(root).zip(PowerSupply::read(root, runtime_dir))
     else {
         let found = "this kernel does not report under-voltage";
-        let supply = Finding::new("supply", Verdict::Untested, found);
+        let supply = DoctorFinding::new("supply", TestResult::Untested, found);
         return vec![supply, temperature(hardware::temperature(root), "now")];
     };
     let is_hot = || hardware::temperature(root).is_some_and(|now| THROTTLING_CELSIUS <= now);
@@ -42,9 +47,9 @@ pub(super) fn test(env: &Env, root: &Path, runtime_dir: &Path, length: Duration)
         (false, false) => supply.sentence(),
     };
     let supply = if dipped || supply.is_weak() {
-        Finding::new("supply", Verdict::Failed, found).fix(REMEDY)
+        DoctorFinding::new("supply", TestResult::Failed, found).fix(REMEDY)
     } else {
-        Finding::new("supply", Verdict::Ok, found)
+        DoctorFinding::new("supply", TestResult::Ok, found)
     };
     vec![supply, temperature(celsius, if is_loaded { "with all cores busy" } else { "now" })]
 }
@@ -66,16 +71,22 @@ fn under_load(watch: impl FnOnce()) {
     });
 }
 
-fn temperature(celsius: Option<f64>, when: &str) -> Finding {
+fn temperature(celsius: Option<f64>, when: &str) -> DoctorFinding {
     match celsius {
-        None => Finding::new("temperature", Verdict::Untested, "this kernel does not report it"),
+        None => DoctorFinding::new(
+            "temperature",
+            TestResult::Untested,
+            "this kernel does not report it",
+        ),
         Some(celsius) if celsius < THROTTLING_CELSIUS => {
-            Finding::new("temperature", Verdict::Ok, format!("{celsius:.0} °C {when}"))
+            DoctorFinding::new("temperature", TestResult::Ok, format!("{celsius:.0} °C {when}"))
         }
-        Some(celsius) => {
-            Finding::new("temperature", Verdict::Warning, format!("{celsius:.0} °C {when}"))
-                .fix("add a heat sink or a fan: the processor slows down when it is this hot")
-        }
+        Some(celsius) => DoctorFinding::new(
+            "temperature",
+            TestResult::Warning,
+            format!("{celsius:.0} °C {when}"),
+        )
+        .fix("add a heat sink or a fan: the processor slows down when it is this hot"),
     }
 }
 
@@ -93,13 +104,13 @@ mod tests {
             let found = test(&host::env(), tree.root(), &tree.root().join("run"), SAMPLE);
             found.iter().map(|finding| finding.verdict).collect()
         };
-        assert_eq!(verdicts(), [Verdict::Untested, Verdict::Untested]);
+        assert_eq!(verdicts(), [TestResult::Untested, TestResult::Untested]);
         tree.write("sys/class/hwmon/hwmon1/name", "rpi_volt\n");
         for (alarm, count, thousandths, expected) in [
-            ("0", 0, "55000", [Verdict::Ok, Verdict::Ok]),
-            ("1", 0, "55000", [Verdict::Failed, Verdict::Ok]),
-            ("0", 2, "55000", [Verdict::Failed, Verdict::Ok]),
-            ("0", 0, "81000", [Verdict::Ok, Verdict::Warning]),
+            ("0", 0, "55000", [TestResult::Ok, TestResult::Ok]),
+            ("1", 0, "55000", [TestResult::Failed, TestResult::Ok]),
+            ("0", 2, "55000", [TestResult::Failed, TestResult::Ok]),
+            ("0", 0, "81000", [TestResult::Ok, TestResult::Warning]),
         ] {
             tree.write("sys/class/hwmon/hwmon1/in0_lcrit_alarm", alarm);
             tree.write("sys/class/thermal/thermal_zone0/temp", thousandths);

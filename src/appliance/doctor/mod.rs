@@ -22,9 +22,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k3s_server_base::env::Env;
-use k3s_server_base::hardware::{self, Board, Card};
+use k3s_server_base::hardware::{self, BoardHardware, Card};
 
-pub use self::finding::{Finding, Verdict, summary};
+pub use self::finding::{DoctorFinding, TestResult, summary};
 use k3s_server_base::run_dir;
 use k3s_server_k3s::program;
 
@@ -40,9 +40,9 @@ pub fn run(
     directory: &Path,
     is_worker: bool,
     length: Duration,
-    tell: &mut dyn FnMut(Finding),
+    tell: &mut dyn FnMut(DoctorFinding),
 ) {
-    type Step = fn(&Env, &Path, Duration) -> Vec<Finding>;
+    type Step = fn(&Env, &Path, Duration) -> Vec<DoctorFinding>;
     let steps: [(&str, Duration, Step); 6] = [
         ("board", Duration::ZERO, |_, directory, _| describe(Path::new("/"), directory)),
         ("pod network", Duration::ZERO, |_, _, _| {
@@ -61,7 +61,7 @@ pub fn run(
         let (env, directory) = (env.clone(), PathBuf::from(directory));
         let found = within(test, length + PATIENCE, move || step(&env, &directory, length));
         // A worker has no datastore whose writes could go first.
-        let applies = |finding: &Finding| !is_worker || finding.test != sharing::SETTINGS;
+        let applies = |finding: &DoctorFinding| !is_worker || finding.test != sharing::SETTINGS;
         found.into_iter().filter(applies).for_each(&mut *tell);
     }
 }
@@ -70,20 +70,20 @@ pub fn run(
 fn within(
     test: &'static str,
     limit: Duration,
-    step: impl FnOnce() -> Vec<Finding> + Send + 'static,
-) -> Vec<Finding> {
+    step: impl FnOnce() -> Vec<DoctorFinding> + Send + 'static,
+) -> Vec<DoctorFinding> {
     let (done, found) = mpsc::channel();
     thread::spawn(move || done.send(step()));
     found.recv_timeout(limit).unwrap_or_else(|_| {
         let found = format!("the test did not end within {} s", limit.as_secs());
-        vec![Finding::new(test, Verdict::Failed, found)]
+        vec![DoctorFinding::new(test, TestResult::Failed, found)]
     })
 }
 
 /// What can be read without trying anything.
-fn describe(root: &Path, directory: &Path) -> Vec<Finding> {
+fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
     let board = hardware::look(root, directory);
-    let info = |test, found: String| Finding::new(test, Verdict::Info, found);
+    let info = |test, found: String| DoctorFinding::new(test, TestResult::Info, found);
     let k3s = program::version().map_or("no K3s".to_owned(), |version| format!("K3s {version}"));
     let model = board.model.as_deref().unwrap_or("unknown model");
     let memory = hardware::memory_bytes(root).unwrap_or_default() >> 20;
@@ -104,15 +104,15 @@ fn describe(root: &Path, directory: &Path) -> Vec<Finding> {
     let others = board.missing.iter().filter(|missing| !missing.is_memory_controller());
     findings.extend(others.map(|missing| {
         let is_needed = missing.weight == hardware::Weight::Needed;
-        let verdict = if is_needed { Verdict::Failed } else { Verdict::Warning };
-        Finding::new("card", verdict, &missing.what).fix(&missing.fix)
+        let verdict = if is_needed { TestResult::Failed } else { TestResult::Warning };
+        DoctorFinding::new("card", verdict, &missing.what).fix(&missing.fix)
     }));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings
 }
 
 /// Without the card's number, and without the mount's source, which may name a host.
-fn storage(board: &Board) -> String {
+fn storage(board: &BoardHardware) -> String {
     let card = board.card.as_ref().map_or("no block device".to_owned(), |card: &Card| {
         let name = card.name.as_deref().unwrap_or("unnamed");
         let gigabytes = card.bytes.unwrap_or_default() / 1_000_000_000;
@@ -121,33 +121,37 @@ fn storage(board: &Board) -> String {
     format!("{card}, {}", board.mount.as_ref().map_or("unknown file system", |mount| &mount.kind))
 }
 
-fn clock(env: &Env) -> Finding {
+fn clock(env: &Env) -> DoctorFinding {
     let now = Timestamp::try_from(env.clock.wall()).unwrap_or_default();
     let now = now.strftime("%Y-%m-%d %H:%M UTC");
     match env.clock.is_synchronized() {
-        Some(true) => Finding::new("clock", Verdict::Ok, format!("{now}, from a time server")),
+        Some(true) => {
+            DoctorFinding::new("clock", TestResult::Ok, format!("{now}, from a time server"))
+        }
         Some(false) => {
-            Finding::new("clock", Verdict::Warning, format!("{now}, from no time server"))
+            DoctorFinding::new("clock", TestResult::Warning, format!("{now}, from no time server"))
                 .fix("run `timedatectl set-ntp true`, and let the board reach a time server")
         }
-        None => Finding::new(
+        None => DoctorFinding::new(
             "clock",
-            Verdict::Untested,
+            TestResult::Untested,
             format!("{now}; the kernel does not tell its source"),
         ),
     }
 }
 
-fn kernel_log() -> Finding {
+fn kernel_log() -> DoctorFinding {
     match Command::new("dmesg").stdin(Stdio::null()).output() {
         Ok(log) if log.status.success() => troubles_in(&String::from_utf8_lossy(&log.stdout)),
-        Ok(_) | Err(_) => Finding::new("kernel log", Verdict::Untested, "needs root and `dmesg`"),
+        Ok(_) | Err(_) => {
+            DoctorFinding::new("kernel log", TestResult::Untested, "needs root and `dmesg`")
+        }
     }
 }
 
 /// Counts only: the lines may hold addresses. The log also has the dips of the boot, before the
 /// daemon counted.
-fn troubles_in(log: &str) -> Finding {
+fn troubles_in(log: &str) -> DoctorFinding {
     let count = |words: &[&str]| {
         log.lines().filter(|line| words.iter().any(|word| line.contains(word))).count()
     };
@@ -156,9 +160,9 @@ fn troubles_in(log: &str) -> Finding {
         count(&["I/O error, dev mmc", "I/O error, dev sd", "I/O error, dev nvme", "EXT4-fs error"]);
     let found = format!("{dips} lines on under-voltage, {errors} on disk errors");
     if dips + errors == 0 {
-        return Finding::new("kernel log", Verdict::Ok, found);
+        return DoctorFinding::new("kernel log", TestResult::Ok, found);
     }
-    Finding::new("kernel log", Verdict::Warning, found).fix(
+    DoctorFinding::new("kernel log", TestResult::Warning, found).fix(
         "read them with `journalctl -k -b -p warning`; replace the supply first, then the card",
     )
 }
@@ -188,19 +192,19 @@ mod tests {
 
     #[test]
     fn a_test_that_hangs_fails_and_the_report_goes_on() {
-        let (_never, hang) = mpsc::channel::<Vec<Finding>>();
+        let (_never, hang) = mpsc::channel::<Vec<DoctorFinding>>();
         let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
-        assert_eq!((found[0].test, found[0].verdict), ("fsync", Verdict::Failed));
+        assert_eq!((found[0].test, found[0].verdict), ("fsync", TestResult::Failed));
     }
 
     #[test]
     fn the_kernel_log_is_counted_and_not_quoted() {
         let quiet = "[1.0] eth0: address dc:a6:32:01:02:03\n[2.0] I/O error, dev loop0\n";
-        assert_eq!(troubles_in(quiet).verdict, Verdict::Ok);
+        assert_eq!(troubles_in(quiet).verdict, TestResult::Ok);
         let found = troubles_in(&format!(
             "{quiet}[3.0] hwmon hwmon1: Undervoltage detected!\n[4.0] I/O error, dev mmcblk0\n"
         ));
-        assert_eq!(found.verdict, Verdict::Warning);
+        assert_eq!(found.verdict, TestResult::Warning);
         assert_eq!(found.found, "1 lines on under-voltage, 1 on disk errors");
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::finding::{Finding, Verdict};
+use super::finding::{DoctorFinding, TestResult};
 
 /// Reserved for documentation.
 const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
@@ -23,17 +23,17 @@ const TRIES: u32 = 50;
 const TRY: Duration = Duration::from_millis(100);
 
 /// Moves the calling thread into another network namespace for good.
-pub(super) fn bridged_veth() -> Finding {
-    let finding = |verdict, found: String| Finding::new("pod network", verdict, found);
+pub(super) fn bridged_veth() -> DoctorFinding {
+    let finding = |verdict, found: String| DoctorFinding::new("pod network", verdict, found);
     let Err(error) = send_through_a_bridge() else {
-        return finding(Verdict::Ok, "a packet passed two veths and a bridge".to_owned());
+        return finding(TestResult::Ok, "a packet passed two veths and a bridge".to_owned());
     };
     if error.kind() == io::ErrorKind::PermissionDenied {
-        finding(Verdict::Untested, "a network namespace needs root".to_owned())
+        finding(TestResult::Untested, "a network namespace needs root".to_owned())
     } else if error.kind() == io::ErrorKind::NotFound {
-        finding(Verdict::Untested, "needs the program `ip` of the package iproute2".to_owned())
+        finding(TestResult::Untested, "needs the program `ip` of the package iproute2".to_owned())
     } else {
-        finding(Verdict::Failed, error.to_string())
+        finding(TestResult::Failed, error.to_string())
     }
 }
 
@@ -83,7 +83,7 @@ fn ip(line: &str) -> io::Result<()> {
 
 /// A network manager sees the board's own namespace only, so its claim on a veth shows only on
 /// those of real pods. `None` where flannel has no bridge yet.
-pub(super) fn running_pods(root: &Path) -> Option<Finding> {
+pub(super) fn running_pods(root: &Path) -> Option<DoctorFinding> {
     let interfaces = root.join("sys/class/net");
     interfaces.join("cni0").exists().then_some(())?;
     let all = fs::read_dir(interfaces).ok()?.flatten();
@@ -92,9 +92,9 @@ pub(super) fn running_pods(root: &Path) -> Option<Finding> {
     let bridged = veths.iter().filter(|veth| veth.path().join("master").exists()).count();
     let found = format!("{bridged} of {} veths of this board are in a bridge", veths.len());
     Some(if bridged == veths.len() {
-        Finding::new("pods", Verdict::Ok, found)
+        DoctorFinding::new("pods", TestResult::Ok, found)
     } else {
-        Finding::new("pods", Verdict::Warning, found).fix(
+        DoctorFinding::new("pods", TestResult::Warning, found).fix(
             "install k3s-server-board, which keeps NetworkManager and networkd off them, and reboot",
         )
     })
@@ -112,9 +112,9 @@ mod tests {
         tree.write("sys/class/net/veth1a/master/mtu", "1450");
         assert_eq!(running_pods(tree.root()), None);
         tree.write("sys/class/net/cni0/mtu", "1450");
-        assert_eq!(running_pods(tree.root()).unwrap().verdict, Verdict::Ok);
+        assert_eq!(running_pods(tree.root()).unwrap().verdict, TestResult::Ok);
         tree.write("sys/class/net/veth2b/mtu", "1450");
         let found = running_pods(tree.root()).unwrap();
-        assert_eq!((found.verdict, &found.found[..6]), (Verdict::Warning, "1 of 2"));
+        assert_eq!((found.verdict, &found.found[..6]), (TestResult::Warning, "1 of 2"));
     }
 }

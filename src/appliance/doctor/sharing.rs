@@ -10,9 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use k3s_server_base::env::Env;
-use k3s_server_base::hardware::Board;
+use k3s_server_base::hardware::BoardHardware;
 
-use super::finding::{Finding, Verdict};
+use super::finding::{DoctorFinding, TestResult};
 use k3s_server_host::systemctl;
 
 /// The name of the test of the settings.
@@ -39,7 +39,11 @@ pub(super) fn is_realtime() -> bool {
 }
 
 /// `None` on a drive, which needs no settings.
-pub(super) fn settings(root: &Path, board: &Board, is_realtime: bool) -> Option<Finding> {
+pub(super) fn settings(
+    root: &Path,
+    board: &BoardHardware,
+    is_realtime: bool,
+) -> Option<DoctorFinding> {
     let card = board.card.as_ref().filter(|card| card.medium.wears())?;
     let queue = root.join("sys/block").join(&card.device).join("queue");
     let text = |name| fs::read_to_string(queue.join(name)).unwrap_or_default();
@@ -63,11 +67,15 @@ pub(super) fn settings(root: &Path, board: &Board, is_realtime: bool) -> Option<
     ];
     let missing: Vec<_> = wanted.into_iter().filter(|one| !one.0).map(|one| one.1).collect();
     if missing.is_empty() {
-        return Some(Finding::new(SETTINGS, Verdict::Ok, "the datastore's writes go first"));
+        return Some(DoctorFinding::new(
+            SETTINGS,
+            TestResult::Ok,
+            "the datastore's writes go first",
+        ));
     }
     let found = format!("an image pull can hold up writes; missing: {}", missing.join(", "));
     let fix = "install the package k3s-server-board, and run `systemctl restart k3s-server`";
-    Some(Finding::new(SETTINGS, Verdict::Warning, found).fix(fix))
+    Some(DoctorFinding::new(SETTINGS, TestResult::Warning, found).fix(fix))
 }
 
 /// Times of `probe` while `bulk` is filled and synced, with 1 MiB for each second of `length`.
@@ -115,11 +123,11 @@ mod tests {
     use super::super::tests::Tree;
     use super::*;
 
-    fn board(medium: Medium, option: &str) -> Board {
+    fn board(medium: Medium, option: &str) -> BoardHardware {
         let (device, name, identity) = ("mmcblk0".to_owned(), None, None);
         let card = Card { device, medium, name, identity, bytes: None, used: None, spare: None };
         let mount = Mount { options: vec![option.to_owned()], ..Mount::default() };
-        Board { card: Some(card), mount: Some(mount), ..Board::default() }
+        BoardHardware { card: Some(card), mount: Some(mount), ..BoardHardware::default() }
     }
 
     #[test]
@@ -130,7 +138,7 @@ mod tests {
         set("max_sectors_kb", "512\n");
         set("nr_requests", "128\n");
         let stock = settings(tree.root(), &board(Medium::SdCard, "noatime"), false).unwrap();
-        assert_eq!(stock.verdict, Verdict::Warning);
+        assert_eq!(stock.verdict, TestResult::Warning);
         assert!(stock.found.ends_with(
             "missing: IOSchedulingClass=realtime, scheduler mq-deadline, max_sectors_kb 128, \
              nr_requests 512, prio_aging_expire 600000, lazytime"
@@ -142,7 +150,7 @@ mod tests {
         set("nr_requests", "512\n");
         set("iosched/prio_aging_expire", "600000\n");
         let made = settings(tree.root(), &board(Medium::SdCard, "lazytime"), true).unwrap();
-        assert_eq!(made.verdict, Verdict::Ok);
+        assert_eq!(made.verdict, TestResult::Ok);
     }
 
     #[test]

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::knock::{Door, Knocks};
 use super::verdict::{Action, Lease, Look, Reach, Report, Server, Signs, Verdict};
 use super::writes::{CONTROLLERS, KUBELETS, Writer, each_pod, mark_of};
-use crate::boards::{Board, Boards, Section, silence};
-use crate::rollout::View;
+use crate::boards::{Boards, ReportSection, ReportedBoard, silence};
+use crate::rollout::RolloutView;
 use k3s_server_base::duty;
 use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
 use k3s_server_k3s::handover::lease_policy::{self, ELECTED};
-use k3s_server_k3s::objects::schema::{self, Node};
+use k3s_server_k3s::objects::schema::{self, NodeObject};
 use k3s_server_k3s::objects::{Object as _, each_stored};
 use k3s_server_k3s::runs;
 use k3s_server_raft::{self as raft, Role, fence};
@@ -37,7 +37,7 @@ const FAREWELL_MAX: Duration = Duration::from_secs(5);
 /// Of the pods that wait for one board, so many are named.
 const NAMES_MAX: usize = 8;
 
-impl Section for Report {
+impl ReportSection for Report {
     const NAME: &'static str = "failover";
 }
 
@@ -55,7 +55,7 @@ pub struct NodeSeen {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodesSeen(pub BTreeMap<String, NodeSeen>);
 
-impl Section for NodesSeen {
+impl ReportSection for NodesSeen {
     const NAME: &'static str = "nodes";
 }
 
@@ -64,13 +64,13 @@ impl Section for NodesSeen {
 struct Stored {
     leases: BTreeMap<String, Lease>,
     /// Each with the revision of its kubelet's lease.
-    nodes: Vec<(Node, i64)>,
+    nodes: Vec<(NodeObject, i64)>,
     fence: Option<i64>,
 }
 
 /// A server's part. Clones share everything.
 #[derive(Clone, Debug)]
-pub struct NodeLifecycle {
+pub struct NodeFailureController {
     node: raft::Node,
     store: Writer,
     boards: Boards,
@@ -79,7 +79,7 @@ pub struct NodeLifecycle {
     directory: Option<PathBuf>,
 }
 
-impl NodeLifecycle {
+impl NodeFailureController {
     /// For this node.
     pub fn new(node: raft::Node, boards: Boards) -> Self {
         let (store, directory) = (Writer(node.clone()), run_dir::of_handover());
@@ -170,7 +170,7 @@ impl NodeLifecycle {
         let mut servers = join_all(boards.iter().map(|board| self.reached(server(board)))).await;
         let server_of =
             |servers: &[Server], node: &str| servers.iter().position(|it| it.node() == node);
-        let door = |(node, kubelet): &(Node, i64)| {
+        let door = |(node, kubelet): &(NodeObject, i64)| {
             let server = server_of(&servers, &node.metadata.name).map(|at| &servers[at]);
             let door =
                 Door { address: node.address()?, kubelet: *kubelet, is_server: server.is_some() };
@@ -183,10 +183,10 @@ impl NodeLifecycle {
         for server in servers.iter_mut().filter(|server| !server.was_heard) {
             server.reach = knocked.get(server.node()).copied().unwrap_or_default();
         }
-        let workers = View::of(&boards).boards.into_iter().filter_map(|board| board.state);
+        let workers = RolloutView::of(&boards).boards.into_iter().filter_map(|board| board.state);
         let leaving: Vec<_> =
             workers.filter(|it| it.goes_down).filter_map(|it| it.facts.node).collect();
-        let signs = |(node, kubelet): &(Node, i64)| {
+        let signs = |(node, kubelet): &(NodeObject, i64)| {
             let name = node.metadata.name.clone();
             let (reach, goes_down) = match server_of(&servers, &name).map(|at| &servers[at]) {
                 Some(server) => {
@@ -228,7 +228,7 @@ impl NodeLifecycle {
 
     /// Publishes [`NodesSeen`].
     async fn show(&self, stored: &Stored) {
-        let seen = |(node, _): &(Node, i64)| {
+        let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             (node.metadata.name.clone(), NodeSeen { is_ready, ..NodeSeen::default() })
         };
@@ -239,7 +239,7 @@ impl NodeLifecycle {
     }
 }
 
-fn server(board: &Board) -> Server {
+fn server(board: &ReportedBoard) -> Server {
     Server {
         id: board.member.id,
         name: board.member.name.clone(),
@@ -253,18 +253,21 @@ fn server(board: &Board) -> Server {
 }
 
 fn stored(view: &ReadTxn, own: NodeId) -> Result<Stored, StoreError> {
-    let lease = |path: String| view.get(&schema::Lease::key(&path), None);
+    let lease = |path: String| view.get(&schema::KubernetesLease::key(&path), None);
     let mut stored = Stored::default();
     for (_, name) in ELECTED {
         let Some(found) = lease(format!("{CONTROLLERS}{name}"))? else { continue };
-        if let Some(schema::Lease { spec }) = schema::Lease::read(&found.value) {
+        if let Some(schema::KubernetesLease { spec }) = schema::KubernetesLease::read(&found.value)
+        {
             let lease =
                 Lease { revision: found.mod_revision, holder: spec.holder, seconds: spec.seconds };
             stored.leases.insert(name.to_owned(), lease);
         }
     }
     let mut nodes = Vec::new();
-    each_stored(view, Node::PREFIX, 0, &mut |found| nodes.extend(Node::read(&found.value)))?;
+    each_stored(view, NodeObject::PREFIX, 0, &mut |found| {
+        nodes.extend(NodeObject::read(&found.value))
+    })?;
     for node in nodes {
         let kubelet = lease(format!("{KUBELETS}{}", node.metadata.name))?;
         stored.nodes.push((node, kubelet.map_or(0, |lease| lease.mod_revision)));

@@ -8,7 +8,7 @@
 //! # Shape
 //!
 //! `verdict` decides about boards and leases from one look a second, and `pods` about single pods.
-//! `knock` finds out whether a board is there. [`NodeLifecycle`] looks, and `writes` proposes what
+//! `knock` finds out whether a board is there. [`NodeFailureController`] looks, and `writes` proposes what
 //! was decided.
 //!
 //! # Invariants
@@ -26,4 +26,4 @@ mod pods;
 mod verdict;
 mod writes;
 
-pub use duty::{NodeLifecycle, NodeSeen, NodesSeen};
+pub use duty::{NodeFailureController, NodeSeen, NodesSeen};

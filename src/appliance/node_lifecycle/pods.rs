@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::schema::{
-    Claim, Job, Node, Pod, PodVolume, ReplicaSet, StatefulSet, Taint, Toleration, Volume,
+    BatchJob, Claim, NodeObject, PersistentVolume, Pod, PodVolume, ReplicaSet, StatefulSet, Taint,
+    Toleration,
 };
 use k3s_server_k3s::objects::{Object, pod};
 
@@ -30,7 +31,7 @@ impl Objects<'_> {
         let template = match owner.kind.as_str() {
             "ReplicaSet" => self.get::<ReplicaSet>(&path)?.spec.template,
             "StatefulSet" => self.get::<StatefulSet>(&path)?.spec.template,
-            "Job" => self.get::<Job>(&path)?.spec.template,
+            "Job" => self.get::<BatchJob>(&path)?.spec.template,
             _ => return None,
         };
         Some(template.spec.tolerations)
@@ -40,7 +41,7 @@ impl Objects<'_> {
     fn is_tied(&self, pod: &Pod) -> bool {
         let is_shared = |claim: &str| {
             let name = self.get::<Claim>(&pod.path_of(claim))?.spec.volume_name;
-            let spec = self.get::<Volume>(&name)?.spec;
+            let spec = self.get::<PersistentVolume>(&name)?.spec;
             let is_local = spec.affinity.required.is_some() || spec.source != Default::default();
             Some(!is_local && spec.access_modes.iter().any(|mode| mode.ends_with("Many")))
         };
@@ -56,7 +57,7 @@ impl Objects<'_> {
     pub(super) fn moves(
         &self,
         pod: &Pod,
-        nodes: &[Node],
+        nodes: &[NodeObject],
         neighbours: &BTreeSet<[String; 2]>,
     ) -> bool {
         let Some(owner) = pod.controller().filter(|owner| owner.kind == "ReplicaSet") else {
@@ -67,7 +68,7 @@ impl Objects<'_> {
         let successor = &set.spec.template.spec;
         let is_given =
             |it: &Toleration| matches!(it.seconds, Some(DEFAULT_SECONDS | FORMER_SECONDS));
-        let has_room = |node: &Node| {
+        let has_room = |node: &NodeObject| {
             let place = [owner.uid.clone(), node.metadata.name.clone()];
             successor.affinity.pod_anti.required.is_empty() || !neighbours.contains(&place)
         };
@@ -127,7 +128,7 @@ mod tests {
         pod: Pod,
         set: ReplicaSet,
         volume: &'static [u8],
-        nodes: Vec<Node>,
+        nodes: Vec<NodeObject>,
         neighbours: BTreeSet<[String; 2]>,
     }
 
@@ -145,7 +146,7 @@ mod tests {
             let stored = [
                 (ReplicaSet::PREFIX, &set[..]),
                 (Claim::PREFIX, CLAIM),
-                (Volume::PREFIX, case.volume),
+                (PersistentVolume::PREFIX, case.volume),
             ];
             let get = |key: &[u8]| {
                 let found = stored.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));

@@ -15,9 +15,9 @@ use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, Reques
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::{NodeId, unix_seconds};
 use k3s_server_k3s::handover::lease_policy::LEASE_SECONDS;
-use k3s_server_k3s::objects::schema::{Lease, Node, Pod, Taint};
+use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
 use k3s_server_k3s::objects::{
-    Change, Object as _, each_stored, lease, node, pod, unchanged, unless_changed,
+    Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,
 };
 use k3s_server_raft::{self as raft, fence};
 use k3s_server_store::apply::Reply;
@@ -43,7 +43,7 @@ const MARKS: &str = "board.k3s-server.io/";
 const KINDS: [(Mark, &str); 2] = [(Mark::Off, "off"), (Mark::ShutDown, "shut-down")];
 
 /// The mark of a Node, with its revision.
-pub(super) fn mark_of(node: &Node) -> Option<(Mark, i64)> {
+pub(super) fn mark_of(node: &NodeObject) -> Option<(Mark, i64)> {
     node.spec.taints.iter().find_map(|taint| {
         let kind = taint.key.strip_prefix(MARKS)?;
         let (mark, _) = KINDS.into_iter().find(|(_, name)| *name == kind)?;
@@ -96,9 +96,9 @@ impl Writer {
     ) -> Option<()> {
         let mut txn = TxnRequest::default();
         for (name, revision) in &leases {
-            let key = Lease::key(&format!("{CONTROLLERS}{name}"));
+            let key = KubernetesLease::key(&format!("{CONTROLLERS}{name}"));
             let stored = self.read(move |view| view.get(&key, None)).await??;
-            let change = Change::Write(lease::released(&stored.value)?);
+            let change = ObjectChange::Write(lease::released(&stored.value)?);
             let one = unless_changed(&KeyValue { mod_revision: *revision, ..stored }, change);
             txn.compare.extend(one.compare);
             txn.success.extend(one.success);
@@ -120,7 +120,7 @@ impl Writer {
     pub(super) async fn lift_fence(&self, revision: i64) -> Option<()> {
         let key = fence::key(self.0.status().node);
         let stored = KeyValue { key, mod_revision: revision, ..KeyValue::default() };
-        self.write(unless_changed(&stored, Change::Delete)).await?;
+        self.write(unless_changed(&stored, ObjectChange::Delete)).await?;
         tracing::info!("the K3s that was fenced has ended: the next one may write");
         Some(())
     }
@@ -138,7 +138,7 @@ impl Writer {
                         pods.extend(marked.flatten().map(|marked| (stored, marked)));
                     })?;
                 }
-                Ok((pods, view.get(&Node::key(&here), None)?))
+                Ok((pods, view.get(&NodeObject::key(&here), None)?))
             })
             .await?;
         let (count, stored) = (pods.len(), stored?);
@@ -204,10 +204,10 @@ impl Writer {
         all: Vec<(KeyValue, Vec<u8>)>,
         silent: Option<(&str, i64)>,
     ) -> Option<()> {
-        let is_silent =
-            silent.map(|(node, at)| unchanged(Lease::key(&format!("{KUBELETS}{node}")), at));
+        let is_silent = silent
+            .map(|(node, at)| unchanged(KubernetesLease::key(&format!("{KUBELETS}{node}")), at));
         let write = |(stored, value): &(KeyValue, Vec<u8>)| {
-            let mut txn = unless_changed(stored, Change::Write(value.clone()));
+            let mut txn = unless_changed(stored, ObjectChange::Write(value.clone()));
             txn.compare.extend(is_silent.clone());
             self.write(txn)
         };
@@ -240,8 +240,8 @@ type Changed = Vec<(KeyValue, Vec<u8>)>;
 /// The pods of a Node that will run elsewhere: their names, and what each becomes.
 fn moving(view: &ReadTxn, here: &str, now: i64) -> Result<(Vec<String>, Changed), StoreError> {
     let (mut nodes, mut neighbours) = (Vec::new(), BTreeSet::new());
-    each_stored(view, Node::PREFIX, 0, &mut |stored| {
-        nodes.extend(Node::read(&stored.value).filter(|node| mark_of(node).is_none()));
+    each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
+        nodes.extend(NodeObject::read(&stored.value).filter(|node| mark_of(node).is_none()));
     })?;
     each_pod(view, 0, &mut |_, pod, _| {
         let place = pod.controller().map(|it| [it.uid.clone(), pod.spec.node_name.clone()]);

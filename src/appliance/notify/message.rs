@@ -24,7 +24,7 @@ enum About {
 
 /// One message to the owner.
 #[derive(Clone, Debug)]
-pub struct Message {
+pub struct Notification {
     about: About,
     /// The server that sends it.
     server: String,
@@ -37,7 +37,7 @@ pub(super) struct Written {
     pub(super) body: String,
 }
 
-impl Message {
+impl Notification {
     /// That of `k3s-server notify test`.
     pub fn test(server: &str) -> Self {
         Self { about: About::Test, server: server.to_owned() }
@@ -152,7 +152,7 @@ mod tests {
             sentence: format!("{}{}", "x".repeat(1_001), "ü".repeat(3_000)),
             remedy: String::new(),
         };
-        let message = Message { about: About::Begin(condition), server: "pi-1".to_owned() };
+        let message = Notification { about: About::Begin(condition), server: "pi-1".to_owned() };
 
         let Written { headers, body } = message.written(MessageFormat::Ntfy, "");
         let title = headers[1].1.strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();

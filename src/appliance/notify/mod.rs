@@ -19,4 +19,7 @@ mod post;
 mod service;
 pub mod trial;
 
-pub use service::{Outlook, Sender, Service, Shown, View, without_receiver};
+pub use service::{
+    ConditionView, NotifyService, PublishedView, SenderSection, SharedConditionView,
+    without_receiver,
+};

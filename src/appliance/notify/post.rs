@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use thiserror::Error;
 use ureq::{Agent, Body, RequestBuilder};
 
-use super::message::Message;
+use super::message::Notification;
 use k3s_server_host::web::{self, Trust};
 use k3s_server_settings::config::{Receiver, Secret};
 
@@ -79,7 +79,7 @@ fn client(url: &Secret) -> Agent {
 }
 
 /// Sends a message.
-pub fn send(receiver: &Receiver, message: &Message) -> Result<Delivered, Undelivered> {
+pub fn send(receiver: &Receiver, message: &Notification) -> Result<Delivered, Undelivered> {
     let written = message.written(receiver.format, receiver.url.expose());
     let mut request = signed_in(client(&receiver.url).post(receiver.url.expose()));
     for (name, value) in written.headers {

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::ledger::{Ledger, Teller};
-use super::message::Message;
+use super::message::Notification;
 use super::post::{self, Delivered, Undelivered};
-use crate::boards::{Board, Boards, K3sHealth, Section};
+use crate::boards::{Boards, K3sHealth, ReportSection, ReportedBoard};
 use crate::conditions::{self, Condition, Kind, Monitor};
 use k3s_server_base::announce;
 use k3s_server_base::duty;
@@ -41,7 +41,7 @@ const FAILURES_IN_A_TURN: u32 = 2;
 
 /// Where a server learns the conditions from.
 #[derive(Clone, Debug, Default)]
-pub enum View {
+pub enum ConditionView {
     /// It is starting or stopping, and knows nothing.
     #[default]
     Unknown,
@@ -51,7 +51,7 @@ pub enum View {
     Boards(Boards),
 }
 
-impl View {
+impl ConditionView {
     /// Of a server that waits at its start. Which of the others are away it cannot know for sure.
     pub fn waiting(monitor: &Monitor) -> Self {
         let mut all =
@@ -61,56 +61,56 @@ impl View {
     }
 }
 
-/// The [`View`] of a process, which outlasts the instances of its node.
+/// The [`ConditionView`] of a process, which outlasts the instances of its node.
 #[derive(Clone, Debug, Default)]
-pub struct Outlook(watch::Sender<View>);
+pub struct SharedConditionView(watch::Sender<ConditionView>);
 
 /// The view is unknown again when this is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Shown(Outlook);
+pub struct PublishedView(SharedConditionView);
 
-impl Outlook {
+impl SharedConditionView {
     /// Takes a view.
-    pub fn show(&self, view: View) -> Shown {
+    pub fn show(&self, view: ConditionView) -> PublishedView {
         self.0.send_replace(view);
-        Shown(self.clone())
+        PublishedView(self.clone())
     }
 
     /// Takes the view of a node that takes part, until it is dropped.
     pub async fn follow(self, boards: Boards) {
-        let _shown = self.show(View::Boards(boards));
+        let _shown = self.show(ConditionView::Boards(boards));
         std::future::pending::<()>().await;
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> ConditionView {
         self.0.borrow().clone()
     }
 }
 
-impl Shown {
+impl PublishedView {
     /// Takes a newer view.
-    pub fn set(&self, view: View) {
+    pub fn set(&self, view: ConditionView) {
         self.0.0.send_replace(view);
     }
 }
 
-impl Drop for Shown {
+impl Drop for PublishedView {
     fn drop(&mut self) {
-        self.set(View::Unknown);
+        self.set(ConditionView::Unknown);
     }
 }
 
 /// The section of a server that has a `notify-url`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sender {
+pub struct SenderSection {
     /// Since its last delivery.
     failures: u32,
     ledger: Ledger,
 }
 
-impl Section for Sender {
+impl ReportSection for SenderSection {
     const NAME: &'static str = "notify";
 }
 
@@ -121,36 +121,37 @@ struct Beats {
     failures: u32,
 }
 
-impl Section for Beats {
+impl ReportSection for Beats {
     const NAME: &'static str = "heartbeat";
 }
 
 /// Whether this server is the one to act: of those that answer and have a rank, the lowest.
-fn is_own_turn(all: &[Board], rank: impl Fn(&Board) -> Option<u32>) -> bool {
+fn is_own_turn(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>) -> bool {
     let present = all.iter().filter(|board| board.silent_for < SILENT_MAX);
     let ranked = present.filter_map(|board| Some((rank(board)?, board)));
     ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
 }
 
 /// The names of the servers that run without a `notify-url`.
-pub fn without_receiver(all: &[Board]) -> Vec<&str> {
-    let has_reported = |board: &&Board| board.section::<K3sHealth>().is_some();
-    let lacking = all.iter().filter(has_reported).filter(|one| one.section::<Sender>().is_none());
+pub fn without_receiver(all: &[ReportedBoard]) -> Vec<&str> {
+    let has_reported = |board: &&ReportedBoard| board.section::<K3sHealth>().is_some();
+    let lacking =
+        all.iter().filter(has_reported).filter(|one| one.section::<SenderSection>().is_none());
     lacking.map(|board| board.member.name.as_str()).collect()
 }
 
 /// Sends for one process.
 #[derive(Clone)]
-pub struct Service {
+pub struct NotifyService {
     name: String,
     clock: Arc<dyn Clock>,
-    outlook: Outlook,
+    outlook: SharedConditionView,
     timings: Timings,
 }
 
-impl Service {
+impl NotifyService {
     /// For the server with this configuration.
-    pub fn new(config: &Config, clock: Arc<dyn Clock>, outlook: Outlook) -> Self {
+    pub fn new(config: &Config, clock: Arc<dyn Clock>, outlook: SharedConditionView) -> Self {
         Self { name: config.node_name.clone(), clock, outlook, timings: Timings::of_process() }
     }
 
@@ -173,7 +174,7 @@ impl Service {
                 continue;
             };
             let receiver = receiver.clone();
-            let message = Message::of(&told, &self.name);
+            let message = Notification::of(&told, &self.name);
             let what = format!("\"{}\" ({})", message.title(), told.condition.id);
             match apart(move || post::send(&receiver, &message)).await {
                 Ok(_) => {
@@ -207,17 +208,17 @@ impl Service {
     ) -> bool {
         let now = self.clock.now();
         let boards = match self.outlook.view() {
-            View::Unknown => {
+            ConditionView::Unknown => {
                 teller.cannot_look(now);
                 return false;
             }
-            View::Waiting(conditions) => {
+            ConditionView::Waiting(conditions) => {
                 teller.look(now, &conditions);
                 // What else was told before is not known to be over.
                 teller.cannot_look(now);
                 return true;
             }
-            View::Boards(boards) => boards,
+            ConditionView::Boards(boards) => boards,
         };
         if boards.all().is_empty() {
             // It is being filled, and a leader that does that tells the owner what there is to
@@ -234,14 +235,18 @@ impl Service {
             return is_stranded;
         }
         *unled = None;
-        boards.all().iter().filter_map(Board::section::<Sender>).for_each(|sender| {
-            teller.merge(sender.ledger);
-        });
-        boards.publish(&Sender { failures, ledger: teller.ledger.clone() });
+        boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>).for_each(
+            |sender| {
+                teller.merge(sender.ledger);
+            },
+        );
+        boards.publish(&SenderSection { failures, ledger: teller.ledger.clone() });
         let all = boards.all();
         teller.look(now, &conditions::list(&all));
         uneven.look(now, self.timings.pause(DELAY), &without_receiver(&all));
-        is_own_turn(&all, |board| Some(board.section::<Sender>()?.failures / FAILURES_IN_A_TURN))
+        is_own_turn(&all, |board| {
+            Some(board.section::<SenderSection>()?.failures / FAILURES_IN_A_TURN)
+        })
     }
 
     fn pause_after(&self, why: &Undelivered, retries: u32) -> Duration {
@@ -255,11 +260,12 @@ impl Service {
         let (mut failures, mut not_before) = (0, self.clock.now());
         loop {
             duty::rest(&*self.clock, LOOK).await;
-            let View::Boards(boards) = self.outlook.view() else { continue };
+            let ConditionView::Boards(boards) = self.outlook.view() else { continue };
             boards.publish(&Beats { failures });
             let all = boards.all();
-            let rank =
-                |board: &Board| Some(board.section::<Beats>()?.failures / FAILURES_IN_A_TURN);
+            let rank = |board: &ReportedBoard| {
+                Some(board.section::<Beats>()?.failures / FAILURES_IN_A_TURN)
+            };
             let is_due = is_own_turn(&all, rank) && not_before <= self.clock.now();
             if !is_due || conditions::list(&all).iter().any(Condition::is_alarm) {
                 continue;

@@ -6,7 +6,7 @@ use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_settings::config::Config;
 use sha2::{Digest as _, Sha256};
 
-use super::message::Message;
+use super::message::Notification;
 use super::post;
 
 /// Names the URLs of a configuration, which are secrets.
@@ -18,8 +18,9 @@ pub fn request(config: &Config) -> TestMessagesRequest {
 
 /// Tries both URLs, whatever becomes of the first. Blocks.
 pub fn send(config: &Config) -> TestMessagesReply {
-    let sent =
-        config.receiver().map(|receiver| post::send(&receiver, &Message::test(&config.node_name)));
+    let sent = config
+        .receiver()
+        .map(|receiver| post::send(&receiver, &Notification::test(&config.node_name)));
     let called = config.heartbeat_url().map(|url| post::beat(&url));
     let why = |done: &Option<Result<_, post::Undelivered>>| {
         done.as_ref().and_then(|done| Some(done.as_ref().err()?.to_string())).unwrap_or_default()

@@ -4,17 +4,19 @@ use std::fs;
 use std::time::Duration;
 
 use super::plans::encrypts;
-use crate::rollout::{Context, FollowUp, Work};
+use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::join::flags;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::token::store::StoreError;
+use k3s_server_k3s::token::store::TokenStoreError;
 use k3s_server_k3s::token::take;
-use k3s_server_k3s::{Places, owner_file, server_file};
+use k3s_server_k3s::{K3sPaths, owner_file, server_file};
 use k3s_server_settings::config::Config;
-use k3s_server_settings::critical_flags::{Change, ClusterFlags, CriticalFlags, Flag, Value};
+use k3s_server_settings::critical_flags::{
+    Changeability, ClusterFlags, CriticalFlags, Flag, FlagValue,
+};
 
 /// The stage and the hash with which K3s has last finished writing its file of keys.
 pub(super) const STATE: &str = "cred/encryption-state.json";
@@ -24,12 +26,12 @@ const POLLS: u32 = 120;
 const POLL: Duration = Duration::from_millis(500);
 
 /// The work of [`crate::rollout::Action::ApplyFlags`].
-pub struct Flags;
+pub struct ApplyFlagsHandler;
 
 /// The cluster's record as a quorum has it, and the flags with which this server's daemon runs.
 pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), String> {
     let reply = call(async {
-        let mut client = AdminClient::new(Connection::of(config).open().await?);
+        let mut client = AdminClient::new(ClientTarget::of(config).open().await?);
         Ok(client.flags(FlagsRequest { local: false }).await?.into_inner())
     })?;
     let decode = |bytes: &[u8]| ClusterFlags::decode(bytes).map_err(|error| error.to_string());
@@ -37,7 +39,9 @@ pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), Strin
 }
 
 /// Waits for the datastore's answer.
-pub(super) fn call<T>(asked: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
+pub(super) fn call<T>(
+    asked: impl Future<Output = Result<T, TokenStoreError>>,
+) -> Result<T, String> {
     client::block_on(asked).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
@@ -54,11 +58,11 @@ pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T,
 
 /// A K3s with a configuration of its own would come back as it was.
 pub(super) fn then() -> FollowUp {
-    if Places::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
+    if K3sPaths::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
 }
 
-impl Work for Flags {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+impl ActionHandler for ApplyFlagsHandler {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         let config = context.config;
         let (record, running) = until(|| ask(config))?;
         if encrypts(&record) && !encrypts(&running) {
@@ -88,7 +92,7 @@ impl Work for Flags {
         Ok(then())
     }
 
-    fn check(&self, context: &Context<'_>) -> Result<(), String> {
+    fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
         let (record, running) = until(|| ask(context.config))?;
         record.agrees_with(&running).map(drop).map_err(|differing| {
             let names: Vec<_> = differing.into_iter().map(Flag::name).collect();
@@ -97,13 +101,16 @@ impl Work for Flags {
     }
 }
 
-fn write(context: &Context<'_>, flag: Flag, value: &Value) -> Result<(), String> {
-    if let Change::Never(_) = flag.change() {
+fn write(context: &JobContext<'_>, flag: Flag, value: &FlagValue) -> Result<(), String> {
+    if let Changeability::Never(_) = flag.change() {
         return Err(format!("{flag} in this board's configuration is not the cluster's {value}"));
     }
     let values = match value {
-        Value::Set(words) => words.iter().cloned().collect(),
-        Value::Switch(_) | Value::Text(_) | Value::Networks(_) | Value::Addresses(_) => {
+        FlagValue::Set(words) => words.iter().cloned().collect(),
+        FlagValue::Switch(_)
+        | FlagValue::Text(_)
+        | FlagValue::Networks(_)
+        | FlagValue::Addresses(_) => {
             vec![value.text()]
         }
     };

@@ -3,7 +3,7 @@
 //! # Shape
 //!
 //! [`plans`] says which passes a rollout makes for a change. In a board's turn root does the work:
-//! [`Flags`] and [`Token`] rewrite the configuration, [`Secrets`] takes the steps that
+//! [`ApplyFlagsHandler`] and [`ApplyTokenHandler`] rewrite the configuration, [`SecretsEncryptHandler`] takes the steps that
 //! `secrets-encryption` needs around the flag.
 //!
 //! # Invariants
@@ -19,7 +19,7 @@ mod secrets;
 mod token;
 mod way;
 
-pub use flags::Flags;
-pub use secrets::{Left, Secrets};
-pub use token::Token;
+pub use flags::ApplyFlagsHandler;
+pub use secrets::{RemainingSecrets, SecretsEncryptHandler};
+pub use token::ApplyTokenHandler;
 pub use way::is_by_rollout;

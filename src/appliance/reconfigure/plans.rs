@@ -1,14 +1,14 @@
 //! Decides which passes a rollout makes for a changed flag or token.
 
-use crate::rollout::{Action, EncryptStep, Pass, Plan, Scope, View};
-use k3s_server_settings::critical_flags::{ClusterFlags, Flag, Value};
+use crate::rollout::{Action, EncryptStep, Pass, RolloutPlan, RolloutView, Scope};
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 /// What a command says before it follows its rollout.
 pub const GOES_ON: &str = "the boards follow one at a time, also after Ctrl-C";
 
 /// Whether a record has Secrets encrypted.
 pub(super) fn encrypts(record: &ClusterFlags) -> bool {
-    record.value(Flag::SecretsEncryption) == Some(Value::Switch(true))
+    record.value(Flag::SecretsEncryption) == Some(FlagValue::Switch(true))
 }
 
 /// Whether the rollout changes the cluster's record at its moment, and not the command beforehand.
@@ -27,14 +27,14 @@ pub const LOSES_SECRETS: &str = "with several servers K3s can lose Secrets while
 
 /// K3s deletes the former key when one server has written all Secrets again. What the others write
 /// with it until their restart could never be read.
-pub fn may_replace_a_key(plan: &Plan, view: &View) -> bool {
+pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
     let rotates = |pass: &Pass| pass.action == Action::SecretsEncrypt(EncryptStep::RotateKeys);
     let servers = view.boards.iter().filter(|board| !board.is_worker);
     1 < servers.count() && plan.passes.iter().any(rotates)
 }
 
 /// For a flag that has its new value in `wanted`.
-pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &View) -> Plan {
+pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> RolloutPlan {
     use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
     let once = |step| Pass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
     let restart = |on| Pass { action: Action::RestartK3s, on };
@@ -54,12 +54,12 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &View) -> Plan {
         // A worker asks a server for these flags when it starts.
         (false, false, _) => vec![apply, restart(Scope::Workers)],
     };
-    Plan::of(&name(flag), passes)
+    RolloutPlan::of(&name(flag), passes)
 }
 
 /// For a token that the cluster has already.
-pub fn of_token() -> Plan {
-    Plan::one("token rotate", Action::ApplyToken, Scope::All)
+pub fn of_token() -> RolloutPlan {
+    RolloutPlan::one("token rotate", Action::ApplyToken, Scope::All)
 }
 
 #[cfg(test)]
@@ -72,8 +72,9 @@ mod tests {
     fn new_cipher_gets_a_key_only_where_secrets_are_encrypted() {
         let actions = |on| {
             let mut wanted = ClusterFlags::default();
-            wanted.set(Flag::SecretsEncryption, Value::Switch(on), UNIX_EPOCH, "pi-1");
-            let passes = of_flag(Flag::SecretsEncryptionProvider, &wanted, &View::default()).passes;
+            wanted.set(Flag::SecretsEncryption, FlagValue::Switch(on), UNIX_EPOCH, "pi-1");
+            let passes =
+                of_flag(Flag::SecretsEncryptionProvider, &wanted, &RolloutView::default()).passes;
             passes.into_iter().map(|pass| pass.action).collect::<Vec<_>>()
         };
         let [key, check] =

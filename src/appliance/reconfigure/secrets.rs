@@ -12,17 +12,17 @@ use sha2::{Digest as _, Sha256};
 
 use super::flags::{STATE, ask, call, until};
 use super::plans::encrypts;
-use crate::rollout::{Context, EncryptStep, FollowUp, Work};
+use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::installer::release::Checksum;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::program;
-use k3s_server_k3s::token::store::StoreError;
-use k3s_server_k3s::{Places, objects, server_file};
+use k3s_server_k3s::token::store::TokenStoreError;
+use k3s_server_k3s::{K3sPaths, objects, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 
@@ -39,11 +39,11 @@ const ROTATION_MINUTES: u32 = 10;
 const ROUNDS: u32 = 3;
 
 /// The work of [`crate::rollout::Action::SecretsEncrypt`].
-pub struct Secrets(pub EncryptStep);
+pub struct SecretsEncryptHandler(pub EncryptStep);
 
-impl Work for Secrets {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
-        if !Places::default().is_handed_over() {
+impl ActionHandler for SecretsEncryptHandler {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        if !K3sPaths::default().is_handed_over() {
             return Err("K3s on this board has a configuration of its own".to_owned());
         }
         let config = context.config;
@@ -107,7 +107,7 @@ fn providers(config: &Config) -> Vec<String> {
 }
 
 /// Waits for the end of a rotation: a K3s that restarts before it refuses every later one.
-fn has_rotated(context: &Context<'_>) -> bool {
+fn has_rotated(context: &JobContext<'_>) -> bool {
     (context.progress)("waits for K3s, which writes all Secrets again");
     let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
     let is_over = || {
@@ -144,7 +144,7 @@ fn enable(config: &Config) -> Result<(), String> {
 fn record_flag(config: &Config, on: bool) -> Result<(), String> {
     let flag = Flag::SecretsEncryption.name().to_owned();
     call(async {
-        let mut client = AdminClient::new(Connection::of(config).open().await?);
+        let mut client = AdminClient::new(ClientTarget::of(config).open().await?);
         client.change_flag(ChangeFlagRequest { flag, value: on.to_string() }).await?;
         Ok(())
     })
@@ -160,21 +160,27 @@ fn has_form(value: &[u8], provider: Option<&str>) -> bool {
 
 /// How the Secrets are stored that do not have the wanted form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Left {
+pub struct RemainingSecrets {
     /// They are not encrypted.
     pub plain: usize,
     /// They are, with a cipher that is not wanted.
     pub encrypted: usize,
 }
 
-impl Left {
+impl RemainingSecrets {
     /// By what this record says of Secrets.
-    pub async fn of(connection: &Connection, record: &ClusterFlags) -> Result<Self, StoreError> {
+    pub async fn of(
+        connection: &ClientTarget,
+        record: &ClusterFlags,
+    ) -> Result<Self, TokenStoreError> {
         let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
         Self::but(connection, cipher.as_deref().filter(|_| encrypts(record))).await
     }
 
-    async fn but(connection: &Connection, provider: Option<&str>) -> Result<Self, StoreError> {
+    async fn but(
+        connection: &ClientTarget,
+        provider: Option<&str>,
+    ) -> Result<Self, TokenStoreError> {
         let mut left = Self::default();
         let see = &mut |one: &KeyValue| match one {
             _ if has_form(&one.value, provider) => {}
@@ -187,9 +193,11 @@ impl Left {
 }
 
 /// Has the API server write all Secrets again, until the datastore shows each in the wanted form.
-fn rewrite(context: &Context<'_>, provider: Option<&str>) -> Result<(), String> {
-    let (connection, kubectl) = (Connection::of(context.config), Kubectl::of(context.config));
-    let count = || call(Left::but(&connection, provider)).map(|left| left.plain + left.encrypted);
+fn rewrite(context: &JobContext<'_>, provider: Option<&str>) -> Result<(), String> {
+    let (connection, kubectl) = (ClientTarget::of(context.config), Kubectl::of(context.config));
+    let count = || {
+        call(RemainingSecrets::but(&connection, provider)).map(|left| left.plain + left.encrypted)
+    };
     let mut said = String::new();
     for _ in 0..ROUNDS {
         let left = until(count)?;

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::flags::{call, then, until};
-use crate::rollout::{Context, FollowUp, Work};
+use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_base::env::small_file;
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
-use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::token::rotation;
 use k3s_server_k3s::owner_file;
 use k3s_server_k3s::token::take;
@@ -21,10 +21,10 @@ const PLAIN: &str = "/etc/credstore/k3s-server.token";
 const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
 
 /// The work of [`crate::rollout::Action::ApplyToken`].
-pub struct Token;
+pub struct ApplyTokenHandler;
 
-impl Work for Token {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+impl ActionHandler for ApplyTokenHandler {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         let password = match context.token {
             Some(password) => password.to_owned(),
             None => until(|| of_server(context.config))?,
@@ -39,7 +39,7 @@ impl Work for Token {
 fn of_server(config: &Config) -> Result<String, String> {
     let taken = take::take(&config.db_dir).map_err(|error| error.to_string())?;
     let sealed = call(async {
-        let mut client = KvClient::new(Connection::of(config).open().await?);
+        let mut client = KvClient::new(ClientTarget::of(config).open().await?);
         let range = RangeRequest { key: rotation::KEY.into(), ..RangeRequest::default() };
         Ok(client.range(range).await?.into_inner().kvs.pop())
     })?;
@@ -59,7 +59,7 @@ fn like(old: &str, password: &str) -> String {
     }
 }
 
-fn write(context: &Context<'_>, password: &str) -> io::Result<()> {
+fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
     let config = context.config;
     let renewed = |old: &str| Some(like(old, password)).filter(|new| new != old.trim());
     let path = match &config.token {

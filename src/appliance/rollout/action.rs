@@ -128,7 +128,7 @@ pub enum FollowUp {
 }
 
 /// What root knows while it works.
-pub struct Context<'a> {
+pub struct JobContext<'a> {
     /// The board's configuration, with K3s' data directory as K3s has it.
     pub config: &'a Config,
     /// For durable files, waiting and randomness.
@@ -143,18 +143,18 @@ pub struct Context<'a> {
 
 /// Root's side of an action. Each method may block for long, and is called again after a power cut
 /// or `rollout resume`, perhaps by the next release. The operator reads the text of an error.
-pub trait Work {
+pub trait ActionHandler {
     /// Performs the action, and returns what must follow.
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String>;
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String>;
 
     /// Whether it has had its effect. Called when the datastore and K3s are ready again.
-    fn check(&self, _context: &Context<'_>) -> Result<(), String> {
+    fn check(&self, _context: &JobContext<'_>) -> Result<(), String> {
         Ok(())
     }
 
     /// Takes it back, after the board did not become ready or [`Self::check`] failed. The
     /// rollout stops all the same.
-    fn undo(&self, _context: &Context<'_>) -> Result<FollowUp, String> {
+    fn undo(&self, _context: &JobContext<'_>) -> Result<FollowUp, String> {
         Ok(FollowUp::Nothing)
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::action::Action;
 use super::certificates;
-use super::job::{BoardState, Order, RootState, Task};
+use super::job::{BoardState, JobOrder, JobTask, RootState};
 use super::mailbox::{Files, Mailbox};
 use crate::boards::K3sState;
 use k3s_server_base::announce;
@@ -94,7 +94,7 @@ impl BoardAgent {
     }
 
     /// Hands a job to root. One that does not arrive is still due the next time.
-    pub(super) fn order(&self, order: &Order) {
+    pub(super) fn order(&self, order: &JobOrder) {
         match self.mailbox.order(order) {
             Ok(()) => announce!(EventId::RolloutStep, "this board {}", order.task),
             Err(error) => tracing::warn!(%error, "a job of a rollout was not passed to root"),
@@ -119,8 +119,8 @@ impl BoardAgent {
         let at = *self.renews_alone.get_or_insert(now + Duration::from_secs(seconds.into()));
         if at <= now && state.wants_renewal && state.working().is_none() {
             self.renews_alone = Some(now + DAILY);
-            let task = Task::Act(Action::RenewCertificates);
-            self.order(&Order::new(self.env.entropy.next_u64(), task));
+            let task = JobTask::Act(Action::RenewCertificates);
+            self.order(&JobOrder::new(self.env.entropy.next_u64(), task));
         }
     }
 }
@@ -148,7 +148,7 @@ mod tests {
             })
         }
 
-        fn order(&self, _order: &Order) -> std::io::Result<()> {
+        fn order(&self, _order: &JobOrder) -> std::io::Result<()> {
             self.0.fetch_add(1, Relaxed);
             Ok(())
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use x509_parser::pem::parse_x509_pem;
 
-use super::action::{Context, FollowUp, Work};
+use super::action::{ActionHandler, FollowUp, JobContext};
 use k3s_server_cluster::pki::validity::{RELEASED, certificate_time};
 use k3s_server_settings::config::Config;
 
@@ -84,16 +84,16 @@ pub(super) fn authority_end(config: &Config) -> Option<i64> {
 #[derive(Clone, Copy, Debug)]
 pub struct Renewal;
 
-fn due_end(context: &Context<'_>) -> Option<i64> {
+fn due_end(context: &JobContext<'_>) -> Option<i64> {
     end(context.config).filter(|end| is_due(*end, certificate_time(context.env.clock.wall())))
 }
 
-impl Work for Renewal {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+impl ActionHandler for Renewal {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         Ok(if due_end(context).is_some() { FollowUp::RestartK3s } else { FollowUp::Nothing })
     }
 
-    fn check(&self, context: &Context<'_>) -> Result<(), String> {
+    fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
         let Some(end) = due_end(context) else { return Ok(()) };
         Err(format!("K3s has restarted, and its certificates still expire on {}", day(end)))
     }

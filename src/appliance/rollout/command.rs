@@ -4,56 +4,61 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::error::RolloutError;
-use super::plan::{Plan, Rollout, State, Workers};
-use super::turns::{self, Wish};
-use super::view::View;
+use super::plan::{Rollout, RolloutPlan, RolloutState, Workers};
+use super::turns::{self, OperatorRequest};
+use super::view::RolloutView;
 use crate::boards::{self, record};
 use k3s_server_base::env::Env;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// All boards, as the server knows them.
-pub async fn view(connection: &Connection) -> Result<View, RolloutError> {
-    Ok(View::of(&boards::ask(connection).await?))
+pub async fn view(connection: &ClientTarget) -> Result<RolloutView, RolloutError> {
+    Ok(RolloutView::of(&boards::ask(connection).await?))
 }
 
 /// The last rollout and all boards. Needs no quorum.
-pub async fn look(connection: &Connection) -> Result<(Option<Rollout>, View), RolloutError> {
+pub async fn look(
+    connection: &ClientTarget,
+) -> Result<(Option<Rollout>, RolloutView), RolloutError> {
     Ok((record::get_local_through(connection).await?.value, view(connection).await?))
 }
 
 /// Whether a rollout could begin now: to be asked before a change that needs one.
-pub async fn admits(connection: &Connection) -> Result<(), RolloutError> {
+pub async fn admits(connection: &ClientTarget) -> Result<(), RolloutError> {
     let before = record::get_through::<Rollout>(connection).await?;
     turns::admits(before.value.as_ref(), &view(connection).await?).map(drop)
 }
 
 /// Begins a rollout. It waits by itself for boards that are not well.
 pub async fn begin(
-    connection: &Connection,
+    connection: &ClientTarget,
     env: &Env,
-    plan: Plan,
+    plan: RolloutPlan,
 ) -> Result<Rollout, RolloutError> {
     let (view, id) = (view(connection).await?, env.entropy.next_u64());
     change(connection, |before| turns::begin(before, &view, &plan, id)).await
 }
 
 /// Pauses, resumes or cancels.
-pub async fn wish(connection: &Connection, wish: Wish) -> Result<Rollout, RolloutError> {
+pub async fn wish(
+    connection: &ClientTarget,
+    wish: OperatorRequest,
+) -> Result<Rollout, RolloutError> {
     change(connection, |before| turns::grant(before, wish)).await
 }
 
 /// Deletes the records of rollouts that cannot be read, and says whether there was one. Workers
 /// report again by themselves.
-pub async fn discard_unreadable(connection: &Connection) -> Result<bool, RolloutError> {
+pub async fn discard_unreadable(connection: &ClientTarget) -> Result<bool, RolloutError> {
     let workers = record::discard_unreadable::<Workers>(connection).await?;
     Ok(record::discard_unreadable::<Rollout>(connection).await? || workers)
 }
 
 /// The leader may write the record at the same moment.
 async fn change(
-    connection: &Connection,
+    connection: &ClientTarget,
     next: impl Fn(Option<&Rollout>) -> Result<Rollout, RolloutError>,
 ) -> Result<Rollout, RolloutError> {
     loop {
@@ -66,7 +71,7 @@ async fn change(
 }
 
 /// Takes a worker out of all rollouts. One that runs and knows the token comes back by itself.
-pub async fn forget(connection: &Connection, name: &str) -> Result<(), RolloutError> {
+pub async fn forget(connection: &ClientTarget, name: &str) -> Result<(), RolloutError> {
     loop {
         let before = record::get_through::<Workers>(connection).await?;
         let mut workers = before.value.unwrap_or_default();
@@ -83,7 +88,7 @@ pub async fn forget(connection: &Connection, name: &str) -> Result<(), RolloutEr
 
 /// Prints each change until the rollout is over or has stopped. The server may restart meanwhile.
 pub async fn follow(
-    connection: &Connection,
+    connection: &ClientTarget,
     env: &Env,
     id: u64,
     out: &mut dyn Write,
@@ -106,9 +111,11 @@ pub async fn follow(
                     rollout = found.value.filter(|newer| newer.id == id).unwrap_or(rollout);
                 }
                 match &rollout.state {
-                    State::Stopped(why) => return Err(RolloutError::Stopped(why.clone())),
-                    State::Cancelled(why) => return Err(RolloutError::Cancelled(why.clone())),
-                    State::Running | State::Paused | State::Done => {}
+                    RolloutState::Stopped(why) => return Err(RolloutError::Stopped(why.clone())),
+                    RolloutState::Cancelled(why) => {
+                        return Err(RolloutError::Cancelled(why.clone()));
+                    }
+                    RolloutState::Running | RolloutState::Paused | RolloutState::Done => {}
                 }
                 show(0, Some(rollout.summary()))?;
                 show(1, turns::doing(&rollout, &view))?;

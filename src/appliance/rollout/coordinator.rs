@@ -10,11 +10,11 @@ use prost::Message as _;
 use super::action::Action;
 use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
-use super::job::{BoardState, Job, Order};
-use super::plan::{Plan, Rollout, Scope, Stage, State, Workers};
+use super::job::{BoardState, Job, JobOrder};
+use super::plan::{Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
 use super::turns::{self, Stopwatch};
-use super::view::{Report, View};
-use crate::boards::record::{self, RecordError, Revised};
+use super::view::{RolloutReport, RolloutView};
+use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
 use crate::boards::{Boards, K3sHealth};
 use k3s_server_base::announce;
@@ -52,8 +52,8 @@ struct Rounds {
 
 /// What a round reads from the store, together: every read passes the other tasks to a thread.
 struct Stored {
-    rollout: Result<Revised<Rollout>, RecordError>,
-    workers: Revised<Workers>,
+    rollout: Result<RevisedRecord<Rollout>, RecordError>,
+    workers: RevisedRecord<Workers>,
     last_reset: Vec<u8>,
 }
 
@@ -61,7 +61,7 @@ impl Coordinator {
     /// Publishes a first report: a server without one counts as an older release.
     pub fn new(node: Node, boards: Boards) -> Self {
         let board = BoardState { trouble: Some("is starting".to_owned()), ..BoardState::default() };
-        boards.publish(&Report { board, ..Report::default() });
+        boards.publish(&RolloutReport { board, ..RolloutReport::default() });
         let patience = Timings::of_process().turn_patience;
         Self { node, boards, patience, visits: Arc::default() }
     }
@@ -73,13 +73,13 @@ impl Coordinator {
     }
 
     /// All boards, as this server knows them.
-    pub fn view(&self) -> View {
-        View::of(&self.boards.all())
+    pub fn view(&self) -> RolloutView {
+        RolloutView::of(&self.boards.all())
     }
 
     /// Begins a rollout.
-    pub async fn begin(&self, plan: Plan) -> Result<Rollout, RolloutError> {
-        let Revised { value, revision } = record::get::<Rollout>(&self.node)?;
+    pub async fn begin(&self, plan: RolloutPlan) -> Result<Rollout, RolloutError> {
+        let RevisedRecord { value, revision } = record::get::<Rollout>(&self.node)?;
         let id = self.node.env().entropy.next_u64();
         let rollout = turns::begin(value.as_ref(), &self.view(), &plan, id)?;
         if record::swap(&self.node, revision, Some(&rollout)).await? {
@@ -90,11 +90,14 @@ impl Coordinator {
 
     /// Cancels this rollout if it is running and no board has the turn. Returns whether it did.
     pub async fn cancel_between_turns(&self, id: u64) -> bool {
-        let Ok(Revised { value: Some(mut rollout), revision }) = record::get::<Rollout>(&self.node)
+        let Ok(RevisedRecord { value: Some(mut rollout), revision }) =
+            record::get::<Rollout>(&self.node)
         else {
             return false;
         };
-        if (rollout.id, &rollout.state, rollout.stage) != (id, &State::Running, Stage::Waiting) {
+        if (rollout.id, &rollout.state, rollout.stage)
+            != (id, &RolloutState::Running, StepStage::Waiting)
+        {
             return false;
         }
         turns::cancel(&mut rollout, "because its time is over");
@@ -128,10 +131,10 @@ impl Coordinator {
     async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
         let Stored { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
         // Reports and renewals go on without a record that cannot be read.
-        let (Revised { value, revision }, is_readable) = match rollout {
+        let (RevisedRecord { value, revision }, is_readable) = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
                 duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
-                (Revised { value: None, revision: 0 }, false)
+                (RevisedRecord { value: None, revision: 0 }, false)
             }
             found => (found?, true),
         };
@@ -180,7 +183,7 @@ impl Coordinator {
         name: &str,
         known: Option<Workers>,
         last_reset: &[u8],
-    ) -> Report {
+    ) -> RolloutReport {
         let status = status::status(&self.node);
         let k3s = self.boards.own::<K3sHealth>();
         let mut board = rounds.local.state(k3s.unwrap_or_default().state);
@@ -202,7 +205,7 @@ impl Coordinator {
             let state = visits.get(&name).map(|(_, state)| state.clone());
             (name, state)
         };
-        Report {
+        RolloutReport {
             board,
             is_leaving: job.is_some_and(|job| job.board == name),
             leads: status.role == Role::Leader,
@@ -217,15 +220,15 @@ impl Coordinator {
         let resets = apply::resets(&self.node.store().read()?)?;
         let workers = record::get(&self.node).unwrap_or_else(|error| {
             duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
-            Revised { value: None, revision: 0 }
+            RevisedRecord { value: None, revision: 0 }
         });
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
         Ok(Stored { rollout: record::get(&self.node), workers, last_reset })
     }
 
     /// A worker that has become a server is one board.
-    async fn forget_promoted(&self, known: Revised<Workers>) -> Result<(), RecordError> {
-        let Revised { value: Some(mut workers), revision } = known else { return Ok(()) };
+    async fn forget_promoted(&self, known: RevisedRecord<Workers>) -> Result<(), RecordError> {
+        let RevisedRecord { value: Some(mut workers), revision } = known else { return Ok(()) };
         let (before, members) = (workers.keys.len(), self.node.status().members);
         workers.keys.retain(|name, _| members.iter().all(|member| member.name != *name));
         if workers.keys.len() < before {
@@ -242,7 +245,7 @@ impl Coordinator {
     }
 
     /// Hands leadership over, and then the job to root. The cluster's address moves by
-    /// [`Report::is_leaving`], and no unit stops before it has.
+    /// [`RolloutReport::is_leaving`], and no unit stops before it has.
     async fn take(&self, rounds: &Rounds, job: &Job) {
         if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
@@ -253,26 +256,27 @@ impl Coordinator {
     }
 
     /// The job that a board may begin, by the record as a quorum has it now.
-    pub(super) async fn due_now(&self, name: &str) -> Option<Order> {
+    pub(super) async fn due_now(&self, name: &str) -> Option<JobOrder> {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
-        let order = Order::from(turns::due(&rollout, &self.view(), name)?);
-        Some(Order { ignores_budgets: rollout.ignores_budgets, ..order })
+        let order = JobOrder::from(turns::due(&rollout, &self.view(), name)?);
+        Some(JobOrder { ignores_budgets: rollout.ignores_budgets, ..order })
     }
 
     /// Only while all are well: a rollout that waits would be in the operator's way.
     async fn renew(
         &self,
         rounds: &mut Rounds,
-        view: &View,
+        view: &RolloutView,
         now: Instant,
     ) -> Result<(), RolloutError> {
         let wants = |name: &String| view.state(name).is_some_and(|state| state.wants_renewal);
         let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
         let is_early = rounds.renewal_begun.is_some_and(|at| now < at + DAILY);
         if !names.is_empty() && !is_early && view.unwell(None).is_none() {
-            let plan = Plan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
+            let plan =
+                RolloutPlan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
             self.begin(plan).await?;
             rounds.renewal_begun = Some(now);
         }
@@ -307,7 +311,7 @@ impl Rounds {
         if self.told.as_ref() == Some(&summary) {
             return;
         }
-        if matches!(rollout.state, State::Stopped(_)) {
+        if matches!(rollout.state, RolloutState::Stopped(_)) {
             announce!(EventId::RolloutStopped, "rollout of {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);

@@ -10,12 +10,12 @@ use tonic::Status;
 
 use super::action::NodeName;
 use super::coordinator::Coordinator;
-use super::job::{BoardState, Order, Task};
+use super::job::{BoardState, JobOrder, JobTask};
 use super::plan::Workers;
 use super::turns;
-use crate::boards::record::{self, RecordError, Revised};
+use crate::boards::record::{self, RecordError, RevisedRecord};
 use k3s_server_base::env::BoxFuture;
-use k3s_server_cluster::join::visit::Desk;
+use k3s_server_cluster::join::visit::WorkerHandler;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_k3s::nodes::address;
@@ -45,11 +45,11 @@ pub(super) struct Answer {
     pub(super) servers: Vec<String>,
     /// A rollout is under way, so the worker should ask more often.
     pub(super) is_busy: bool,
-    pub(super) order: Option<Order>,
+    pub(super) order: Option<JobOrder>,
 }
 
 /// Answers the reports of workers.
-pub struct WorkerDesk {
+pub struct WorkerEndpoint {
     /// The server.
     pub server: Coordinator,
     /// The password of the cluster's token.
@@ -64,7 +64,7 @@ fn unavailable(error: RecordError) -> Status {
     Status::unavailable(error.to_string())
 }
 
-impl WorkerDesk {
+impl WorkerEndpoint {
     /// A new card under an old name takes that worker's place.
     async fn enrol(&self, name: &str) -> Result<Answer, Status> {
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
@@ -72,7 +72,8 @@ impl WorkerDesk {
         if node.status().members.iter().any(|member| member.name == name) {
             return Err(Status::already_exists(format!("a server has the name {name}")));
         }
-        let Revised { value, revision } = record::get::<Workers>(node).map_err(unavailable)?;
+        let RevisedRecord { value, revision } =
+            record::get::<Workers>(node).map_err(unavailable)?;
         let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
         // A worker that was known and has no key has a new card, and K3s would refuse its password.
         if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {
@@ -108,15 +109,15 @@ impl WorkerDesk {
         let job = job.filter(|job| state.hindrance().is_none() && !state.has_begun(job.id));
         self.server.visited(&name, state);
         let order = job.map(|job| {
-            let needs_token = matches!(&job.task, Task::Act(action) if action.needs_token());
+            let needs_token = matches!(&job.task, JobTask::Act(action) if action.needs_token());
             let token = needs_token.then(|| self.password.password().text());
-            Order { token, ..job }
+            JobOrder { token, ..job }
         });
         Ok(Answer { order, is_busy: view.rollout.is_some(), ..Answer::default() })
     }
 }
 
-impl Desk for WorkerDesk {
+impl WorkerHandler for WorkerEndpoint {
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
             let question: Question = serde_json::from_slice(&message)

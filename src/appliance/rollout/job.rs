@@ -11,7 +11,7 @@ use crate::boards::K3sState;
 /// What root is asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Task {
+pub enum JobTask {
     /// The action of a step.
     Act(Action),
     /// Reboot, and wait until K3s is ready.
@@ -22,14 +22,14 @@ pub enum Task {
     Uncordon(NodeName),
 }
 
-impl Task {
+impl JobTask {
     /// Whether it is a drain or an uncordon, which does not disturb the server that runs it.
     pub const fn runs_on_any_server(&self) -> bool {
         matches!(self, Self::Drain(_) | Self::Uncordon(_))
     }
 }
 
-impl fmt::Display for Task {
+impl fmt::Display for JobTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Act(action) => action.fmt(f),
@@ -48,16 +48,16 @@ pub struct Job {
     /// The board's name.
     pub board: String,
     /// What it does.
-    pub task: Task,
+    pub task: JobTask,
 }
 
 /// A job as the daemon hands it to root. Not to be printed: it may hold the token.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Order {
+pub struct JobOrder {
     /// The job's.
     pub id: u64,
     /// What to do.
-    pub task: Task,
+    pub task: JobTask,
     /// For a worker: the password of the cluster's token.
     #[serde(default)]
     pub token: Option<String>,
@@ -66,14 +66,14 @@ pub struct Order {
     pub ignores_budgets: bool,
 }
 
-impl Order {
+impl JobOrder {
     /// With nothing but its task.
-    pub const fn new(id: u64, task: Task) -> Self {
+    pub const fn new(id: u64, task: JobTask) -> Self {
         Self { id, task, token: None, ignores_budgets: false }
     }
 }
 
-impl From<&Job> for Order {
+impl From<&Job> for JobOrder {
     fn from(job: &Job) -> Self {
         Self::new(job.id, job.task.clone())
     }
@@ -82,7 +82,7 @@ impl From<&Job> for Order {
 /// How a job has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
+pub enum JobOutcome {
     /// Well.
     Done,
     /// Well, and it takes effect with a reboot.
@@ -99,7 +99,7 @@ pub struct JobState {
     /// What it does now, to follow its name.
     pub doing: String,
     /// `None` until it has ended.
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<JobOutcome>,
 }
 
 /// What only root can read.

@@ -17,22 +17,22 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, Context, FollowUp, NodeName, Work};
+use super::action::{Action, ActionHandler, FollowUp, JobContext, NodeName};
 use super::certificates;
 use super::cordon::{cordon, uncordon};
-use super::job::{JobState, Order, Outcome, RootFacts, RootState, Task};
+use super::job::{JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 use super::mailbox::Files;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
-use k3s_server_host::requests::Request;
+use k3s_server_host::requests::RootRequest;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::nodes::drain::Drain;
 use k3s_server_k3s::nodes::drain::DrainError;
-use k3s_server_k3s::{Places, program};
+use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
 /// Root's own, with the job that is under way and the state of the last one.
@@ -59,7 +59,7 @@ const TEXT_CHARACTERS_MAX: usize = 500;
 /// How far a job is.
 #[derive(Serialize, Deserialize)]
 struct Unfinished {
-    order: Order,
+    order: JobOrder,
     /// The boot in which it began.
     boot: String,
     performed: Option<FollowUp>,
@@ -71,8 +71,8 @@ struct Unfinished {
 }
 
 /// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
-impl Work for FollowUp {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+impl ActionHandler for FollowUp {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         if *self == Self::RestartK3s && k3s_unit(context.is_worker).is_none() {
             return Err("there is no K3s to restart: it is not installed, or masked".to_owned());
         }
@@ -84,7 +84,7 @@ impl Work for FollowUp {
 pub struct JobRunner<'a> {
     config: &'a Config,
     env: &'a Env,
-    work_of: &'a dyn Fn(&Action) -> Box<dyn Work>,
+    work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
     files: Files,
     state: RefCell<RootState>,
 }
@@ -107,16 +107,16 @@ impl<'a> JobRunner<'a> {
     pub fn new(
         config: &'a Config,
         env: &'a Env,
-        work_of: &'a dyn Fn(&Action) -> Box<dyn Work>,
+        work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
     ) -> Self {
         Self { config, env, work_of, files: Files::of_root(), state: RefCell::default() }
     }
 
     /// Looks at K3s' files, and does the job if there is one. After an error it is to run again.
     pub fn run(&self) -> io::Result<()> {
-        Request::Look.take()?;
+        RootRequest::Look.take()?;
         let last: Option<JobState> = read(LAST);
-        let has_ended = |order: &Order| last.as_ref().is_some_and(|last| last.id == order.id);
+        let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
         let unfinished = read::<Unfinished>(UNFINISHED)
             .filter(|job| !has_ended(&job.order))
             .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
@@ -129,7 +129,7 @@ impl<'a> JobRunner<'a> {
                 None
             }
         };
-        let new = |order: Order| {
+        let new = |order: JobOrder| {
             let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
             Unfinished { order, boot: boot(), performed: None, failed: None, was_node_ready }
         };
@@ -148,7 +148,7 @@ impl<'a> JobRunner<'a> {
     fn refuse(&self, id: u64, error: &io::Error) -> io::Result<()> {
         let why = format!("{DIRECTORY}: {error}");
         tracing::error!("failed: {why}");
-        let job = JobState { id, doing: String::new(), outcome: Some(Outcome::Failed(why)) };
+        let job = JobState { id, doing: String::new(), outcome: Some(JobOutcome::Failed(why)) };
         self.files.show(&RootState { facts: self.facts(), job: Some(job) })?;
         self.files.remove_order()
     }
@@ -159,11 +159,11 @@ impl<'a> JobRunner<'a> {
             self.show_begun(&job)?;
             let outcome = match self.carry_out(&mut job)? {
                 Ok(outcome) => outcome,
-                Err(why) => Outcome::Failed(one_line(&why)),
+                Err(why) => JobOutcome::Failed(one_line(&why)),
             };
             match &outcome {
-                Outcome::Failed(why) => tracing::error!("failed: {why}"),
-                Outcome::Done | Outcome::NeedsReboot => tracing::info!("done"),
+                JobOutcome::Failed(why) => tracing::error!("failed: {why}"),
+                JobOutcome::Done | JobOutcome::NeedsReboot => tracing::info!("done"),
             }
             let ended = JobState { id: job.order.id, doing: String::new(), outcome: Some(outcome) };
             self.keep(LAST, &ended)?;
@@ -204,9 +204,10 @@ impl<'a> JobRunner<'a> {
         if self.k3s_unit().is_none() {
             return RootFacts { kept_back, ..RootFacts::default() };
         }
-        let node = program::own_node(self.config, &Effective::of(self.config, &Places::default()))
-            .parse()
-            .ok();
+        let node =
+            program::own_node(self.config, &Effective::of(self.config, &K3sPaths::default()))
+                .parse()
+                .ok();
         RootFacts {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             certificates_end: certificates::end(self.config),
@@ -216,22 +217,26 @@ impl<'a> JobRunner<'a> {
     }
 
     /// The outer error is one of root's own files; the inner one ends the job.
-    fn carry_out(&self, job: &mut Unfinished) -> io::Result<Result<Outcome, String>> {
+    fn carry_out(&self, job: &mut Unfinished) -> io::Result<Result<JobOutcome, String>> {
         self.progress(&job.order.task.to_string());
         let done = match job.order.task.clone() {
-            Task::Act(action) => return self.act(job, &*(self.work_of)(&action)),
-            Task::Reboot if job.boot == boot() => self.reboot(),
-            Task::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
-            Task::Drain(node) => self.drain(&job.order, &node),
-            Task::Uncordon(node) => self.errand(uncordon, &node),
+            JobTask::Act(action) => return self.act(job, &*(self.work_of)(&action)),
+            JobTask::Reboot if job.boot == boot() => self.reboot(),
+            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
+            JobTask::Drain(node) => self.drain(&job.order, &node),
+            JobTask::Uncordon(node) => self.errand(uncordon, &node),
         };
-        Ok(done.map(|()| Outcome::Done))
+        Ok(done.map(|()| JobOutcome::Done))
     }
 
-    fn act(&self, job: &mut Unfinished, work: &dyn Work) -> io::Result<Result<Outcome, String>> {
+    fn act(
+        &self,
+        job: &mut Unfinished,
+        work: &dyn ActionHandler,
+    ) -> io::Result<Result<JobOutcome, String>> {
         let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
         let token = token.map(|token| token.password.text());
-        let context = Context {
+        let context = JobContext {
             config: self.config,
             env: self.env,
             is_worker: self.config.boolean("agent"),
@@ -248,9 +253,9 @@ impl<'a> JobRunner<'a> {
         let prove = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
         let Some(why) = job.failed.take().or_else(prove) else {
             return Ok(Ok(if then == FollowUp::Reboot {
-                Outcome::NeedsReboot
+                JobOutcome::NeedsReboot
             } else {
-                Outcome::Done
+                JobOutcome::Done
             }));
         };
         job.failed = Some(why.clone());
@@ -275,7 +280,8 @@ impl<'a> JobRunner<'a> {
     }
 
     fn is_node_ready(&self) -> bool {
-        let node = program::own_node(self.config, &Effective::of(self.config, &Places::default()));
+        let node =
+            program::own_node(self.config, &Effective::of(self.config, &K3sPaths::default()));
         Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
     }
 
@@ -303,7 +309,7 @@ impl<'a> JobRunner<'a> {
         Err("the board has not rebooted".to_owned())
     }
 
-    fn drain(&self, order: &Order, node: &NodeName) -> Result<(), String> {
+    fn drain(&self, order: &JobOrder, node: &NodeName) -> Result<(), String> {
         if !self.errand(cordon, node)? {
             return Ok(());
         }

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::job::{JobState, Order, RootState};
+use super::job::{JobOrder, JobState, RootState};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::Request;
+use k3s_server_host::requests::RootRequest;
 use k3s_server_k3s::token::take::read_below;
 
 /// The daemon's files.
@@ -32,7 +32,7 @@ pub trait Mailbox: Send + Sync {
     /// `None` until root has run in this boot.
     fn state(&self) -> Option<RootState>;
     /// Hands a job over.
-    fn order(&self, order: &Order) -> io::Result<()>;
+    fn order(&self, order: &JobOrder) -> io::Result<()>;
     /// Has root end the job with this id, if it is a drain.
     fn abort(&self, _id: u64) -> io::Result<()> {
         Ok(())
@@ -65,7 +65,7 @@ impl Files {
     }
 
     /// The order that waits. It is the daemon's user's file, so no link is followed.
-    pub(super) fn waiting(&self) -> io::Result<Order> {
+    pub(super) fn waiting(&self) -> io::Result<JobOrder> {
         Ok(serde_json::from_slice(&read_below(self.daemon()?, &[ORDER])?)?)
     }
 
@@ -94,13 +94,13 @@ impl Mailbox for Files {
         let waiting = self.waiting().ok();
         let bytes = fs::read(self.root.join(STATE)).ok()?;
         let mut state: RootState = serde_json::from_slice(&bytes).ok()?;
-        if let Some(Order { id, task, .. }) = waiting {
+        if let Some(JobOrder { id, task, .. }) = waiting {
             state.job = Some(JobState { id, doing: task.to_string(), outcome: None });
         }
         Some(state)
     }
 
-    fn order(&self, order: &Order) -> io::Result<()> {
+    fn order(&self, order: &JobOrder) -> io::Result<()> {
         replace(&self.daemon()?.join(ORDER), order, 0o600)
     }
 
@@ -109,7 +109,7 @@ impl Mailbox for Files {
     }
 
     fn ask_facts(&self) -> io::Result<()> {
-        Request::Look.make()
+        RootRequest::Look.make()
     }
 }
 

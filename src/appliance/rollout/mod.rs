@@ -4,9 +4,9 @@
 //!
 //! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
 //! board that has the turn. The leader moves it on ([`turns`]) by what the boards report
-//! ([`View`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
-//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerDesk`].
-//! [`job_runner`] does the job, by the [`Work`] of its [`Action`]. The drain of a node is an
+//! ([`RolloutView`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
+//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerEndpoint`].
+//! [`job_runner`] does the job, by the [`ActionHandler`] of its [`Action`]. The drain of a node is an
 //! *errand*: a job for any server, because workers may not drain, and a board that is off cannot
 //! uncordon itself.
 //!
@@ -37,12 +37,12 @@ pub mod upgrade;
 mod view;
 pub mod worker;
 
-pub use action::{Action, Context, EncryptStep, FollowUp, NodeName, Work};
+pub use action::{Action, ActionHandler, EncryptStep, FollowUp, JobContext, NodeName};
 pub use board_agent::BoardAgent;
 pub use coordinator::Coordinator;
-pub use desk::WorkerDesk;
+pub use desk::WorkerEndpoint;
 pub use error::{RolloutError, STOPPED_REMEDY};
-pub use job::{BoardState, Job, JobState, Order, Outcome, RootFacts, RootState, Task};
+pub use job::{BoardState, Job, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 pub use mailbox::Mailbox;
-pub use plan::{Pass, Plan, Rollout, Scope, Stage, State, Step, Workers};
-pub use view::{Report, RolloutBoard, View};
+pub use plan::{Pass, PlannedStep, Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
+pub use view::{RolloutBoard, RolloutReport, RolloutView};

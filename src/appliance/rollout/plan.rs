@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{Action, NodeName};
 use super::job::Job;
-use crate::boards::record::Record;
+use crate::boards::record::ClusterRecord;
 
 /// What to roll out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// For people: the command that has asked for it.
     pub name: String,
     /// One after the other.
@@ -20,7 +20,7 @@ pub struct Plan {
     pub ignores_budgets: bool,
 }
 
-impl Plan {
+impl RolloutPlan {
     /// With a single pass.
     pub fn one(name: &str, action: Action, on: Scope) -> Self {
         Self::of(name, vec![Pass { action, on }])
@@ -58,7 +58,7 @@ pub enum Scope {
 
 /// One turn.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
+pub struct PlannedStep {
     /// Whose.
     pub board: String,
     /// For what.
@@ -68,7 +68,7 @@ pub struct Step {
 /// Whether a rollout goes on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum State {
+pub enum RolloutState {
     /// It does.
     Running,
     /// To the end of the turn that has begun.
@@ -84,7 +84,7 @@ pub enum State {
 /// How far the current step is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Stage {
+pub enum StepStage {
     /// Its board has not got the turn.
     Waiting,
     /// The board has its action as a job.
@@ -107,16 +107,16 @@ pub struct Rollout {
     /// Stands for the restores and resets that the data had gone through when this was written.
     pub history: u32,
     /// Whether it goes on.
-    pub state: State,
+    pub state: RolloutState,
     /// The servers that it counts on. One that is no longer a member stops it once.
     #[serde(default)]
     pub servers: Vec<String>,
     /// All turns.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlannedStep>,
     /// How many of them have ended.
     pub done: usize,
     /// Of the next one.
-    pub stage: Stage,
+    pub stage: StepStage,
     /// What its board has to do now.
     pub job: Option<Job>,
     /// What a server has to do for a node.
@@ -130,19 +130,19 @@ pub struct Rollout {
     pub ignores_budgets: bool,
 }
 
-impl Record for Rollout {
+impl ClusterRecord for Rollout {
     const NAME: &'static str = "rollout";
 }
 
 impl Rollout {
     /// Whether a turn that has begun is taken to its end.
     pub const fn goes_on(&self) -> bool {
-        matches!(self.state, State::Running | State::Paused)
+        matches!(self.state, RolloutState::Running | RolloutState::Paused)
     }
 
     /// Whether no board will get a turn any more, so that another rollout may take its place.
     pub const fn has_ended(&self) -> bool {
-        matches!(self.state, State::Done | State::Cancelled(_))
+        matches!(self.state, RolloutState::Done | RolloutState::Cancelled(_))
     }
 
     /// Whether no node is left to uncordon either.
@@ -151,13 +151,13 @@ impl Rollout {
     }
 
     /// The step that is under way, or next.
-    pub fn step(&self) -> Option<&Step> {
+    pub fn step(&self) -> Option<&PlannedStep> {
         self.steps.get(self.done)
     }
 
     /// The board that is expected to be away. None once the rollout has stopped.
     pub fn turn(&self) -> Option<&str> {
-        let step = self.step().filter(|_| self.goes_on() && self.stage != Stage::Waiting)?;
+        let step = self.step().filter(|_| self.goes_on() && self.stage != StepStage::Waiting)?;
         Some(&step.board)
     }
 
@@ -165,12 +165,14 @@ impl Rollout {
     pub fn summary(&self) -> String {
         let progress = format!("{}: {} of {} done", self.name, self.done, self.steps.len());
         match (&self.state, self.turn()) {
-            (State::Stopped(why), _) => format!("{progress}, stopped: {why}"),
-            (State::Cancelled(why), _) => format!("{progress}, cancelled {why}"),
-            (State::Paused, Some(board)) => format!("{progress}, pauses after the turn of {board}"),
-            (State::Paused, None) => format!("{progress}, paused"),
+            (RolloutState::Stopped(why), _) => format!("{progress}, stopped: {why}"),
+            (RolloutState::Cancelled(why), _) => format!("{progress}, cancelled {why}"),
+            (RolloutState::Paused, Some(board)) => {
+                format!("{progress}, pauses after the turn of {board}")
+            }
+            (RolloutState::Paused, None) => format!("{progress}, paused"),
             (_, Some(board)) => format!("{progress}, {board} has its turn"),
-            (State::Running | State::Done, None) => progress,
+            (RolloutState::Running | RolloutState::Done, None) => progress,
         }
     }
 }
@@ -182,6 +184,6 @@ pub struct Workers {
     pub keys: BTreeMap<String, String>,
 }
 
-impl Record for Workers {
+impl ClusterRecord for Workers {
     const NAME: &'static str = "workers";
 }

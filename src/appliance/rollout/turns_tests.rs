@@ -9,24 +9,24 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Servers `a`, which leads, `b` and `c`, and the worker `w`, with a rollout.
 struct Scene {
-    view: View,
+    view: RolloutView,
     rollout: Rollout,
 }
 
-fn boards() -> View {
+fn boards() -> RolloutView {
     let board = |name: &str| {
         let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
         let state = Some(BoardState { k3s: K3sState::Ready, facts, ..BoardState::default() });
         let (is_worker, leads) = (name == "w", name == "a");
         RolloutBoard { name: name.to_owned(), is_worker, leads, state, ..RolloutBoard::default() }
     };
-    View { boards: ["a", "b", "c", "w"].map(board).into(), rollout: None, history: Some(1) }
+    RolloutView { boards: ["a", "b", "c", "w"].map(board).into(), rollout: None, history: Some(1) }
 }
 
 impl Scene {
     fn of(action: Action) -> Self {
         let view = boards();
-        let rollout = begin(None, &view, &Plan::one("test", action, Scope::All), 7).unwrap();
+        let rollout = begin(None, &view, &RolloutPlan::one("test", action, Scope::All), 7).unwrap();
         let mut scene = Self { view, rollout };
         scene.settle();
         scene
@@ -42,7 +42,7 @@ impl Scene {
 
     /// The leader writes until nothing changes, and all servers learn of it.
     fn settle(&mut self) {
-        while let Some(next) = step(&self.rollout, &self.view, Waited::default(), PATIENCE) {
+        while let Some(next) = step(&self.rollout, &self.view, WaitTimes::default(), PATIENCE) {
             self.rollout = next;
         }
         let knows = self.rollout.job.as_ref().map(|job| job.id);
@@ -59,7 +59,7 @@ impl Scene {
         self.settle();
     }
 
-    fn wish(&mut self, wish: Wish) {
+    fn wish(&mut self, wish: OperatorRequest) {
         self.rollout = grant(Some(&self.rollout), wish).unwrap();
         self.settle();
     }
@@ -74,7 +74,7 @@ impl Scene {
     }
 
     /// The board that has something to do reports this. Returns what it was.
-    fn report(&mut self, outcome: Option<Outcome>) -> String {
+    fn report(&mut self, outcome: Option<JobOutcome>) -> String {
         let job = self.due().unwrap_or_else(|| panic!("nothing is due: {:?}", self.rollout));
         let state = JobState { id: job.id, doing: job.task.to_string(), outcome };
         self.board(&job.board).state.as_mut().unwrap().job = Some(state);
@@ -83,7 +83,7 @@ impl Scene {
     }
 
     fn succeed(&mut self) -> String {
-        self.report(Some(Outcome::Done))
+        self.report(Some(JobOutcome::Done))
     }
 
     fn rest(&mut self) -> Vec<String> {
@@ -91,7 +91,7 @@ impl Scene {
     }
 
     fn stopped(&self) -> &str {
-        let State::Stopped(why) = &self.rollout.state else { panic!("{:?}", self.rollout) };
+        let RolloutState::Stopped(why) = &self.rollout.state else { panic!("{:?}", self.rollout) };
         why
     }
 }
@@ -101,9 +101,9 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
     let pass = |on| Pass { action: Action::RestartK3s, on };
     let named = Scope::Boards(vec!["w".into(), "c".into(), "c".into()]);
     let scopes = [Scope::OneServer, Scope::All, Scope::Servers, Scope::Workers, named];
-    let plan = Plan::of("test", scopes.map(pass).into());
+    let plan = RolloutPlan::of("test", scopes.map(pass).into());
 
-    let order = |view: &View| -> String {
+    let order = |view: &RolloutView| -> String {
         begin(None, view, &plan, 7).unwrap().steps.into_iter().map(|step| step.board).collect()
     };
 
@@ -115,12 +115,12 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
 
 #[test]
 fn rollout_is_refused_beside_another_one_an_older_release_or_an_unknown_name() {
-    let plan = |on| Plan::one("test", Action::Reboot, on);
-    let refusal = |before: Option<&Rollout>, view: &View, on| {
+    let plan = |on| RolloutPlan::one("test", Action::Reboot, on);
+    let refusal = |before: Option<&Rollout>, view: &RolloutView, on| {
         begin(before, view, &plan(on), 7).unwrap_err().to_string()
     };
     let mut scene = Scene::of(Action::Reboot);
-    scene.wish(Wish::Pause);
+    scene.wish(OperatorRequest::Pause);
     assert!(refusal(Some(&scene.rollout), &boards(), Scope::All).contains("is not over"));
     assert_eq!(
         refusal(None, &boards(), Scope::Boards(vec!["x".into()])),
@@ -135,10 +135,10 @@ fn rollout_is_refused_beside_another_one_an_older_release_or_an_unknown_name() {
 fn only_a_reboot_is_preceded_by_a_drain_and_another_server_does_that() {
     let mut scene = Scene::of(Action::RestartK3s);
     assert_eq!(scene.succeed(), "b restarts K3s");
-    assert_eq!(scene.report(Some(Outcome::NeedsReboot)), "c restarts K3s");
+    assert_eq!(scene.report(Some(JobOutcome::NeedsReboot)), "c restarts K3s");
     let rest = ["a drains c", "c reboots", "a uncordons c", "a restarts K3s", "w restarts K3s"];
     assert_eq!(scene.rest(), rest);
-    assert_eq!((&scene.rollout.state, scene.rollout.is_over()), (&State::Done, true));
+    assert_eq!((&scene.rollout.state, scene.rollout.is_over()), (&RolloutState::Done, true));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn job_begins_only_while_all_others_are_well_and_know_of_it() {
         trouble(scene.board("c"));
         assert_eq!(scene.due(), None, "trouble {at}");
         scene.wait(PATIENCE * 100);
-        assert_eq!(scene.rollout.state, State::Running, "trouble {at}");
+        assert_eq!(scene.rollout.state, RolloutState::Running, "trouble {at}");
     }
 }
 
@@ -176,26 +176,26 @@ fn board_that_stays_off_stops_the_rollout_keeps_its_turn_and_is_uncordoned() {
     scene.wait(PATIENCE);
     assert_eq!(scene.stopped(), "b does not answer, for 10 minutes");
     assert_eq!(scene.rest(), ["a uncordons b"]);
-    scene.wish(Wish::Resume);
+    scene.wish(OperatorRequest::Resume);
     assert_eq!((scene.rollout.done, scene.due()), (0, None));
 
     scene.view.boards.retain(|board| board.name != "b");
     scene.settle();
     assert_eq!((scene.stopped(), scene.due()), ("b is no longer a member", None));
-    scene.wish(Wish::Resume);
+    scene.wish(OperatorRequest::Resume);
     assert_eq!(scene.succeed(), "a drains c", "after `member remove`");
 }
 
 #[test]
 fn failed_or_endless_job_stops_the_rollout_and_a_resume_tries_the_failed_one_again() {
     let mut scene = Scene::of(Action::RestartK3s);
-    scene.report(Some(Outcome::Failed("no room".into())));
+    scene.report(Some(JobOutcome::Failed("no room".into())));
     assert_eq!((scene.stopped(), scene.due()), ("b: no room", None));
-    scene.wish(Wish::Resume);
+    scene.wish(OperatorRequest::Resume);
     assert_eq!(scene.report(None), "b restarts K3s");
 
     scene.wait(PATIENCE * 2);
-    assert_eq!(scene.rollout.state, State::Running);
+    assert_eq!(scene.rollout.state, RolloutState::Running);
     scene.wait(PATIENCE * WORK_FACTOR);
     assert_eq!(scene.stopped(), "b restarts K3s, for 120 minutes");
 }
@@ -203,39 +203,41 @@ fn failed_or_endless_job_stops_the_rollout_and_a_resume_tries_the_failed_one_aga
 #[test]
 fn pause_finishes_the_turn_and_cancel_only_its_errands() {
     for (wish, expected) in [
-        (Wish::Pause, &["a drains b", "b reboots", "a uncordons b"][..]),
-        (Wish::Cancel, &["a drains b", "a uncordons b"]),
+        (OperatorRequest::Pause, &["a drains b", "b reboots", "a uncordons b"][..]),
+        (OperatorRequest::Cancel, &["a drains b", "a uncordons b"]),
     ] {
         let mut scene = Scene::of(Action::Reboot);
         scene.wish(wish);
         assert_eq!(scene.rest(), expected);
-        assert_eq!(scene.rollout.is_over(), wish == Wish::Cancel);
+        assert_eq!(scene.rollout.is_over(), wish == OperatorRequest::Cancel);
     }
 }
 
 #[test]
 fn drain_that_a_budget_holds_stops_the_rollout_and_only_the_owners_flag_goes_past() {
     let mut scene = Scene::of(Action::Reboot);
-    scene.report(Some(Outcome::Failed("the budget web".to_owned())));
+    scene.report(Some(JobOutcome::Failed("the budget web".to_owned())));
     assert_eq!(scene.stopped(), "a, which drains b: the budget web");
     assert_eq!(scene.rest(), ["a uncordons b"]);
-    for (wish, ignores_budgets) in [(Wish::Resume, false), (Wish::ResumePastBudgets, true)] {
+    for (wish, ignores_budgets) in
+        [(OperatorRequest::Resume, false), (OperatorRequest::ResumePastBudgets, true)]
+    {
         scene.wish(wish);
         assert_eq!(scene.rollout.ignores_budgets, ignores_budgets);
     }
     assert_eq!(scene.succeed(), "a uncordons b");
     assert!(wanted_errand(&scene.rollout).is_some());
-    scene.wish(Wish::Cancel);
+    scene.wish(OperatorRequest::Cancel);
     assert_eq!(wanted_errand(&scene.rollout), None);
 }
 
 #[test]
 fn board_that_dies_before_its_drain_stops_the_rollout() {
     let mut scene = Scene::of(Action::Reboot);
-    scene.report(Some(Outcome::Failed("no API".to_owned())));
+    scene.report(Some(JobOutcome::Failed("no API".to_owned())));
     scene.rest();
     scene.board("b").state = None;
-    scene.wish(Wish::Resume);
+    scene.wish(OperatorRequest::Resume);
     scene.wait(PATIENCE);
     assert_eq!(scene.stopped(), "b does not answer, for 10 minutes");
 }
@@ -243,8 +245,8 @@ fn board_that_dies_before_its_drain_stops_the_rollout() {
 #[test]
 fn next_rollout_takes_over_the_cordon_of_a_cancelled_one() {
     let mut scene = Scene::of(Action::Reboot);
-    scene.wish(Wish::Cancel);
-    let plan = Plan::one("next", Action::Reboot, Scope::Workers);
+    scene.wish(OperatorRequest::Cancel);
+    let plan = RolloutPlan::one("next", Action::Reboot, Scope::Workers);
     scene.rollout = begin(Some(&scene.rollout), &scene.view, &plan, 100).unwrap();
 
     let rest = ["a drains b", "a uncordons b", "a drains w", "w reboots", "a uncordons w"];
@@ -261,7 +263,7 @@ fn neighbour_that_dies_during_the_drain_prevents_the_reboot_and_the_node_is_drai
     assert_eq!(scene.rest(), ["a uncordons b"]);
 
     scene.come_back("c");
-    scene.wish(Wish::Resume);
+    scene.wish(OperatorRequest::Resume);
     assert_eq!(scene.rest()[..3], ["a drains b", "b reboots", "a uncordons b"]);
 }
 
@@ -296,6 +298,6 @@ fn order_with_anything_but_a_fixed_action_or_a_name_does_not_parse() {
     assert!("pi-1.home".parse::<NodeName>().is_ok());
     for task in [r#"{"drain":"--all"}"#, r#"{"drain":"a b"}"#, r#"{"drain":""}"#, r#"{"act":"sh"}"#]
     {
-        assert!(serde_json::from_str::<Task>(task).is_err(), "{task}");
+        assert!(serde_json::from_str::<JobTask>(task).is_err(), "{task}");
     }
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::job::{BoardState, Job, Outcome};
+use super::job::{BoardState, Job, JobOutcome};
 use super::plan::Rollout;
 use crate::boards::silence;
-use crate::boards::{Board, Section};
+use crate::boards::{ReportSection, ReportedBoard};
 
 /// A server's section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
+pub struct RolloutReport {
     /// Of itself.
     pub board: BoardState,
     /// It has a job that may take it down, so another server should hold the cluster's address.
@@ -29,7 +29,7 @@ pub struct Report {
     pub workers: BTreeMap<String, Option<BoardState>>,
 }
 
-impl Section for Report {
+impl ReportSection for RolloutReport {
     const NAME: &'static str = "rollout";
 }
 
@@ -46,7 +46,7 @@ pub struct RolloutBoard {
     pub is_older: bool,
     /// `None`: it does not answer, or is older.
     pub state: Option<BoardState>,
-    /// See [`Report::misses`].
+    /// See [`RolloutReport::misses`].
     pub misses: Option<String>,
     /// The job in its copy of the record.
     pub knows: Option<u64>,
@@ -75,24 +75,24 @@ impl RolloutBoard {
 
 /// All boards, as one server knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct View {
+pub struct RolloutView {
     /// The servers by name, then the workers.
     pub boards: Vec<RolloutBoard>,
     /// That server's copy of the record, unless it is over.
     pub rollout: Option<Rollout>,
-    /// See [`Report::history`].
+    /// See [`RolloutReport::history`].
     pub history: Option<u32>,
 }
 
-impl View {
+impl RolloutView {
     /// From the servers' reports.
-    pub fn of(boards: &[Board]) -> Self {
+    pub fn of(boards: &[ReportedBoard]) -> Self {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
         for board in boards {
             let answers = board.was_heard && board.silent_for < silence::UNANSWERED;
             let name = board.member.name.clone();
-            let Some(report) = board.section::<Report>().filter(|_| answers) else {
+            let Some(report) = board.section::<RolloutReport>().filter(|_| answers) else {
                 view.boards.push(RolloutBoard {
                     name,
                     is_older: answers,
@@ -101,7 +101,7 @@ impl View {
                 continue;
             };
             let knows = report.rollout.as_ref().and_then(|rollout| Some(rollout.job.as_ref()?.id));
-            let Report { board: state, leads, misses, .. } = report;
+            let RolloutReport { board: state, leads, misses, .. } = report;
             let state = Some(state);
             view.boards.push(RolloutBoard {
                 name,
@@ -145,7 +145,7 @@ impl View {
     }
 
     /// How a job has ended, if its board says so.
-    pub fn outcome(&self, job: &Job) -> Option<&Outcome> {
+    pub fn outcome(&self, job: &Job) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
     }
 
@@ -170,14 +170,16 @@ mod tests {
     use crate::boards::K3sState;
     use k3s_server_raft::Member;
 
-    fn server(name: &str) -> Board {
-        Board::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")
+    fn server(name: &str) -> ReportedBoard {
+        ReportedBoard::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")
     }
 
-    fn with_worker(name: &str, k3s: Option<K3sState>) -> Board {
+    fn with_worker(name: &str, k3s: Option<K3sState>) -> ReportedBoard {
         let state = k3s.map(|k3s| BoardState { k3s, ..BoardState::default() });
-        server(name)
-            .with(&Report { workers: [("w".to_owned(), state)].into(), ..Report::default() })
+        server(name).with(&RolloutReport {
+            workers: [("w".to_owned(), state)].into(),
+            ..RolloutReport::default()
+        })
     }
 
     #[test]
@@ -193,7 +195,7 @@ mod tests {
             (ready, silent, Some("b does not answer")),
             (ready, server("b"), Some("b runs a release without rollouts")),
         ] {
-            let view = View::of(&[with_worker("a", own), other]);
+            let view = RolloutView::of(&[with_worker("a", own), other]);
             assert_eq!(view.unwell(None).as_deref(), expected);
         }
     }

@@ -18,7 +18,7 @@ use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::join::visit::{Visit, VisitError};
+use k3s_server_cluster::join::visit::{VisitError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
 use k3s_server_k3s::own_address;
@@ -153,7 +153,8 @@ impl<'a> Worker<'a> {
     }
 
     async fn visit(&mut self, address: SocketAddr, state: &BoardState) -> Result<Answer, String> {
-        let visit = tokio::time::timeout(CONNECT_TIMEOUT, Visit::open(self.env, address)).await;
+        let visit =
+            tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address)).await;
         let visit = visit.map_err(text)?.map_err(text)?;
         let answer = tokio::time::timeout(VISIT_TIMEOUT, self.ask(&visit, state)).await;
         let answer: Answer = serde_json::from_slice(&answer.map_err(text)??).map_err(text)?;
@@ -172,7 +173,7 @@ impl<'a> Worker<'a> {
     }
 
     /// With the key if this is its cluster and the key is still known; else with the token.
-    async fn ask(&mut self, visit: &Visit, state: &BoardState) -> Result<Vec<u8>, String> {
+    async fn ask(&mut self, visit: &WorkerSession, state: &BoardState) -> Result<Vec<u8>, String> {
         let name = self.config.node_name.clone();
         // Another cluster gets no key, and shows by its refusal that it knows of workers.
         let is_known = self.known.authority == visit.authority().to_string();

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use super::graph;
 use crate::conditions::words::{size, span};
-use crate::conditions::{BoardOverview, Graph, Overview, Vitals};
+use crate::conditions::{BoardMeasurements, BoardOverview, Graph, Overview};
 use crate::rollout::certificates::day;
 
 /// Stands for a value that the board does not tell.
@@ -47,7 +47,7 @@ pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&G
     }
 }
 
-fn facts(board: &BoardOverview, vitals: &Vitals) -> Markup {
+fn facts(board: &BoardOverview, vitals: &BoardMeasurements) -> Markup {
     let room = vitals.free_bytes.zip(vitals.total_bytes);
     html! {
         dl.facts {

@@ -25,7 +25,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::sync::watch;
 
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 
 use crate::conditions::Monitor;
 
@@ -33,12 +33,12 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src dat
                       form-action 'none'";
 
 /// Answers `/`. Until `monitor` knows the cluster, the page says how far the start is.
-pub fn router(name: String, monitor: Monitor, phase: watch::Receiver<Report>) -> Router {
+pub fn router(name: String, monitor: Monitor, phase: watch::Receiver<PhaseReport>) -> Router {
     Router::new()
         .route("/", get(move || show(name.clone(), monitor.clone(), phase.borrow().clone())))
 }
 
-async fn show(name: String, monitor: Monitor, phase: Report) -> Response {
+async fn show(name: String, monitor: Monitor, phase: PhaseReport) -> Response {
     let page = move || view::page(&name, &monitor.snapshot(), &phase).into_string();
     let Ok(page) = tokio::task::spawn_blocking(page).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();

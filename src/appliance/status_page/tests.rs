@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::testkit::ManualClock;
 
 use super::view::page;
-use crate::boards::Board;
+use crate::boards::ReportedBoard;
 use crate::conditions::examples::{board, condition, counters, rollout};
 use crate::conditions::words::one_line;
-use crate::conditions::{Backup, Kind, Monitor, Overview, Severity, Vitals};
-use crate::rollout::State;
+use crate::conditions::{BackupSummary, BoardMeasurements, Kind, Monitor, Overview, Severity};
+use crate::rollout::RolloutState;
 
 /// Seven boards that say `text` wherever they can, after a day with all that can be wrong.
 fn worst_page(text: &str) -> String {
@@ -19,21 +19,22 @@ fn worst_page(text: &str) -> String {
     let monitor = Monitor::new(text, Arc::<ManualClock>::clone(&clock));
     let said = || text.to_owned();
     for step in 0..100 {
-        let backup = Backup { name: said(), servers: vec![said()], ..Backup::default() };
-        let vitals = Vitals {
+        let backup =
+            BackupSummary { name: said(), servers: vec![said()], ..BackupSummary::default() };
+        let vitals = BoardMeasurements {
             release: said(),
             model: Some(said()),
             card: Some(said()),
             backup: Some(backup),
             counters: counters(1, step * 900),
-            ..Vitals::default()
+            ..BoardMeasurements::default()
         };
-        let named = |mut board: Board| {
+        let named = |mut board: ReportedBoard| {
             (board.member.name, board.member.peer_urls) = (said(), vec![said()]);
             board.with(&vitals)
         };
         let mut overview = Overview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
-        let mut stopped = rollout(State::Stopped(said()));
+        let mut stopped = rollout(RolloutState::Stopped(said()));
         (stopped.name, stopped.steps[1].board) = (said(), said());
         (overview.shared.rollout, overview.shared.workers) = (Some(stopped), vec![(said(), true)]);
         for number in 0..50 {
@@ -49,7 +50,7 @@ fn worst_page(text: &str) -> String {
             monitor.show(overview);
         }
     }
-    page(text, &monitor.snapshot(), &Report::default()).into_string()
+    page(text, &monitor.snapshot(), &PhaseReport::default()).into_string()
 }
 
 #[test]
@@ -61,7 +62,7 @@ fn hostile_text_stays_text_everywhere() {
     assert_eq!(page, expected.replace(harmless, escaped));
 
     let monitor = Monitor::new("pi-1", Arc::new(ManualClock::new()));
-    let phase = Report { detail: hostile.to_owned(), ..Report::default() };
+    let phase = PhaseReport { detail: hostile.to_owned(), ..PhaseReport::default() };
     let starting = super::view::page("pi-1", &monitor.snapshot(), &phase).into_string();
     assert!(starting.contains("<span>pi-1 does not take part yet.</span></h1>"), "{starting}");
     assert!(starting.contains(escaped) && !starting.contains("<script"), "{starting}");

@@ -2,7 +2,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
 use crate::conditions::words::{one_line, size, span, to_the_minute};
@@ -59,7 +59,7 @@ impl Tone {
 }
 
 /// The page of the server with this name.
-pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &Report) -> Markup {
+pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Markup {
     let overview = snapshot.overview.as_deref();
     let (tone, headline, below) = match overview {
         Some(overview) => (Tone::of(overview.severity()), overview.headline(), summary(overview)),

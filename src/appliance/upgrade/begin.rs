@@ -8,14 +8,14 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 
 use super::installed::{self, Installed};
 use super::{hold, k3s};
-use crate::boards::{self, Board};
-use crate::rollout::upgrade::{Key, Upgrade};
-use crate::rollout::{Action, Pass, Plan, RolloutError, Scope, command};
-use k3s_server_k3s::installer::release::Version;
+use crate::boards::{self, ReportedBoard};
+use crate::rollout::upgrade::{PublicKey, Upgrade};
+use crate::rollout::{Action, Pass, RolloutError, RolloutPlan, Scope, command};
+use k3s_server_k3s::installer::release::K3sVersion;
 
 /// Begins the names of the backups.
 const BACKUP: &str = "pre-upgrade";
@@ -47,7 +47,7 @@ pub enum BeginError {
         /// Their names.
         boards: String,
         /// Root's key here.
-        key: Key,
+        key: PublicKey,
     },
     /// There would be no way back.
     #[error("no backup was made: {0}")]
@@ -66,14 +66,18 @@ impl BeginError {
 }
 
 /// How another board comes to trust this key.
-pub fn trust_remedy(key: &Key) -> String {
+pub fn trust_remedy(key: &PublicKey) -> String {
     format!(
         "run this once as root on every other board, workers too: k3s-server upgrade trust {key}"
     )
 }
 
 /// Whether every server would take this K3s, and files with this key.
-fn judge(boards: &[Board], k3s: Option<Version>, key: Option<&Key>) -> Result<(), BeginError> {
+fn judge(
+    boards: &[ReportedBoard],
+    k3s: Option<K3sVersion>,
+    key: Option<&PublicKey>,
+) -> Result<(), BeginError> {
     let (mut distrustful, mut has_k3s) = (Vec::new(), false);
     for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
         let name = &board.member.name;
@@ -98,11 +102,11 @@ fn judge(boards: &[Board], k3s: Option<Version>, key: Option<&Key>) -> Result<()
 
 /// Refuses what would stop the rollout half way, as far as the servers tell. Returns them.
 pub async fn check(
-    connection: &Connection,
+    connection: &ClientTarget,
     env: &Env,
-    k3s: Option<Version>,
-    key: Option<&Key>,
-) -> Result<Vec<Board>, BeginError> {
+    k3s: Option<K3sVersion>,
+    key: Option<&PublicKey>,
+) -> Result<Vec<ReportedBoard>, BeginError> {
     command::admits(connection).await?;
     let mut looks = 1;
     loop {
@@ -117,11 +121,11 @@ pub async fn check(
 
 /// Makes the backup and holds the format. Returns the plan to begin, and the backup's name.
 pub async fn prepare(
-    connection: &Connection,
-    boards: &[Board],
+    connection: &ClientTarget,
+    boards: &[ReportedBoard],
     name: &str,
     upgrades: Vec<Upgrade>,
-) -> Result<(Plan, String), BeginError> {
+) -> Result<(RolloutPlan, String), BeginError> {
     let save = Operation::Save(SaveBackup { name: BACKUP.to_owned(), ..SaveBackup::default() });
     let mut saved = backups(connection, save, true).await.map_err(BeginError::Backup)?;
     let backup = saved.files.drain(..).next().ok_or(BeginError::Backup(saved.trouble))?.name;
@@ -134,11 +138,11 @@ pub async fn prepare(
         hold::hold_format(connection).await.map_err(RolloutError::from)?;
     }
     let pass = |upgrade| Pass { action: Action::Upgrade(upgrade), on: Scope::All };
-    Ok((Plan::of(name, upgrades.into_iter().map(pass).collect()), backup))
+    Ok((RolloutPlan::of(name, upgrades.into_iter().map(pass).collect()), backup))
 }
 
 async fn backups(
-    connection: &Connection,
+    connection: &ClientTarget,
     operation: Operation,
     with_s3: bool,
 ) -> Result<BackupsReply, String> {
@@ -154,21 +158,21 @@ mod tests {
     use crate::rollout::upgrade::KeyPair;
     use k3s_server_raft::Member;
 
-    fn version(text: &str) -> Option<Version> {
+    fn version(text: &str) -> Option<K3sVersion> {
         format!("{text}+k3s1").parse().ok()
     }
 
-    fn silent(name: &str) -> Board {
-        Board::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")
+    fn silent(name: &str) -> ReportedBoard {
+        ReportedBoard::new(Member { name: name.to_owned(), ..Member::default() }, name == "a")
     }
 
     #[test]
     fn upgrade_is_refused_if_any_server_would_refuse_it() {
         let key = KeyPair::of_seed(&[1; 32]).unwrap().public();
-        let board = |name, k3s, keys: &[Key]| {
+        let board = |name, k3s, keys: &[PublicKey]| {
             silent(name).with(&Installed { k3s: version(k3s), keys: keys.to_vec() })
         };
-        let said = |boards: &[Board], k3s, key| {
+        let said = |boards: &[ReportedBoard], k3s, key| {
             judge(boards, version(k3s), key).err().map(|why| why.to_string()).unwrap_or_default()
         };
         let trusts = std::slice::from_ref(&key);

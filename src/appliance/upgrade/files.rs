@@ -70,14 +70,14 @@ pub(super) fn keep_only(files: &[Signed]) -> io::Result<()> {
 }
 
 /// A file on its way into the directory. It is deleted unless it is kept.
-pub struct Incoming {
+pub struct IncomingFile {
     path: PathBuf,
     file: Option<Arc<dyn DiskFile>>,
     hash: Sha256,
     length: u64,
 }
 
-impl Incoming {
+impl IncomingFile {
     fn begin(env: &Env) -> io::Result<Self> {
         prepare(env)?;
         // apt takes a file for a package by this ending only.
@@ -145,7 +145,7 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingFile {
     fn drop(&mut self) {
         // It is gone if it was kept, and the next upgrade deletes what stays here.
         drop(fs::remove_file(&self.path));
@@ -161,7 +161,7 @@ pub(super) async fn obtain(
     if path_of(signed).exists() {
         return Ok(path_of(signed));
     }
-    let (mut incoming, mut failures) = (Incoming::begin(env)?, 0);
+    let (mut incoming, mut failures) = (IncomingFile::begin(env)?, 0);
     for url in statement.holder.iter().cycle() {
         let before = incoming.length;
         // The server ends every connection after a minute, so a slow line takes several.
@@ -187,7 +187,7 @@ async fn read_from(
     url: &str,
     name: &str,
     statement: &Statement,
-    incoming: &mut Incoming,
+    incoming: &mut IncomingFile,
 ) -> io::Result<Result<(), String>> {
     let mut server = match connect(url).await {
         Ok(channel) => UpgradeFilesClient::new(channel),
@@ -223,12 +223,12 @@ async fn connect(url: &str) -> io::Result<Channel> {
 
 /// The daemon's part: gives pieces of a file to a caller that knows its name.
 #[derive(Debug, Default)]
-pub struct Holder {
+pub struct FileServer {
     /// Callers have proved nothing, so together they get one thread.
     reading: Arc<Mutex<()>>,
 }
 
-impl Holder {
+impl FileServer {
     /// As a gRPC service.
     pub fn service() -> UpgradeFilesServer<Self> {
         UpgradeFilesServer::new(Self::default())
@@ -236,7 +236,7 @@ impl Holder {
 }
 
 #[tonic::async_trait]
-impl UpgradeFiles for Holder {
+impl UpgradeFiles for FileServer {
     async fn read(
         &self,
         request: Request<ReadUpgradeFile>,

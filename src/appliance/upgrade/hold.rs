@@ -8,12 +8,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::{Node, Role};
 
-use crate::boards::Changes;
-use crate::boards::record::{self, Record, RecordError, Revised};
-use crate::rollout::{Action, Rollout, State};
+use crate::boards::ReportChanges;
+use crate::boards::record::{self, ClusterRecord, RecordError, RevisedRecord};
+use crate::rollout::{Action, Rollout, RolloutState};
 use k3s_server_base::duty;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -21,12 +21,12 @@ const INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 struct FormatHold {}
 
-impl Record for FormatHold {
+impl ClusterRecord for FormatHold {
     const NAME: &'static str = "format-hold";
 }
 
 /// Writes it anew even if it is there: only a rollout that ends later may release it.
-pub(super) async fn hold_format(connection: &Connection) -> Result<(), RecordError> {
+pub(super) async fn hold_format(connection: &ClientTarget) -> Result<(), RecordError> {
     loop {
         let before = record::get_through::<FormatHold>(connection).await?;
         if record::swap_through(connection, before.revision, Some(&FormatHold {})).await? {
@@ -35,17 +35,17 @@ pub(super) async fn hold_format(connection: &Connection) -> Result<(), RecordErr
     }
 }
 
-fn releases(rollout: &Revised<Rollout>, held_at: i64) -> bool {
+fn releases(rollout: &RevisedRecord<Rollout>, held_at: i64) -> bool {
     let uses_apt = |action: &Action| matches!(action, Action::Upgrade(what) if what.uses_apt());
     rollout.value.as_ref().is_some_and(|ended| {
         held_at < rollout.revision
-            && ended.state == State::Done
+            && ended.state == RolloutState::Done
             && ended.steps.iter().any(|step| uses_apt(&step.action))
     })
 }
 
 /// As the leader, deletes the record when its upgrade has ended well. For as long as the node runs.
-pub async fn release_format(node: Node, mut changes: Changes) {
+pub async fn release_format(node: Node, mut changes: ReportChanges) {
     loop {
         // The end of a rollout changes the reports, and the next rollout may soon take its record.
         tokio::select! {
@@ -72,8 +72,8 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::upgrade::{Source, Upgrade};
-    use crate::rollout::{Plan, RolloutBoard, Scope, View, turns};
+    use crate::rollout::upgrade::{K3sSource, Upgrade};
+    use crate::rollout::{RolloutBoard, RolloutPlan, RolloutView, Scope, turns};
     use k3s_server_k3s::installer::release::PINNED;
 
     #[test]
@@ -84,20 +84,29 @@ mod tests {
 
     #[test]
     fn only_a_later_upgrade_of_packages_that_has_ended_well_releases_the_format() {
-        let view =
-            View { boards: vec![RolloutBoard::default()], history: Some(1), ..View::default() };
+        let view = RolloutView {
+            boards: vec![RolloutBoard::default()],
+            history: Some(1),
+            ..RolloutView::default()
+        };
         let updates = || Action::Upgrade(Upgrade::Updates);
         for (action, state, revision, expected) in [
-            (updates(), State::Done, 11, true),
-            (updates(), State::Done, 9, false),
-            (updates(), State::Running, 11, false),
-            (updates(), State::Stopped(String::new()), 11, false),
-            (updates(), State::Cancelled(String::new()), 11, false),
-            (Action::Upgrade(Upgrade::K3s(PINNED, Source::Release)), State::Done, 11, false),
-            (Action::Reboot, State::Done, 11, false),
+            (updates(), RolloutState::Done, 11, true),
+            (updates(), RolloutState::Done, 9, false),
+            (updates(), RolloutState::Running, 11, false),
+            (updates(), RolloutState::Stopped(String::new()), 11, false),
+            (updates(), RolloutState::Cancelled(String::new()), 11, false),
+            (
+                Action::Upgrade(Upgrade::K3s(PINNED, K3sSource::Release)),
+                RolloutState::Done,
+                11,
+                false,
+            ),
+            (Action::Reboot, RolloutState::Done, 11, false),
         ] {
-            let begun = turns::begin(None, &view, &Plan::one("", action, Scope::All), 1).unwrap();
-            let found = Revised { value: Some(Rollout { state, ..begun }), revision };
+            let begun =
+                turns::begin(None, &view, &RolloutPlan::one("", action, Scope::All), 1).unwrap();
+            let found = RevisedRecord { value: Some(Rollout { state, ..begun }), revision };
             assert_eq!(releases(&found, 10), expected, "{found:?}");
         }
     }

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use k3s_server_base::env::Clock;
 
 use super::{k3s, keys};
-use crate::boards::{Boards, Section};
-use crate::rollout::upgrade::Key;
+use crate::boards::{Boards, ReportSection};
+use crate::rollout::upgrade::PublicKey;
 use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::installer::release::Version;
+use k3s_server_k3s::installer::release::K3sVersion;
 use k3s_server_k3s::program;
 
 /// Between two looks at the files.
@@ -30,12 +30,12 @@ const SEARCH: Duration = Duration::from_secs(30);
 #[serde(default)]
 pub struct Installed {
     /// The release of K3s' program, if it names one.
-    pub k3s: Option<Version>,
+    pub k3s: Option<K3sVersion>,
     /// The keys that root trusts.
-    pub keys: Vec<Key>,
+    pub keys: Vec<PublicKey>,
 }
 
-impl Section for Installed {
+impl ReportSection for Installed {
     const NAME: &'static str = "installed";
 }
 

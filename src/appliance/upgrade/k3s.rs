@@ -15,10 +15,10 @@ use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
-use crate::rollout::upgrade::Source;
-use crate::rollout::{Context, FollowUp};
-use k3s_server_k3s::installer::release::{RELEASES, Version};
-use k3s_server_k3s::installer::{self, InstallError, Request};
+use crate::rollout::upgrade::K3sSource;
+use crate::rollout::{FollowUp, JobContext};
+use k3s_server_k3s::installer::release::{K3sVersion, RELEASES};
+use k3s_server_k3s::installer::{self, InstallError, InstallRequest};
 use k3s_server_k3s::program;
 
 /// After a power cut the turn goes on before the board has its network.
@@ -40,22 +40,22 @@ enum Step {
 }
 
 fn step(
-    to: Version,
-    source: &Source,
-    present: Option<Version>,
+    to: K3sVersion,
+    source: &K3sSource,
+    present: Option<K3sVersion>,
     has_former: bool,
 ) -> Result<Step, String> {
     match (source, present) {
         (_, Some(from)) if from == to => Ok(if has_former { Step::Finish } else { Step::Leave }),
-        (Source::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
-        (Source::Patch, _) => Ok(Step::Leave),
+        (K3sSource::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
+        (K3sSource::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
         (_, None) => Err(format!("{} names no release of K3s", program::path().display())),
     }
 }
 
 /// Why Kubernetes does not support this step.
-pub(super) fn refusal(from: Version, to: Version) -> Option<String> {
+pub(super) fn refusal(from: K3sVersion, to: K3sVersion) -> Option<String> {
     let why = if to < from { "never goes back" } else { "skips no minor version" };
     (!from.upgrades_to(to))
         .then(|| format!("K3s is {from}, and an upgrade to {to} is refused: it {why}"))
@@ -63,20 +63,20 @@ pub(super) fn refusal(from: Version, to: Version) -> Option<String> {
 
 /// An API server of a new minor version may have stored objects in a form that the former one
 /// cannot read. A worker stores none.
-fn may_go_back(former: Version, new: Version, is_worker: bool) -> bool {
+fn may_go_back(former: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
     is_worker || former.has_minor_of(new)
 }
 
 /// The release in this file.
-pub(super) fn version_of(path: &Path) -> Option<Version> {
+pub(super) fn version_of(path: &Path) -> Option<K3sVersion> {
     program::version_of(path)?.parse().ok()
 }
 
 /// Replaces the program where that is due: by what `file` brings, else by a download.
 pub(super) fn replace(
-    context: &Context<'_>,
-    to: Version,
-    source: &Source,
+    context: &JobContext<'_>,
+    to: K3sVersion,
+    source: &K3sSource,
     file: impl FnOnce() -> Result<Option<PathBuf>, String>,
 ) -> Result<FollowUp, String> {
     if !program::is_installed() {
@@ -103,10 +103,15 @@ pub(super) fn replace(
 
 /// The installer's own rules are set aside: [`step`] has decided, and an upgrade is the operator's
 /// word that a K3s from its own installer may be replaced, too.
-fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<FollowUp, String> {
+fn install(
+    context: &JobContext<'_>,
+    to: K3sVersion,
+    file: Option<PathBuf>,
+) -> Result<FollowUp, String> {
     let mirror = Some(context.config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or(RELEASES).to_owned();
-    let request = Request { file, version: Some(to), checksum: None, releases, replace: true };
+    let request =
+        InstallRequest { file, version: Some(to), checksum: None, releases, replace: true };
     let (mut attempts, mut say) = (1, |said| tracing::info!("{said}"));
     loop {
         let installed = block_on(installer::install(context.env, &request, &mut say));
@@ -119,7 +124,7 @@ fn install(context: &Context<'_>, to: Version, file: Option<PathBuf>) -> Result<
 }
 
 /// Puts the former program back where that is safe.
-pub(super) fn put_back(context: &Context<'_>, new: Version) -> Result<FollowUp, String> {
+pub(super) fn put_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
     let kept = former();
     let Some(former) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
     if !may_go_back(former, new, context.is_worker) {
@@ -152,7 +157,7 @@ mod tests {
     use super::Step::{Finish, Leave, Replace};
     use super::*;
 
-    fn version(text: &str) -> Version {
+    fn version(text: &str) -> K3sVersion {
         format!("{text}+k3s1").parse().unwrap()
     }
 
@@ -170,8 +175,16 @@ mod tests {
             (None, false, None, Leave),
         ] {
             let present = present.map(version);
-            assert_eq!(step(to, &Source::Release, present, has_former).ok(), asked, "{present:?}");
-            assert_eq!(step(to, &Source::Patch, present, has_former), Ok(by_itself), "{present:?}");
+            assert_eq!(
+                step(to, &K3sSource::Release, present, has_former).ok(),
+                asked,
+                "{present:?}"
+            );
+            assert_eq!(
+                step(to, &K3sSource::Patch, present, has_former),
+                Ok(by_itself),
+                "{present:?}"
+            );
         }
     }
 

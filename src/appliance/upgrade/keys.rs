@@ -8,7 +8,7 @@ use std::path::Path;
 use k3s_server_base::env::{Env, small_file};
 
 use super::files;
-use crate::rollout::upgrade::{Key, KeyPair};
+use crate::rollout::upgrade::{KeyPair, PublicKey};
 
 /// One key a line. Root writes it; the daemon reads it, so that a command can tell beforehand
 /// which servers would refuse a file.
@@ -18,16 +18,16 @@ pub const TRUSTED: &str = "/etc/k3s/upgrade-keys";
 const OWN: &str = "/var/lib/k3s-server-upgrade/key";
 
 /// None where the file is missing or cannot be read.
-pub fn trusted() -> Vec<Key> {
+pub fn trusted() -> Vec<PublicKey> {
     listed(&fs::read_to_string(TRUSTED).unwrap_or_default())
 }
 
-fn listed(text: &str) -> Vec<Key> {
+fn listed(text: &str) -> Vec<PublicKey> {
     text.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
 }
 
 /// Adds a key, and keeps every line that is there.
-pub async fn trust(env: &Env, key: &Key) -> io::Result<()> {
+pub async fn trust(env: &Env, key: &PublicKey) -> io::Result<()> {
     let path = Path::new(TRUSTED);
     let text = small_file::read(&*env.disk, path)?.unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

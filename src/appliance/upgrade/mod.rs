@@ -27,4 +27,4 @@ mod work;
 pub use self::installed::Installed;
 
 pub use hold::release_format;
-pub use schedule::Schedule;
+pub use schedule::UpgradeScheduler;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Window};
@@ -20,8 +20,8 @@ use k3s_server_settings::config::{Config, Window};
 use super::begin::{self, BeginError};
 use super::installed::Installed;
 use crate::boards::Boards;
-use crate::boards::record::{self, Record, RecordError};
-use crate::rollout::upgrade::{Source, Upgrade};
+use crate::boards::record::{self, ClusterRecord, RecordError};
+use crate::rollout::upgrade::{K3sSource, Upgrade};
 use crate::rollout::{Coordinator, Rollout, turns};
 use k3s_server_base::duty;
 use k3s_server_base::types::unix_seconds;
@@ -43,7 +43,7 @@ struct Claim {
     opened: u64,
 }
 
-impl Record for Claim {
+impl ClusterRecord for Claim {
     const NAME: &'static str = NAME;
 }
 
@@ -61,16 +61,16 @@ fn due(window: &Window, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
 }
 
 /// Begins an upgrade when its window opens.
-pub struct Schedule {
+pub struct UpgradeScheduler {
     window: Window,
     channels: String,
-    connection: Connection,
+    connection: ClientTarget,
     node: Node,
     boards: Boards,
     rollouts: Coordinator,
 }
 
-impl Schedule {
+impl UpgradeScheduler {
     /// `None` where the configuration has no window.
     pub fn of(
         config: &Config,
@@ -82,7 +82,7 @@ impl Schedule {
         Some(Self {
             window: Window::parse(config.text(NAME)).ok()?,
             channels: mirror.unwrap_or(CHANNELS).to_owned(),
-            connection: Connection::of(config),
+            connection: ClientTarget::of(config),
             node: node.clone(),
             boards: boards.clone(),
             rollouts: rollouts.clone(),
@@ -167,7 +167,7 @@ impl Schedule {
         let has_workers = self.rollouts.view().boards.iter().any(|board| board.is_worker);
         // Workers do not tell their release.
         let may_lack = has_workers || versions.any(|version| version < newest);
-        may_lack.then_some(Upgrade::K3s(newest, Source::Patch))
+        may_lack.then_some(Upgrade::K3s(newest, K3sSource::Patch))
     }
 }
 

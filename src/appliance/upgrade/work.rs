@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys};
-use crate::rollout::upgrade::{FileKind, Signed, Source, Upgrade};
-use crate::rollout::{Context, FollowUp, Work};
+use crate::rollout::upgrade::{FileKind, K3sSource, Signed, Upgrade};
+use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_k3s::unpacked;
 
-impl Work for Upgrade {
-    fn perform(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+impl ActionHandler for Upgrade {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         files::keep_only(self.files()).map_err(|error| format!("old files stay: {error}"))?;
         match self {
             Self::Updates => apt::install_updates(context.progress)?,
@@ -20,8 +20,8 @@ impl Work for Upgrade {
             }
             Self::K3s(version, source) => {
                 let file = || match source {
-                    Source::File(file) => fetch(context, file, FileKind::K3s).map(Some),
-                    Source::Release | Source::Patch => Ok(None),
+                    K3sSource::File(file) => fetch(context, file, FileKind::K3s).map(Some),
+                    K3sSource::Release | K3sSource::Patch => Ok(None),
                 };
                 return k3s::replace(context, *version, source, file);
             }
@@ -29,7 +29,7 @@ impl Work for Upgrade {
         Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
     }
 
-    fn check(&self, context: &Context<'_>) -> Result<(), String> {
+    fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
         if self.uses_apt() {
             return Ok(());
         }
@@ -40,7 +40,7 @@ impl Work for Upgrade {
     }
 
     /// apt has no way back: its repositories keep no former version.
-    fn undo(&self, context: &Context<'_>) -> Result<FollowUp, String> {
+    fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         match self {
             Self::K3s(version, _) => k3s::put_back(context, *version),
             Self::Updates | Self::Packages(_) => Ok(FollowUp::Nothing),
@@ -48,7 +48,7 @@ impl Work for Upgrade {
     }
 }
 
-fn fetch(context: &Context<'_>, file: &Signed, kind: FileKind) -> Result<PathBuf, String> {
+fn fetch(context: &JobContext<'_>, file: &Signed, kind: FileKind) -> Result<PathBuf, String> {
     let Some(statement) = file.verified(kind, &keys::trusted()) else {
         // Not with the key: it would be the key of whatever has written the rollout.
         return Err(format!(

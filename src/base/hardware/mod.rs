@@ -23,7 +23,7 @@ pub use sensors::{THROTTLING_CELSIUS, VoltageAlarm, temperature};
 
 /// What was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Board {
+pub struct BoardHardware {
     /// Such as "Raspberry Pi 4 Model B Rev 1.4".
     pub model: Option<String>,
     /// What the directory is stored on.
@@ -35,7 +35,7 @@ pub struct Board {
 }
 
 /// Looks at the board below `root` (`/`), for a datastore in `directory`.
-pub fn look(root: &Path, directory: &Path) -> Board {
+pub fn look(root: &Path, directory: &Path) -> BoardHardware {
     let mount = mount::of(root, directory);
     let card = card_under(root, directory, mount.as_ref());
     let missing = prerequisites::missing(&prerequisites::KernelFacts {
@@ -47,7 +47,7 @@ pub fn look(root: &Path, directory: &Path) -> Board {
         medium: card.as_ref().map(|card| card.medium),
         worn: card.as_ref().and_then(Card::warning),
     });
-    Board { model: text(&root.join("proc/device-tree/model")), card, mount, missing }
+    BoardHardware { model: text(&root.join("proc/device-tree/model")), card, mount, missing }
 }
 
 /// Only the card: what `directory` is stored on, on the board below `root`.
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_directory_without_anything_tells_nothing_and_asks_for_nothing() {
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(look(root.path(), Path::new("/nowhere")), Board::default());
+        assert_eq!(look(root.path(), Path::new("/nowhere")), BoardHardware::default());
     }
 
     #[test]

@@ -22,14 +22,14 @@ fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
 
 /// Bytes to and from clients.
 #[derive(Clone, Debug)]
-pub struct Network {
+pub struct NetworkMetrics {
     /// Bytes of gRPC messages from clients.
     pub client_received_bytes: Counter,
     /// Bytes of gRPC messages to clients.
     pub client_sent_bytes: Counter,
 }
 
-impl Network {
+impl NetworkMetrics {
     pub(super) fn register(r: &mut Registry) -> Self {
         Self {
             client_received_bytes: counter(
@@ -48,7 +48,7 @@ impl Network {
 
 /// Accepted and refused connections, all ports together.
 #[derive(Clone, Debug)]
-pub struct Connections {
+pub struct ConnectionMetrics {
     /// Connections open now.
     pub open: Gauge,
     /// Connections accepted and authenticated.
@@ -59,7 +59,7 @@ pub struct Connections {
     pub handshakes_failed: Counter,
 }
 
-impl Connections {
+impl ConnectionMetrics {
     pub(super) fn register(r: &mut Registry) -> Self {
         Self {
             open: gauge(r, "k3s_server_connections_open", "Connections open now"),
@@ -84,7 +84,7 @@ impl Connections {
 
 /// Health checks answered.
 #[derive(Clone, Debug)]
-pub struct Health {
+pub struct HealthMetrics {
     /// `/health` said true.
     pub success: Counter,
     /// `/health` said false.
@@ -106,7 +106,7 @@ struct CheckResult {
     status: &'static str,
 }
 
-impl Health {
+impl HealthMetrics {
     pub(super) fn register(r: &mut Registry) -> Self {
         Self {
             success: counter(

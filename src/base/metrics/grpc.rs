@@ -160,14 +160,14 @@ struct Families {
 
 /// Call counters of all methods.
 #[derive(Clone, Debug)]
-pub struct Grpc {
+pub struct GrpcMetrics {
     families: Families,
-    methods: Arc<HashMap<String, (MethodLabels, OnceLock<Method>)>>,
+    methods: Arc<HashMap<String, (MethodLabels, OnceLock<MethodMetrics>)>>,
 }
 
 /// Call counters of one method.
 #[derive(Clone, Debug)]
-pub struct Method(Arc<MethodHandles>);
+pub struct MethodMetrics(Arc<MethodHandles>);
 
 #[derive(Debug)]
 struct MethodHandles {
@@ -180,7 +180,7 @@ struct MethodHandles {
     handled: Family<CodeLabels, Counter>,
 }
 
-impl Grpc {
+impl GrpcMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let seconds: fn() -> Durations = || Durations::new(&HANDLING_MICROS);
         let families = Families {
@@ -228,13 +228,13 @@ impl Grpc {
 
     /// The counters of the method at this path, such as `/etcdserverpb.KV/Range`, if it is one of
     /// ours.
-    pub fn method(&self, path: &str) -> Option<&Method> {
+    pub fn method(&self, path: &str) -> Option<&MethodMetrics> {
         let (labels, handles) = self.methods.get(path)?;
-        Some(handles.get_or_init(|| Method::new(labels.clone(), &self.families)))
+        Some(handles.get_or_init(|| MethodMetrics::new(labels.clone(), &self.families)))
     }
 }
 
-impl Method {
+impl MethodMetrics {
     fn new(labels: MethodLabels, families: &Families) -> Self {
         Self(Arc::new(MethodHandles {
             started: families.started.get_or_create_owned(&labels),
@@ -253,9 +253,9 @@ impl Method {
     }
 
     /// Counts a call as started.
-    pub fn call(&self) -> Call {
+    pub fn call(&self) -> CallTimer {
         self.0.started.inc();
-        Call { method: self.clone(), started: Instant::now(), finished: false }
+        CallTimer { method: self.clone(), started: Instant::now(), finished: false }
     }
 }
 
@@ -272,15 +272,15 @@ impl MethodLabels {
     }
 }
 
-/// A call in progress. Dropped before [`Call::finish`], it counts as canceled by the client.
+/// A call in progress. Dropped before [`CallTimer::finish`], it counts as canceled by the client.
 #[derive(Debug)]
-pub struct Call {
-    method: Method,
+pub struct CallTimer {
+    method: MethodMetrics,
     started: Instant,
     finished: bool,
 }
 
-impl Call {
+impl CallTimer {
     /// Counts messages to the client.
     pub fn sent(&self, messages: u64) {
         self.method.0.sent.inc_by(messages);
@@ -302,7 +302,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for CallTimer {
     fn drop(&mut self) {
         self.finish(CANCELED);
     }
@@ -314,9 +314,9 @@ mod tests {
 
     use super::*;
 
-    fn grpc() -> (Registry, Grpc) {
+    fn grpc() -> (Registry, GrpcMetrics) {
         let mut registry = Registry::default();
-        let grpc = Grpc::register(&mut registry);
+        let grpc = GrpcMetrics::register(&mut registry);
         (registry, grpc)
     }
 

@@ -42,11 +42,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-pub use groups::{Connections, Health, Network};
+pub use groups::{ConnectionMetrics, HealthMetrics, NetworkMetrics};
 pub use histogram::{COUNTS, Durations, Histogram, MICROS, Observations};
-pub use page::{Labelled, Page, Row};
+pub use page::{Labelled, MetricRow, Page};
 
-use grpc::Grpc;
+use grpc::GrpcMetrics;
 use process::Process;
 
 /// Media type of [`Metrics::text`].
@@ -55,13 +55,13 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// Every handle of the process, and the page.
 pub struct Metrics {
     /// Bytes to and from clients.
-    pub network: Network,
+    pub network: NetworkMetrics,
     /// Accepted and refused connections.
-    pub connections: Connections,
+    pub connections: ConnectionMetrics,
     /// Health checks answered.
-    pub health: Health,
+    pub health: HealthMetrics,
     /// gRPC calls.
-    pub grpc: Grpc,
+    pub grpc: GrpcMetrics,
     registry: Registry,
 }
 
@@ -90,10 +90,10 @@ impl Metrics {
         register_versions(&mut registry, versions);
         registry.register_collector(Box::new(Process::new(started)));
         Self {
-            network: Network::register(&mut registry),
-            connections: Connections::register(&mut registry),
-            health: Health::register(&mut registry),
-            grpc: Grpc::register(&mut registry),
+            network: NetworkMetrics::register(&mut registry),
+            connections: ConnectionMetrics::register(&mut registry),
+            health: HealthMetrics::register(&mut registry),
+            grpc: GrpcMetrics::register(&mut registry),
             registry,
         }
     }

@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use super::histogram::{MICROS_PER_SECOND, Observations};
 
 /// A name, what it means, and its value. Counters are named without `_total`.
-pub type Row<V> = (&'static str, &'static str, V);
+pub type MetricRow<V> = (&'static str, &'static str, V);
 
 /// Label names and values, and what was counted under them. Values come from a closed set, such as
 /// the members' ids.
@@ -30,7 +30,7 @@ impl<'a> Page<'a> {
     }
 
     /// Values that go up and down.
-    pub fn gauges<V: EncodeGaugeValue>(&mut self, rows: &[Row<V>]) -> fmt::Result {
+    pub fn gauges<V: EncodeGaugeValue>(&mut self, rows: &[MetricRow<V>]) -> fmt::Result {
         for (name, help, value) in rows {
             let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
             encoder.encode_gauge(value)?;
@@ -39,7 +39,7 @@ impl<'a> Page<'a> {
     }
 
     /// Values that only go up while the process lives.
-    pub fn counters(&mut self, rows: &[Row<u64>]) -> fmt::Result {
+    pub fn counters(&mut self, rows: &[MetricRow<u64>]) -> fmt::Result {
         for (name, help, value) in rows {
             self.counter(name, help, &ConstCounter::new(*value))?;
         }
@@ -47,7 +47,7 @@ impl<'a> Page<'a> {
     }
 
     /// A counter that is not a whole number.
-    pub fn seconds_counter(&mut self, (name, help, seconds): Row<f64>) -> fmt::Result {
+    pub fn seconds_counter(&mut self, (name, help, seconds): MetricRow<f64>) -> fmt::Result {
         self.counter(name, help, &ConstCounter::new(seconds))
     }
 
@@ -58,7 +58,7 @@ impl<'a> Page<'a> {
     /// One gauge with a value per label.
     pub fn labelled(
         &mut self,
-        (name, help, label): Row<&'static str>,
+        (name, help, label): MetricRow<&'static str>,
         values: &[(&'static str, u64)],
     ) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
@@ -69,13 +69,13 @@ impl<'a> Page<'a> {
     }
 
     /// A histogram of numbers.
-    pub fn counts(&mut self, (name, help, seen): Row<&Observations>) -> fmt::Result {
+    pub fn counts(&mut self, (name, help, seen): MetricRow<&Observations>) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         seen.encode(&mut encoder, 1.0)
     }
 
     /// A histogram of microseconds, shown in seconds.
-    pub fn seconds(&mut self, (name, help, seen): Row<&Observations>) -> fmt::Result {
+    pub fn seconds(&mut self, (name, help, seen): MetricRow<&Observations>) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         seen.encode(&mut encoder, MICROS_PER_SECOND)
     }

@@ -21,7 +21,7 @@ pub struct Process {
 
 /// What one look at the kernel's tables gave.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Reading {
+pub struct ProcessUsage {
     /// Memory in RAM.
     pub resident_bytes: Option<u64>,
     /// Address space.
@@ -42,9 +42,9 @@ impl Process {
 }
 
 /// Reads the kernel's tables about this process.
-pub fn read() -> Reading {
+pub fn read() -> ProcessUsage {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    Reading {
+    ProcessUsage {
         resident_bytes: field_bytes(&status, "VmRSS:"),
         virtual_bytes: field_bytes(&status, "VmSize:"),
         // The directory handle used for counting is one of the entries.

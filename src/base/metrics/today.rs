@@ -29,14 +29,14 @@ struct Mark {
 
 /// What was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct BytesWritten {
     /// Bytes.
     pub bytes: u64,
     /// Since when: midnight, or the start.
     pub since: SystemTime,
 }
 
-impl Default for Written {
+impl Default for BytesWritten {
     fn default() -> Self {
         Self { bytes: 0, since: UNIX_EPOCH }
     }
@@ -48,7 +48,7 @@ impl Today {
     }
 
     /// How much it is by now. `total` is the count since the start, which only grows.
-    pub fn look(&self, wall: SystemTime, total: u64) -> Written {
+    pub fn look(&self, wall: SystemTime, total: u64) -> BytesWritten {
         let seconds = unix_seconds(wall);
         let day = seconds / DAY;
         let mut mark = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -63,7 +63,7 @@ impl Today {
             Some(mark) => Mark { day, since: wall, ..mark },
         };
         *mark = Some(now);
-        Written { bytes: total.saturating_sub(now.before), since: now.since }
+        BytesWritten { bytes: total.saturating_sub(now.before), since: now.since }
     }
 }
 
@@ -79,9 +79,15 @@ mod tests {
     fn a_new_day_begins_at_zero_and_a_clock_that_is_set_does_not() {
         let today = Today::new();
         assert_eq!(today.look(at(0, 5), 10).bytes, 10);
-        assert_eq!(today.look(at(20_000, 5), 30), Written { bytes: 30, since: at(20_000, 5) });
-        assert_eq!(today.look(at(20_000, 100), 90), Written { bytes: 90, since: at(20_000, 5) });
-        assert_eq!(today.look(at(20_001, 60), 100), Written { bytes: 0, since: at(20_001, 0) });
+        assert_eq!(today.look(at(20_000, 5), 30), BytesWritten { bytes: 30, since: at(20_000, 5) });
+        assert_eq!(
+            today.look(at(20_000, 100), 90),
+            BytesWritten { bytes: 90, since: at(20_000, 5) }
+        );
+        assert_eq!(
+            today.look(at(20_001, 60), 100),
+            BytesWritten { bytes: 0, since: at(20_001, 0) }
+        );
         assert_eq!(today.look(at(20_001, 90), 107).bytes, 7);
     }
 }

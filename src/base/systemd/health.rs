@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::env::Clock;
 
-use super::phase::{Phase, Report};
+use super::phase::{PhaseReport, StartupPhase};
 
 /// For so long a server must have gone on waiting: one that cannot get along with the others'
 /// release ends sooner.
@@ -31,7 +31,7 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// The decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum ReleaseHealth {
     /// The release may stay; why.
     Well(String),
     /// It may not; why.
@@ -39,43 +39,49 @@ pub enum Health {
 }
 
 /// One look; `None`: look again. `steady` is how long the same process has been in the same phase.
-fn judge(seen: Option<&Report>, alive: bool, steady: Duration, time_is_up: bool) -> Option<Health> {
-    let well = |why: String| Some(Health::Well(why));
-    let late = |why: String| time_is_up.then_some(Health::Broken(why));
+fn judge(
+    seen: Option<&PhaseReport>,
+    alive: bool,
+    steady: Duration,
+    time_is_up: bool,
+) -> Option<ReleaseHealth> {
+    let well = |why: String| Some(ReleaseHealth::Well(why));
+    let late = |why: String| time_is_up.then_some(ReleaseHealth::Broken(why));
     let Some(report) = seen else {
         return late("k3s-server has not started: see `systemctl status k3s-server`".to_owned());
     };
     let detail = &report.detail;
     match (report.phase, alive) {
-        (Phase::Failed, _) if matches!(report.exit, Some(64 | 78)) => {
-            Some(Health::Broken(format!("the start is refused: {detail}")))
+        (StartupPhase::Failed, _) if matches!(report.exit, Some(64 | 78)) => {
+            Some(ReleaseHealth::Broken(format!("the start is refused: {detail}")))
         }
-        (Phase::Failed, _) => late(format!("k3s-server fails: {detail}")),
-        (Phase::Stopping, _) => {
-            time_is_up.then(|| Health::Well("k3s-server was stopped in good order".to_owned()))
-        }
+        (StartupPhase::Failed, _) => late(format!("k3s-server fails: {detail}")),
+        (StartupPhase::Stopping, _) => time_is_up
+            .then(|| ReleaseHealth::Well("k3s-server was stopped in good order".to_owned())),
         (_, false) => late(format!("k3s-server has ended while {}", report.phase.word())),
-        (Phase::Ready, true) => well("k3s-server serves".to_owned()),
-        (Phase::Joining | Phase::Meeting | Phase::Settling, true) if STEADY <= steady => {
+        (StartupPhase::Ready, true) => well("k3s-server serves".to_owned()),
+        (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true)
+            if STEADY <= steady =>
+        {
             well(format!("this server's own is in order; what is missing are the others: {detail}"))
         }
-        (Phase::Joining | Phase::Meeting | Phase::Settling, true) => None,
-        (Phase::Opening, true) => late(format!("k3s-server still is {detail}")),
+        (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true) => None,
+        (StartupPhase::Opening, true) => late(format!("k3s-server still is {detail}")),
     }
 }
 
 /// Looks until it is clear, at most for `patience`.
-pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> Health {
+pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> ReleaseHealth {
     let begun = clock.now();
     let mut since = (None, begun);
     loop {
-        let seen = Report::read(directory);
+        let seen = PhaseReport::read(directory);
         let now = clock.now();
         let key = seen.as_ref().map(|report| (report.pid, report.phase));
         if since.0 != key {
             since = (key, now);
         }
-        let alive = seen.as_ref().is_some_and(Report::is_alive);
+        let alive = seen.as_ref().is_some_and(PhaseReport::is_alive);
         let steady = now.saturating_duration_since(since.1);
         let time_is_up = patience <= now.saturating_duration_since(begun);
         if let Some(health) = judge(seen.as_ref(), alive, steady, time_is_up) {
@@ -91,18 +97,18 @@ mod tests {
     use super::*;
     use crate::env::host::HostClock;
 
-    fn report(phase: Phase, exit: Option<u8>) -> Report {
-        Report { phase, detail: "why".to_owned(), pid: 1, exit }
+    fn report(phase: StartupPhase, exit: Option<u8>) -> PhaseReport {
+        PhaseReport { phase, detail: "why".to_owned(), pid: 1, exit }
     }
 
-    fn is_well(health: Option<Health>) -> Option<bool> {
-        health.map(|health| matches!(health, Health::Well(_)))
+    fn is_well(health: Option<ReleaseHealth>) -> Option<bool> {
+        health.map(|health| matches!(health, ReleaseHealth::Well(_)))
     }
 
     /// Columns: phase, exit status, alive, verdict at once, when steady, when time is up.
     #[test]
     fn only_what_is_this_servers_own_counts_against_a_release() {
-        use Phase::{Failed, Joining, Meeting, Opening, Ready, Settling, Stopping};
+        use StartupPhase::{Failed, Joining, Meeting, Opening, Ready, Settling, Stopping};
         let (well, broken) = (Some(true), Some(false));
         for (phase, exit, alive, at_once, steady, at_the_end) in [
             (Ready, None, true, well, well, well),
@@ -132,10 +138,10 @@ mod tests {
     async fn waiting_for_others_becomes_well_and_silence_becomes_broken() {
         let dir = tempfile::tempdir().unwrap();
         let silent = watch(dir.path(), &HostClock, Duration::from_secs(20)).await;
-        assert!(matches!(silent, Health::Broken(_)), "{silent:?}");
-        Phases::new(Some(dir.path().to_owned())).set(Phase::Meeting, "asks pi-2");
+        assert!(matches!(silent, ReleaseHealth::Broken(_)), "{silent:?}");
+        Phases::new(Some(dir.path().to_owned())).set(StartupPhase::Meeting, "asks pi-2");
         let waits = watch(dir.path(), &HostClock, PATIENCE).await;
-        let Health::Well(why) = waits else { panic!("{waits:?}") };
+        let ReleaseHealth::Well(why) = waits else { panic!("{waits:?}") };
         assert!(why.ends_with("asks pi-2"), "{why}");
     }
 }

@@ -5,7 +5,7 @@
 //! # Shape
 //!
 //! [`Notifier`] sends the messages. [`Readiness`] says READY=1 once, when every part has reported
-//! in. [`Watchdog`] feeds systemd's watchdog for as long as the loop that matters has a [`Pulse`].
+//! in. [`Watchdog`] feeds systemd's watchdog for as long as the loop that matters has a [`LoopHeartbeat`].
 //! [`Shutdown`] is the one path on which the process ends, whatever begins it. [`Phases`] leaves
 //! behind how far the server has come, and [`health`] decides with that whether a new release may
 //! stay. [`extend_while_moving`] asks for more time.
@@ -28,8 +28,8 @@ mod watchdog;
 
 pub use exit::Exit;
 pub use notify::Notifier;
-pub use phase::{Phase, Phases};
+pub use phase::{Phases, StartupPhase};
 pub use progress::extend_while_moving;
 pub use ready::{Latch, Readiness};
 pub use shutdown::{Shutdown, StopReason};
-pub use watchdog::{Pulse, Watchdog};
+pub use watchdog::{LoopHeartbeat, Watchdog};

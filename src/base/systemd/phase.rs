@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - A reader sees a whole report or the one before it: written aside, then renamed.
-//! - [`Phase::Meeting`] and everything after it mean that what is this server's own was in order:
+//! - [`StartupPhase::Meeting`] and everything after it mean that what is this server's own was in order:
 //!   configuration, ports, log, state, certificates, token.
 
 use std::fs;
@@ -27,7 +27,7 @@ const FILE: &str = "phase.json";
 /// How far a server is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Phase {
+pub enum StartupPhase {
     /// Looks at its own: configuration, ports, log, state, certificates.
     #[default]
     Opening,
@@ -45,7 +45,7 @@ pub enum Phase {
     Failed,
 }
 
-impl Phase {
+impl StartupPhase {
     /// One word, for people and for D-Bus.
     pub const fn word(self) -> &'static str {
         match self {
@@ -62,19 +62,19 @@ impl Phase {
 
 /// What the file says.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct PhaseReport {
     /// How far.
-    pub phase: Phase,
+    pub phase: StartupPhase,
     /// In words.
     pub detail: String,
     /// Whose report this is.
     pub pid: u32,
-    /// With [`Phase::Failed`]: the exit status.
+    /// With [`StartupPhase::Failed`]: the exit status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit: Option<u8>,
 }
 
-impl Report {
+impl PhaseReport {
     /// The last report in a runtime directory; `None` if there is none that can be read.
     pub fn read(directory: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(directory.join(FILE)).ok()?).ok()
@@ -83,8 +83,11 @@ impl Report {
     /// Whether its process is starting.
     pub fn is_on_its_way(&self) -> bool {
         let is_starting = match self.phase {
-            Phase::Opening | Phase::Joining | Phase::Meeting | Phase::Settling => true,
-            Phase::Ready | Phase::Stopping | Phase::Failed => false,
+            StartupPhase::Opening
+            | StartupPhase::Joining
+            | StartupPhase::Meeting
+            | StartupPhase::Settling => true,
+            StartupPhase::Ready | StartupPhase::Stopping | StartupPhase::Failed => false,
         };
         is_starting && self.is_alive()
     }
@@ -99,7 +102,7 @@ impl Report {
 #[derive(Clone, Debug)]
 pub struct Phases {
     directory: Option<Arc<PathBuf>>,
-    now: Arc<watch::Sender<Report>>,
+    now: Arc<watch::Sender<PhaseReport>>,
 }
 
 impl Phases {
@@ -110,27 +113,32 @@ impl Phases {
 
     /// Told in this directory.
     pub fn new(directory: Option<PathBuf>) -> Self {
-        let first = Report { pid: std::process::id(), ..Report::default() };
+        let first = PhaseReport { pid: std::process::id(), ..PhaseReport::default() };
         Self { directory: directory.map(Arc::new), now: Arc::new(watch::Sender::new(first)) }
     }
 
     /// The server is this far now.
-    pub fn set(&self, phase: Phase, detail: impl Into<String>) {
-        self.tell(Report { phase, detail: detail.into(), pid: std::process::id(), exit: None });
+    pub fn set(&self, phase: StartupPhase, detail: impl Into<String>) {
+        self.tell(PhaseReport {
+            phase,
+            detail: detail.into(),
+            pid: std::process::id(),
+            exit: None,
+        });
     }
 
     /// The server ends with this status, and why.
     pub fn failed(&self, exit: u8, detail: impl Into<String>) {
-        let (phase, pid) = (Phase::Failed, std::process::id());
-        self.tell(Report { phase, detail: detail.into(), pid, exit: Some(exit) });
+        let (phase, pid) = (StartupPhase::Failed, std::process::id());
+        self.tell(PhaseReport { phase, detail: detail.into(), pid, exit: Some(exit) });
     }
 
     /// The phase now, and every change of it.
-    pub fn watch(&self) -> watch::Receiver<Report> {
+    pub fn watch(&self) -> watch::Receiver<PhaseReport> {
         self.now.subscribe()
     }
 
-    fn tell(&self, report: Report) {
+    fn tell(&self, report: PhaseReport) {
         if *self.now.borrow() == report {
             return;
         }
@@ -143,7 +151,7 @@ impl Phases {
     }
 }
 
-fn write(directory: &Path, report: &Report) -> io::Result<()> {
+fn write(directory: &Path, report: &PhaseReport) -> io::Result<()> {
     small_file::publish(&directory.join(FILE), &serde_json::to_vec(report)?, 0o600)
 }
 
@@ -155,22 +163,27 @@ mod tests {
     fn what_is_told_can_be_read_back_and_names_a_living_process() {
         let dir = tempfile::tempdir().unwrap();
         let phases = Phases::new(Some(dir.path().to_owned()));
-        assert_eq!(Report::read(dir.path()), None);
-        phases.set(Phase::Meeting, "asks pi-2");
-        let report = Report::read(dir.path()).unwrap();
-        assert_eq!((report.phase, report.detail.as_str()), (Phase::Meeting, "asks pi-2"));
+        assert_eq!(PhaseReport::read(dir.path()), None);
+        phases.set(StartupPhase::Meeting, "asks pi-2");
+        let report = PhaseReport::read(dir.path()).unwrap();
+        assert_eq!((report.phase, report.detail.as_str()), (StartupPhase::Meeting, "asks pi-2"));
         assert!(report.is_alive());
         phases.failed(78, "wrong");
-        let report = Report::read(dir.path()).unwrap();
-        assert_eq!((report.phase, report.exit), (Phase::Failed, Some(78)));
+        let report = PhaseReport::read(dir.path()).unwrap();
+        assert_eq!((report.phase, report.exit), (StartupPhase::Failed, Some(78)));
         assert_eq!(*phases.watch().borrow(), report);
-        assert!(!Report::default().is_alive());
+        assert!(!PhaseReport::default().is_alive());
     }
 
     #[test]
     fn words_are_those_of_the_file() {
-        for phase in [Phase::Opening, Phase::Joining, Phase::Meeting, Phase::Settling, Phase::Ready]
-        {
+        for phase in [
+            StartupPhase::Opening,
+            StartupPhase::Joining,
+            StartupPhase::Meeting,
+            StartupPhase::Settling,
+            StartupPhase::Ready,
+        ] {
             assert_eq!(serde_json::to_value(phase).unwrap(), phase.word());
         }
     }
@@ -178,8 +191,8 @@ mod tests {
     #[test]
     fn without_a_runtime_directory_nobody_is_told_and_nothing_fails() {
         let phases = Phases::new(None);
-        phases.set(Phase::Ready, "");
-        assert_eq!(phases.watch().borrow().phase, Phase::Ready);
-        Phases::new(Some(PathBuf::from("/nonexistent/k3s"))).set(Phase::Ready, "");
+        phases.set(StartupPhase::Ready, "");
+        assert_eq!(phases.watch().borrow().phase, StartupPhase::Ready);
+        Phases::new(Some(PathBuf::from("/nonexistent/k3s"))).set(StartupPhase::Ready, "");
     }
 }

@@ -4,7 +4,7 @@
 //! timers.
 //!
 //! A timer that says "alive" on its own proves only that timers work. Here the loop that matters
-//! (Raft's) holds a [`Pulse`] and ticks it on every turn; the feeder passes life on to systemd only
+//! (Raft's) holds a [`LoopHeartbeat`] and ticks it on every turn; the feeder passes life on to systemd only
 //! while ticks are recent. When they stop, the status says since when, feeding stops, and systemd
 //! restarts the service.
 
@@ -20,20 +20,20 @@ use super::{Notifier, Shutdown};
 
 /// The heartbeat of one loop. Ticking is one atomic store.
 #[derive(Clone)]
-pub struct Pulse {
+pub struct LoopHeartbeat {
     clock: Arc<dyn Clock>,
     epoch: Instant,
     /// Milliseconds from `epoch` to the last tick.
     last: Arc<AtomicU64>,
 }
 
-impl std::fmt::Debug for Pulse {
+impl std::fmt::Debug for LoopHeartbeat {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Pulse").field("silence", &self.silence()).finish_non_exhaustive()
     }
 }
 
-impl Pulse {
+impl LoopHeartbeat {
     /// Starts as if it had just ticked.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let epoch = clock.now();
@@ -105,7 +105,7 @@ impl Watchdog {
     }
 
     /// Feeds until the shutdown has begun. From then on systemd's stop timeout guards the process.
-    pub async fn feed(self, notifier: Notifier, pulse: Pulse, shutdown: Shutdown) {
+    pub async fn feed(self, notifier: Notifier, pulse: LoopHeartbeat, shutdown: Shutdown) {
         let mut silent = false;
         loop {
             match judge(pulse.silence(), self.interval, silent) {
@@ -189,7 +189,7 @@ mod tests {
         const TEST: &str =
             concat!(module_path!(), "::dead_loop_is_fed_for_half_a_minute_and_then_no_more");
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
-        let pulse = Pulse::new(Arc::new(HostClock));
+        let pulse = LoopHeartbeat::new(Arc::new(HostClock));
         let shutdown = Shutdown::new();
         let feeder =
             tokio::spawn(Watchdog::new(MINUTE).feed(notifier, pulse.clone(), shutdown.clone()));

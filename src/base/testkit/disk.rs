@@ -46,7 +46,7 @@ pub const SECTOR: usize = 512;
 
 /// Kinds of operations, for faults and counting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Operation {
+pub enum DiskOperation {
     /// [`Disk::open`].
     Open,
     /// [`Disk::list`], [`Disk::exists`], [`Disk::free_bytes`], [`DiskFile::len`].
@@ -73,7 +73,7 @@ pub enum Operation {
 
 /// How an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum FailureMode {
     /// Input/output error. An fsync that fails so drops what it should have written.
     Eio,
     /// No space left on device.
@@ -90,35 +90,38 @@ pub struct Fault {
     /// Which one, counted from 1 among those that `only` accepts, from when the fault was set.
     pub nth: u64,
     /// Operations that count.
-    pub only: fn(Operation) -> bool,
+    pub only: fn(DiskOperation) -> bool,
     /// What happens.
-    pub failure: Failure,
+    pub failure: FailureMode,
     /// Whether all later ones fail too.
     pub for_good: bool,
 }
 
 impl Fault {
     /// The n-th operation of any kind fails once.
-    pub const fn once(nth: u64, failure: Failure) -> Self {
+    pub const fn once(nth: u64, failure: FailureMode) -> Self {
         Self { nth, only: |_| true, failure, for_good: false }
     }
 
     /// All operations from the n-th on fail.
-    pub const fn for_good(nth: u64, failure: Failure) -> Self {
+    pub const fn for_good(nth: u64, failure: FailureMode) -> Self {
         Self { nth, only: |_| true, failure, for_good: true }
     }
 
     /// The power goes at the n-th operation that changes something.
     pub const fn power_loss(nth: u64) -> Self {
-        Self { nth, only: changes, failure: Failure::PowerLoss, for_good: true }
+        Self { nth, only: changes, failure: FailureMode::PowerLoss, for_good: true }
     }
 }
 
 /// Whether an operation changes what is on the card.
-pub const fn changes(operation: Operation) -> bool {
+pub const fn changes(operation: DiskOperation) -> bool {
     !matches!(
         operation,
-        Operation::Open | Operation::Look | Operation::Read | Operation::ReadUncached
+        DiskOperation::Open
+            | DiskOperation::Look
+            | DiskOperation::Read
+            | DiskOperation::ReadUncached
     )
 }
 
@@ -316,12 +319,12 @@ impl FaultDisk {
     }
 
     /// The first operation that it struck.
-    pub fn failed(&self) -> Option<Operation> {
+    pub fn failed(&self) -> Option<DiskOperation> {
         self.lock().failed
     }
 
     /// Operations of these kinds so far.
-    pub fn operations(&self, only: impl Fn(Operation) -> bool) -> u64 {
+    pub fn operations(&self, only: impl Fn(DiskOperation) -> bool) -> u64 {
         self.lock().operations(only)
     }
 
@@ -436,7 +439,7 @@ impl FaultDisk {
 impl Disk for FaultDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let mut world = self.lock();
-        world.begin(Operation::Open)?;
+        world.begin(DiskOperation::Open)?;
         let inode = world.open(path, how)?;
         let boot = world.boot;
         drop(world);
@@ -451,56 +454,56 @@ impl Disk for FaultDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut world = self.lock();
-        world.begin(Operation::Look)?;
+        world.begin(DiskOperation::Look)?;
         world.list(dir)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let mut world = self.lock();
-        world.begin(Operation::CreateDir)?;
+        world.begin(DiskOperation::CreateDir)?;
         world.create_dir_all(dir);
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut world = self.lock();
-        world.begin(Operation::Rename)?;
+        world.begin(DiskOperation::Rename)?;
         world.rename(from, to)
     }
 
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
         let mut world = self.lock();
-        world.begin(Operation::Rename)?;
+        world.begin(DiskOperation::Rename)?;
         world.exchange(one, other)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut world = self.lock();
-        world.begin(Operation::Remove)?;
+        world.begin(DiskOperation::Remove)?;
         world.remove(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut world = self.lock();
-        world.begin(Operation::SyncDir)?;
+        world.begin(DiskOperation::SyncDir)?;
         world.sync_dir(dir)
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         let mut world = self.lock();
-        world.begin(Operation::Look)?;
+        world.begin(DiskOperation::Look)?;
         Ok(world.names.contains_key(path))
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
         let mut world = self.lock();
-        world.begin(Operation::Look)?;
+        world.begin(DiskOperation::Look)?;
         Ok(world.free_bytes())
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
         let mut world = Self::lock(self);
-        world.begin(Operation::Open)?;
+        world.begin(DiskOperation::Open)?;
         if !world.locks.insert(path.to_owned()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }

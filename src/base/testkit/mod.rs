@@ -19,7 +19,7 @@ use crate::env::Env;
 pub use chance::{Random, SeededEntropy};
 pub use clock::ManualClock;
 pub use disk::FaultDisk;
-pub use watched::Watched;
+pub use watched::WatchedDisk;
 
 /// A world made of this disk, this clock, and randomness from this seed.
 pub fn env(disk: &FaultDisk, clock: &ManualClock, seed: u64) -> Env {

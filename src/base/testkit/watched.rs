@@ -9,29 +9,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::disk::Operation;
+use super::disk::DiskOperation;
 use crate::env::{BoxFuture, Disk, DiskFile, Open};
 
-type Watcher = Arc<dyn Fn(Operation, &Path) -> io::Result<()> + Send + Sync>;
+type Watcher = Arc<dyn Fn(DiskOperation, &Path) -> io::Result<()> + Send + Sync>;
 
 /// A disk, and the function that sees its operations.
-pub struct Watched {
+pub struct WatchedDisk {
     disk: Arc<dyn Disk>,
     watcher: Watcher,
     free_bytes: Option<u64>,
 }
 
-impl Watched {
+impl WatchedDisk {
     /// An error of `watcher` is that of the operation, which then does not happen.
     pub fn new(
         disk: impl Disk,
-        watcher: impl Fn(Operation, &Path) -> io::Result<()> + Send + Sync + 'static,
+        watcher: impl Fn(DiskOperation, &Path) -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
         Self { disk: Arc::new(disk), watcher: Arc::new(watcher), free_bytes: None }
     }
 
     /// The process is gone after so many operations of the kinds that `counts` accepts.
-    pub fn ending_after(disk: impl Disk, steps: u64, counts: fn(Operation) -> bool) -> Self {
+    pub fn ending_after(disk: impl Disk, steps: u64, counts: fn(DiskOperation) -> bool) -> Self {
         let left = AtomicU64::new(steps);
         Self::new(disk, move |operation, _| {
             let step = |left: u64| left.checked_sub(counts(operation).into());
@@ -46,53 +46,53 @@ impl Watched {
         Self { free_bytes: Some(bytes), ..self }
     }
 
-    fn after(&self, operation: Operation, path: &Path) -> io::Result<&dyn Disk> {
+    fn after(&self, operation: DiskOperation, path: &Path) -> io::Result<&dyn Disk> {
         (self.watcher)(operation, path).map(|()| &*self.disk)
     }
 }
 
-impl Disk for Watched {
+impl Disk for WatchedDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.after(Operation::Open, path)?.open(path, how)?;
+        let file = self.after(DiskOperation::Open, path)?.open(path, how)?;
         let watcher = Arc::clone(&self.watcher);
         Ok(Arc::new(WatchedFile { file, path: path.to_owned(), watcher }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.after(Operation::Look, dir)?.list(dir)
+        self.after(DiskOperation::Look, dir)?.list(dir)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.after(Operation::CreateDir, dir)?.create_dir_all(dir)
+        self.after(DiskOperation::CreateDir, dir)?.create_dir_all(dir)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.after(Operation::Rename, to)?.rename(from, to)
+        self.after(DiskOperation::Rename, to)?.rename(from, to)
     }
 
     fn exchange(&self, one: &Path, other: &Path) -> io::Result<()> {
-        self.after(Operation::Rename, other)?.exchange(one, other)
+        self.after(DiskOperation::Rename, other)?.exchange(one, other)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.after(Operation::Remove, path)?.remove(path)
+        self.after(DiskOperation::Remove, path)?.remove(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.after(Operation::SyncDir, dir)?.sync_dir(dir)
+        self.after(DiskOperation::SyncDir, dir)?.sync_dir(dir)
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.after(Operation::Look, path)?.exists(path)
+        self.after(DiskOperation::Look, path)?.exists(path)
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let disk = self.after(Operation::Look, path)?;
+        let disk = self.after(DiskOperation::Look, path)?;
         self.free_bytes.map_or_else(|| disk.free_bytes(path), Ok)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>> {
-        self.after(Operation::Open, path)?.lock(path)
+        self.after(DiskOperation::Open, path)?.lock(path)
     }
 }
 
@@ -109,39 +109,39 @@ impl fmt::Debug for WatchedFile {
 }
 
 impl WatchedFile {
-    fn after(&self, operation: Operation) -> io::Result<&dyn DiskFile> {
+    fn after(&self, operation: DiskOperation) -> io::Result<&dyn DiskFile> {
         (self.watcher)(operation, &self.path).map(|()| &*self.file)
     }
 }
 
 impl DiskFile for WatchedFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.after(Operation::Read)?.read_at(buffer, offset)
+        self.after(DiskOperation::Read)?.read_at(buffer, offset)
     }
 
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.after(Operation::ReadUncached)?.read_uncached_at(buffer, offset)
+        self.after(DiskOperation::ReadUncached)?.read_uncached_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.after(Operation::Write)?.write_at(bytes, offset)
+        self.after(DiskOperation::Write)?.write_at(bytes, offset)
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.after(Operation::Look)?.len()
+        self.after(DiskOperation::Look)?.len()
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.after(Operation::SetLen)?.set_len(len)
+        self.after(DiskOperation::SetLen)?.set_len(len)
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        let file = self.after(Operation::Sync);
+        let file = self.after(DiskOperation::Sync);
         Box::pin(async move { file?.sync().await })
     }
 
     fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
-        let file = self.after(Operation::Sync);
+        let file = self.after(DiskOperation::Sync);
         Box::pin(async move { file?.write_out().await })
     }
 }

@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 pub(super) use self::report::origin;
 pub(super) use self::verdict::refusal;
-use self::verdict::{NotAsked, Sources, Verdict, ask_cluster};
+use self::verdict::{CheckOutcome, NotAsked, RecordSources, ask_cluster};
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::{AFTER_HELP, Format, output, with_keys};
 use k3s_server_base::env::host;
-use k3s_server_cluster::client::{Connection, block_on};
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{self, flags};
-use k3s_server_cluster::pki::Owner;
+use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
-use k3s_server_data::recovery::configured_server::Question;
+use k3s_server_data::recovery::configured_server::RelationQuery;
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::existing::{carry, differences};
 use k3s_server_k3s::worker;
@@ -39,7 +39,7 @@ pub(super) fn parser() -> clap::Command {
                 .arg(output())
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (mut result, format, places) =
         (config::load(&call.request()), call.format(), call.places());
     if let Ok(loaded) = &mut result
@@ -52,7 +52,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         let is_good = obstacle.is_none();
         loaded.problems.extend(obstacle);
         report::check(&result, None, format, call.out)?;
-        return if is_good { Ok(()) } else { Err(Failure::configuration("")) };
+        return if is_good { Ok(()) } else { Err(CommandFailure::configuration("")) };
     }
     let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &places));
     if let Some(carried) = &carried {
@@ -70,33 +70,33 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
     }
     match verdict {
         Some(verdict) if verdict.is_good() => Ok(()),
-        Some(verdict) if !verdict.is_configuration() => Err(Failure::failed("")),
-        Some(_) | None => Err(Failure::configuration("")),
+        Some(verdict) if !verdict.is_configuration() => Err(CommandFailure::failed("")),
+        Some(_) | None => Err(CommandFailure::configuration("")),
     }
 }
 
 /// With `server_named`, the cluster of `server` is meant, whatever is on disk.
-fn judge(config: &Config, effective: &Effective, server_named: bool) -> Verdict {
+fn judge(config: &Config, effective: &Effective, server_named: bool) -> CheckOutcome {
     let identity = Identity::load(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();
     let disk = || match &identity {
         Err(error) => Err(NotAsked::for_now(error)),
         Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(NotAsked::for_now),
     };
-    let cluster = || ask_cluster(config, Arc::new(join::Network));
+    let cluster = || ask_cluster(config, Arc::new(join::NetworkDialer));
     let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
     let others = seen.client_urls;
     let neighbour = || {
         let identity = on_disk?;
-        let own = Owner { cluster: identity.cluster, node: identity.node };
-        let question = Question::of(config, own)?;
-        block_on(question.ask(&join::Network)).ok().flatten()
+        let own = CertificateOwner { cluster: identity.cluster, node: identity.node };
+        let question = RelationQuery::of(config, own)?;
+        block_on(question.ask(&join::NetworkDialer)).ok().flatten()
     };
     let removed = || {
-        let asked = Connection::of(config);
+        let asked = ClientTarget::of(config);
         block_on(asked.ask_any_removed(&others)).ok().flatten()
     };
-    let sources = Sources {
+    let sources = RecordSources {
         on_disk,
         others: others.clone(),
         disk: &disk,

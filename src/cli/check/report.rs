@@ -4,17 +4,19 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use k3s_server_settings::config::{FIRST_STEPS, Loaded, Origin, Problem, Problems, Severity};
+use k3s_server_settings::config::{
+    FIRST_STEPS, Loaded, Origin, Problem, ProblemSeverity, Problems,
+};
 
-use super::verdict::{Compared, Verdict};
+use super::verdict::{CheckOutcome, FlagComparison};
 use crate::cli::options::Format;
-use k3s_server_cluster::join::Plan;
-use k3s_server_settings::critical_flags::{FlagsError, Mismatch};
+use k3s_server_cluster::join::StartPlan;
+use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
 
 /// The result of a check.
 pub fn check(
     result: &Result<Loaded, Problems>,
-    verdict: Option<&Verdict>,
+    verdict: Option<&CheckOutcome>,
     format: Format,
     out: &mut dyn Write,
 ) -> io::Result<()> {
@@ -26,7 +28,7 @@ pub fn check(
         problems.append(verdict.problems());
     }
     let problems = problems.sorted();
-    let refused = verdict.is_some_and(Verdict::is_configuration);
+    let refused = verdict.is_some_and(CheckOutcome::is_configuration);
     let (valid, configured) = (!problems.has_errors() && !refused, !files.is_empty());
     if format == Format::Json {
         let listed: Vec<Json> = problems.iter().map(problem).collect();
@@ -44,7 +46,7 @@ pub fn check(
         writeln!(out, "{problem}")?;
     }
     let count = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
-    let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
+    let (errors, warnings) = (count(ProblemSeverity::Error), count(ProblemSeverity::Warning));
     if valid {
         writeln!(out, "the configuration is valid{}", counted(", with ", warnings, "warning"))?;
     } else if errors == 0 {
@@ -60,12 +62,12 @@ pub fn check(
     verdict.map_or(Ok(()), |verdict| verdict_text(verdict, configured, out))
 }
 
-fn verdict_text(verdict: &Verdict, configured: bool, out: &mut dyn Write) -> io::Result<()> {
+fn verdict_text(verdict: &CheckOutcome, configured: bool, out: &mut dyn Write) -> io::Result<()> {
     let Ok(plan) = &verdict.plan else { return Ok(()) };
     if !verdict.flags.is_refused() {
         writeln!(out, "a start would {}", start(plan)["text"].as_str().unwrap_or_default())?;
     }
-    if !configured && *plan == Plan::Found {
+    if !configured && *plan == StartPlan::Found {
         // So that installing the package bootstraps no cluster.
         writeln!(out, "the service does not start by itself: {FIRST_STEPS}")?;
     }
@@ -79,46 +81,46 @@ fn verdict_text(verdict: &Verdict, configured: bool, out: &mut dyn Write) -> io:
         return writeln!(out, "but not before the errors above are mended");
     }
     match &verdict.flags {
-        Compared::Nothing(why) => writeln!(out, "critical flags not compared: {why}"),
-        Compared::With { source, result: Ok(()) } => {
+        FlagComparison::Nothing(why) => writeln!(out, "critical flags not compared: {why}"),
+        FlagComparison::With { source, result: Ok(()) } => {
             writeln!(out, "the critical flags are those of {source}")
         }
-        Compared::With { source, result: Err(error) } => {
+        FlagComparison::With { source, result: Err(error) } => {
             writeln!(out, "compared with {source}:\n{error}")
         }
-        Compared::Outdated { source, mismatches } => writeln!(
+        FlagComparison::Outdated { source, mismatches } => writeln!(
             out,
             "a start goes on with values from before a change, and warns. Compared with {source}:\n{mismatches}"
         ),
-        Compared::Unavailable { source, reason } => {
+        FlagComparison::Unavailable { source, reason } => {
             writeln!(out, "critical flags not compared: {source} cannot be asked: {reason}")
         }
     }
 }
 
-fn start(plan: &Plan) -> Json {
+fn start(plan: &StartPlan) -> Json {
     let (word, text) = match plan {
-        Plan::Found => ("found", "bootstrap a new cluster".to_owned()),
-        Plan::Join(url) => ("join", format!("join the cluster of {url}")),
-        Plan::Continue { .. } => ("continue", "go on with the datastore on disk".to_owned()),
-        Plan::Reset { .. } => ("reset", "make this server the only member".to_owned()),
+        StartPlan::Found => ("found", "bootstrap a new cluster".to_owned()),
+        StartPlan::Join(url) => ("join", format!("join the cluster of {url}")),
+        StartPlan::Continue { .. } => ("continue", "go on with the datastore on disk".to_owned()),
+        StartPlan::Reset { .. } => ("reset", "make this server the only member".to_owned()),
     };
     json!({ "does": word, "text": text, "note": plan.note() })
 }
 
-fn compared(compared: &Compared) -> Json {
+fn compared(compared: &FlagComparison) -> Json {
     match compared {
-        Compared::Nothing(why) => json!({ "equal": null, "reason": why }),
-        Compared::Unavailable { source, reason } => {
+        FlagComparison::Nothing(why) => json!({ "equal": null, "reason": why }),
+        FlagComparison::Unavailable { source, reason } => {
             json!({ "equal": null, "with": source, "reason": reason.text })
         }
-        Compared::Outdated { source, mismatches } => json!({
+        FlagComparison::Outdated { source, mismatches } => json!({
             "equal": false,
             "outdated": true,
             "with": source,
             "mismatches": mismatches.iter().map(mismatch).collect::<Vec<_>>(),
         }),
-        Compared::With { source, result } => {
+        FlagComparison::With { source, result } => {
             let mismatches = match result {
                 Err(FlagsError::Differ(mismatches)) => mismatches.iter().map(mismatch).collect(),
                 Ok(()) | Err(FlagsError::Record(_) | FlagsError::Unrecorded) => Vec::new(),
@@ -134,7 +136,7 @@ fn compared(compared: &Compared) -> Json {
     }
 }
 
-fn mismatch(mismatch: &Mismatch) -> Json {
+fn mismatch(mismatch: &FlagMismatch) -> Json {
     json!({
         "flag": mismatch.flag.name(),
         "here": mismatch.here.text(),
@@ -185,21 +187,24 @@ mod tests {
 
     use super::*;
     use crate::cli::check::verdict::NotAsked;
-    use k3s_server_settings::config::{self, Host, Paths, Request, Source, Variables};
+    use k3s_server_settings::config::{
+        self, ConfigPaths, ConfigSources, Host, SourceFile, Variables,
+    };
     use k3s_server_settings::critical_flags::CriticalFlags;
 
     fn loaded(text: &str) -> Loaded {
-        let file = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+        let file = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
         let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
         let (command_line, environment) = (Vec::new(), Variables::new());
-        let request = Request { command_line, environment, host, paths: Paths::default() };
+        let request =
+            ConfigSources { command_line, environment, host, paths: ConfigPaths::default() };
         config::resolve(&[file], Problems::default(), &request).unwrap()
     }
 
-    fn printed(text: &str, flags: Compared, format: Format) -> String {
+    fn printed(text: &str, flags: FlagComparison, format: Format) -> String {
         let (refusals, doubts, mut out) = (Problems::default(), Problems::default(), Vec::new());
-        let plan = Ok(Plan::Continue { ignored: Vec::new() });
-        let verdict = Verdict { plan, token: None, refusals, doubts, flags };
+        let plan = Ok(StartPlan::Continue { ignored: Vec::new() });
+        let verdict = CheckOutcome { plan, token: None, refusals, doubts, flags };
         check(&Ok(loaded(text)), Some(&verdict), format, &mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
@@ -214,7 +219,7 @@ mod tests {
             let source = "the server that runs here (pi-2)".to_owned();
             printed(
                 text,
-                Compared::With { source, result: result.map_err(FlagsError::Differ) },
+                FlagComparison::With { source, result: result.map_err(FlagsError::Differ) },
                 format,
             )
         };
@@ -230,7 +235,7 @@ mod tests {
     #[test]
     fn server_that_cannot_be_asked_is_named() {
         let (source, reason) = ("pi-1".to_owned(), NotAsked::for_now("refused"));
-        let said = printed("", Compared::Unavailable { source, reason }, Format::Text);
+        let said = printed("", FlagComparison::Unavailable { source, reason }, Format::Text);
         assert!(said.ends_with("critical flags not compared: pi-1 cannot be asked: refused\n"));
     }
 }

@@ -21,38 +21,38 @@ use k3s_server_base::env::host;
 use k3s_server_base::layout::{BACKUPS, TOKEN};
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_cluster::client::{self, Connection, ConnectionError};
-use k3s_server_cluster::identity::{Identity, Phase};
+use k3s_server_cluster::client::{self, ClientTarget, ConnectionError};
+use k3s_server_cluster::identity::{Identity, MembershipPhase};
 use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::join::{
-    Enrolment, JoinError, Plan, PlanError, has_others, remedy_of_removal, start_plan,
+    Enrolment, JoinError, PlanError, StartPlan, has_others, remedy_of_removal, start_plan,
 };
 use k3s_server_cluster::token;
-use k3s_server_cluster::token::{EstablishError, ObtainError, obtain};
+use k3s_server_cluster::token::{EstablishTokenError, ObtainError, obtain};
 use k3s_server_data::import::beside;
-use k3s_server_data::recovery::configured_server::Named;
+use k3s_server_data::recovery::configured_server::ServerRelation;
 use k3s_server_data::recovery::reset_flag;
-use k3s_server_settings::config::{Config, Problem, Problems, Start, TokenSource};
+use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
 /// What would happen at a start.
 #[derive(Debug)]
-pub struct Verdict {
+pub struct CheckOutcome {
     /// What the start would do, or why not.
-    pub plan: Result<Plan, PlanError>,
+    pub plan: Result<StartPlan, PlanError>,
     /// What is wrong with the configured token: a start would be refused.
     pub token: Option<Problem>,
     /// What else on this host refuses a start.
     pub refusals: Problems,
     /// Whether the flags are the cluster's.
-    pub flags: Compared,
+    pub flags: FlagComparison,
     /// What does not refuse a start, and is hardly meant.
     pub doubts: Problems,
 }
 
 /// Whether the flags are the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Compared {
+pub enum FlagComparison {
     /// There is nothing to compare with, and why.
     Nothing(&'static str),
     /// Compared with this.
@@ -107,7 +107,7 @@ impl From<ObtainError> for NotAsked {
     }
 }
 
-impl Verdict {
+impl CheckOutcome {
     /// Whether a start would succeed as far as can be told.
     pub const fn is_good(&self) -> bool {
         let refused = self.token.is_some() || !self.refusals.is_empty();
@@ -133,7 +133,7 @@ impl Verdict {
     }
 }
 
-impl Compared {
+impl FlagComparison {
     /// Whether the cluster refuses this configuration: its flags, or its token.
     pub fn is_refused(&self) -> bool {
         match self {
@@ -149,25 +149,25 @@ impl Compared {
 }
 
 /// A record as it is carried.
-pub type Record = Result<Option<Bytes>, NotAsked>;
+pub type FlagsRecord = Result<Option<Bytes>, NotAsked>;
 
 /// A place where one can be had.
-pub type Source<'a> = &'a dyn Fn() -> Record;
+pub type RecordSource<'a> = &'a dyn Fn() -> FlagsRecord;
 
 /// Where records can be had.
-pub struct Sources<'a> {
+pub struct RecordSources<'a> {
     /// `node.json` of this host.
     pub on_disk: Option<Identity>,
     /// Where other members answered clients when this server saw them last.
     pub others: Vec<String>,
     /// Reads the record from a datastore on which no server runs, without writing to it. `None`: it
     /// holds none.
-    pub disk: Source<'a>,
+    pub disk: RecordSource<'a>,
     /// Proves the token to the server that `server` names, and gets the record. `None`: that
     /// cluster has none yet.
-    pub cluster: Source<'a>,
+    pub cluster: RecordSource<'a>,
     /// Asks the server that `server` names what it is to the datastore on disk.
-    pub neighbour: &'a dyn Fn() -> Option<Named>,
+    pub neighbour: &'a dyn Fn() -> Option<ServerRelation>,
     /// Asks the others whether they have removed this server, and why.
     pub removed: &'a dyn Fn() -> Option<String>,
     /// Why the data of this board's K3s cannot be imported with this configuration, and what to do.
@@ -177,7 +177,7 @@ pub struct Sources<'a> {
 }
 
 /// Finds out whether a server with this configuration would start and be admitted.
-pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
+pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let plan = start_plan(sources.on_disk.as_ref(), config);
     let is_named = sources.named && !config.text("server").is_empty();
     let goes_on = sources.on_disk.is_some() && !is_named;
@@ -185,15 +185,15 @@ pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
     let removed = if goes_on && runs.is_none() { (sources.removed)() } else { None };
     let flags = compare(config, sources, runs, plan.is_ok());
     let token = match plan {
-        Ok(Plan::Found) => founding_token(config),
-        Ok(Plan::Continue { .. } | Plan::Reset { .. }) => kept_token(config),
-        Ok(Plan::Join(_)) | Err(_) => None,
+        Ok(StartPlan::Found) => founding_token(config),
+        Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) => kept_token(config),
+        Ok(StartPlan::Join(_)) | Err(_) => None,
     };
     let (mut doubts, mut refusals) = (Problems::default(), rights::refused(config));
     doubts.extend(apart(config, sources));
     doubts.extend(no_place_for_backups(config));
     doubts.extend(rights::closed_to_backups(config));
-    if let Ok(Plan::Found) = plan {
+    if let Ok(StartPlan::Found) = plan {
         doubts.extend(awaited_token(config));
         match beside::outlook(config, &host::env(), &config.db_dir) {
             Ok(None) => {}
@@ -207,28 +207,31 @@ pub fn check(config: &Config, sources: &Sources<'_>) -> Verdict {
                 .push(Problem::error(config.origin("data-dir"), refusal.why).fix(refusal.fix)),
         }
     }
-    if let Ok(Plan::Reset { .. }) = plan {
+    if let Ok(StartPlan::Reset { .. }) = plan {
         refusals.extend(reset_that_was_done(config));
     }
     refusals.extend(removed.map(|reason| {
         let what = format!("this server was removed from the cluster: {reason}");
         Problem::error(config.origin("db-dir"), what).fix(remedy_of_removal())
     }));
-    Verdict { plan, token, refusals, flags, doubts }
+    CheckOutcome { plan, token, refusals, flags, doubts }
 }
 
 /// The datastore on disk counts and not `server`, so a board that began alone stays alone.
-fn apart(config: &Config, sources: &Sources<'_>) -> Option<Problem> {
-    let (Start::Join(server), Some(own), false) = (&config.start, sources.on_disk, sources.named)
+fn apart(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
+    let (StartMode::Join(server), Some(own), false) =
+        (&config.start, sources.on_disk, sources.named)
     else {
         return None;
     };
     let found = match (sources.neighbour)() {
-        Some(Named::OtherCluster(cluster)) => format!("{server} belongs to the cluster {cluster}"),
-        None if sources.others.is_empty() && own.phase == Phase::Member => {
+        Some(ServerRelation::OtherCluster(cluster)) => {
+            format!("{server} belongs to the cluster {cluster}")
+        }
+        None if sources.others.is_empty() && own.phase == MembershipPhase::Member => {
             "no other server in it".to_owned()
         }
-        Some(Named::Fellow | Named::Copy) | None => return None,
+        Some(ServerRelation::Fellow | ServerRelation::Copy) | None => return None,
     };
     Some(
         Problem::warning(
@@ -320,16 +323,16 @@ fn kept_token(config: &Config) -> Option<Problem> {
     if own.is_some_and(|own| has_others(&env, &config.db_dir, own.node)) {
         return None;
     }
-    let error = EstablishError::Differs { path: config.db_dir.join(TOKEN) };
+    let error = EstablishTokenError::Differs { path: config.db_dir.join(TOKEN) };
     Some(refused(config, &error, error.remedy()))
 }
 
 fn compare(
     config: &Config,
-    sources: &Sources<'_>,
-    runs: Option<(String, Record)>,
+    sources: &RecordSources<'_>,
+    runs: Option<(String, FlagsRecord)>,
     can_join: bool,
-) -> Compared {
+) -> FlagComparison {
     let own = CriticalFlags::of(config);
     let server = config.text("server");
     let cluster = || newcomer(&own, format!("the cluster of {server}"), (sources.cluster)());
@@ -344,8 +347,8 @@ fn compare(
     }
     match (server.is_empty(), can_join) {
         (false, true) => cluster(),
-        (false, false) => Compared::Nothing("this start would be refused before that"),
-        (true, _) => Compared::Nothing(
+        (false, false) => FlagComparison::Nothing("this start would be refused before that"),
+        (true, _) => FlagComparison::Nothing(
             "there is no datastore yet: a first start records these flags as the cluster's",
         ),
     }
@@ -353,14 +356,14 @@ fn compare(
 
 /// The disk may be behind: what differs from it may be what the cluster has now. Where no server
 /// can say, a start waits for a quorum, and is not refused before.
-fn on_disk(config: &Config, own: &CriticalFlags, sources: &Sources<'_>) -> Compared {
+fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) -> FlagComparison {
     let source = format!("the datastore in {}", config.db_dir.display());
     let local = outcome(own, source, (sources.disk)());
-    let Compared::With { result: Err(differs), .. } = &local else { return local };
+    let FlagComparison::With { result: Err(differs), .. } = &local else { return local };
     if sources.others.is_empty() {
         return local;
     }
-    let connection = Connection::of(config);
+    let connection = ClientTarget::of(config);
     match client::block_on(connection.ask_any_flags(&sources.others)) {
         Ok(Some(reply)) => {
             let source = format!("another server of the cluster ({})", reply.name);
@@ -370,7 +373,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &Sources<'_>) -> Compa
             let text = format!(
                 "none of them answers. What this server saw last may be from before a change, so a start waits for them. It had:\n{differs}"
             );
-            Compared::Unavailable {
+            FlagComparison::Unavailable {
                 source: "the other servers".to_owned(),
                 reason: NotAsked::for_now(text),
             }
@@ -379,39 +382,40 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &Sources<'_>) -> Compa
 }
 
 /// How a member's start comes out.
-fn outcome(own: &CriticalFlags, source: String, record: Record) -> Compared {
+fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
     match newcomer(own, source, record.clone()) {
-        Compared::With { source, result: Err(error) } => {
+        FlagComparison::With { source, result: Err(error) } => {
             let record = record.ok().flatten().unwrap_or_default();
             match matching::start(own, &record) {
-                Ok(Some(mismatches)) => Compared::Outdated { source, mismatches },
-                Ok(None) | Err(_) => Compared::With { source, result: Err(error) },
+                Ok(Some(mismatches)) => FlagComparison::Outdated { source, mismatches },
+                Ok(None) | Err(_) => FlagComparison::With { source, result: Err(error) },
             }
         }
-        compared @ (Compared::Nothing(_)
-        | Compared::With { .. }
-        | Compared::Outdated { .. }
-        | Compared::Unavailable { .. }) => compared,
+        compared @ (FlagComparison::Nothing(_)
+        | FlagComparison::With { .. }
+        | FlagComparison::Outdated { .. }
+        | FlagComparison::Unavailable { .. }) => compared,
     }
 }
 
 /// How a join comes out: with what the cluster has now, and with nothing else.
-fn newcomer(own: &CriticalFlags, source: String, record: Record) -> Compared {
+fn newcomer(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
     match record {
-        Err(reason) => Compared::Unavailable { source, reason },
-        Ok(None) => Compared::Nothing("the cluster has not recorded its flags yet"),
+        Err(reason) => FlagComparison::Unavailable { source, reason },
+        Ok(None) => FlagComparison::Nothing("the cluster has not recorded its flags yet"),
         Ok(Some(record)) if record.is_empty() => {
-            Compared::Nothing("the cluster has not recorded its flags yet")
+            FlagComparison::Nothing("the cluster has not recorded its flags yet")
         }
-        Ok(Some(record)) => {
-            Compared::With { source, result: matching::against(own, &record).map(|_matched| ()) }
-        }
+        Ok(Some(record)) => FlagComparison::With {
+            source,
+            result: matching::against(own, &record).map(|_matched| ()),
+        },
     }
 }
 
 /// What the server that runs here says. `None`: none runs, so the disk may be read.
-fn running(config: &Config) -> Option<(String, Record)> {
-    let connection = Connection::of(config);
+fn running(config: &Config) -> Option<(String, FlagsRecord)> {
+    let connection = ClientTarget::of(config);
     let asked = client::block_on(async {
         let channel = connection.open().await?;
         let mut client = AdminClient::new(channel);
@@ -431,8 +435,8 @@ fn running(config: &Config) -> Option<(String, Record)> {
 
 /// Proves the token to the server that `server` names, and takes the record out of what it hands
 /// over. Nothing is kept.
-pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> Record {
-    let (Start::Join(server), Some(source)) = (&config.start, &config.token) else {
+pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
+    let (StartMode::Join(server), Some(source)) = (&config.start, &config.token) else {
         return Err(NotAsked {
             text: "server and token are both needed".to_owned(),
             certain: true,
@@ -462,13 +466,13 @@ pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> Record {
 /// stays so until the configuration changes.
 pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<NotAsked> {
     match newcomer(&CriticalFlags::of(config), String::new(), ask_cluster(config, dial)) {
-        Compared::With { result: Err(error), .. } => {
+        FlagComparison::With { result: Err(error), .. } => {
             Some(NotAsked { text: error.to_string(), certain: error.is_configuration() })
         }
-        Compared::Unavailable { reason, .. } => Some(reason),
-        Compared::With { result: Ok(()), .. }
-        | Compared::Outdated { .. }
-        | Compared::Nothing(_) => None,
+        FlagComparison::Unavailable { reason, .. } => Some(reason),
+        FlagComparison::With { result: Ok(()), .. }
+        | FlagComparison::Outdated { .. }
+        | FlagComparison::Nothing(_) => None,
     }
 }
 
@@ -479,28 +483,28 @@ mod tests {
 
     use super::*;
     use k3s_server_base::types::{ClusterId, NodeId};
-    use k3s_server_cluster::identity::Phase;
-    use k3s_server_settings::config::{Host, Paths, Request, resolve};
+    use k3s_server_cluster::identity::MembershipPhase;
+    use k3s_server_settings::config::{ConfigPaths, ConfigSources, Host, resolve};
 
     const DISK: Option<Identity> = Some(Identity {
         cluster: ClusterId::new(1),
         node: NodeId::new(2),
         epoch: 1,
-        phase: Phase::Member,
+        phase: MembershipPhase::Member,
     });
 
     /// Nothing listens on port 1 of loopback.
     const NOBODY: &str = "db-dir: /nowhere\ninsecure-http: true\nclient-listen: 127.0.0.1:1\n";
 
     fn config(text: &str) -> Config {
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
             host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
         let bytes = format!("{NOBODY}{text}").into_bytes();
-        let source = k3s_server_settings::config::Source {
+        let source = k3s_server_settings::config::SourceFile {
             name: "config.yaml".to_owned(),
             bytes,
             mode: 0o600,
@@ -518,15 +522,15 @@ mod tests {
         named: bool,
         local: &str,
         remote: &str,
-    ) -> Verdict {
+    ) -> CheckOutcome {
         let disk = || Ok(Some(record(local)));
         let cluster = || Ok(Some(record(remote)));
-        let sources = Sources {
+        let sources = RecordSources {
             on_disk,
             others: Vec::new(),
             disk: &disk,
             cluster: &cluster,
-            neighbour: &|| Some(Named::Fellow),
+            neighbour: &|| Some(ServerRelation::Fellow),
             removed: &|| None,
             objection: &|| None,
             named,
@@ -534,12 +538,12 @@ mod tests {
         check(&config(text), &sources)
     }
 
-    fn source(verdict: &Verdict) -> &str {
+    fn source(verdict: &CheckOutcome) -> &str {
         match &verdict.flags {
-            Compared::Nothing(why) => why,
-            Compared::With { source, .. }
-            | Compared::Outdated { source, .. }
-            | Compared::Unavailable { source, .. } => source,
+            FlagComparison::Nothing(why) => why,
+            FlagComparison::With { source, .. }
+            | FlagComparison::Outdated { source, .. }
+            | FlagComparison::Unavailable { source, .. } => source,
         }
     }
 
@@ -557,7 +561,7 @@ mod tests {
     #[test]
     fn without_a_datastore_the_cluster_to_join_is_asked() {
         let good = verdict(JOIN, None, false, "", "");
-        assert!(good.is_good() && matches!(good.plan, Ok(Plan::Join(_))), "{good:?}");
+        assert!(good.is_good() && matches!(good.plan, Ok(StartPlan::Join(_))), "{good:?}");
         let differs = verdict(JOIN, None, false, "", "cluster-domain: k8s.local\n");
         assert!(differs.is_configuration());
     }
@@ -613,16 +617,16 @@ mod tests {
     #[test]
     fn board_that_began_alone_is_told_how_it_joins() {
         let disk = || Ok(Some(record("")));
-        let other = Some(Named::OtherCluster(ClusterId::new(9)));
+        let other = Some(ServerRelation::OtherCluster(ClusterId::new(9)));
         let url = || vec!["https://pi-9:2379".to_owned()];
         for (neighbour, others, told) in [
             (other, url(), true),
             (other, Vec::new(), true),
             (None, Vec::new(), true),
             (None, url(), false),
-            (Some(Named::Fellow), Vec::new(), false),
+            (Some(ServerRelation::Fellow), Vec::new(), false),
         ] {
-            let sources = Sources {
+            let sources = RecordSources {
                 on_disk: DISK,
                 others,
                 disk: &disk,
@@ -643,14 +647,14 @@ mod tests {
     fn a_start_that_is_refused_anyway_asks_nobody() {
         let refused = verdict("server: https://pi-9:6443\n", None, false, "", "");
         assert!(refused.is_configuration() && refused.problems().has_errors());
-        assert!(matches!(refused.flags, Compared::Nothing(_)));
+        assert!(matches!(refused.flags, FlagComparison::Nothing(_)));
     }
 
     #[test]
     fn what_cannot_be_asked_is_neither_good_nor_the_configurations_fault() {
         let disk = || Err(NotAsked::for_now("permission denied"));
         let cluster = || panic!("nobody asked for that");
-        let sources = Sources {
+        let sources = RecordSources {
             on_disk: DISK,
             others: Vec::new(),
             disk: &disk,
@@ -663,6 +667,6 @@ mod tests {
         let verdict = check(&config(""), &sources);
 
         assert!(!verdict.is_good() && !verdict.is_configuration());
-        assert!(matches!(verdict.flags, Compared::Unavailable { .. }));
+        assert!(matches!(verdict.flags, FlagComparison::Unavailable { .. }));
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, value_parser};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
-use k3s_server_k3s::installer::release::{Checksum, PINNED, RELEASES, Version};
-use k3s_server_k3s::installer::start::{self, Start};
-use k3s_server_k3s::installer::{self, Change, Request};
+use k3s_server_k3s::installer::release::{Checksum, K3sVersion, PINNED, RELEASES};
+use k3s_server_k3s::installer::start::{self, StartOutcome};
+use k3s_server_k3s::installer::{self, BinaryChange, InstallRequest};
 use k3s_server_settings::config::FIRST_STEPS;
 
 use crate::cli::call::Call;
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 use crate::cli::server::is_configured;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl;
@@ -42,7 +42,7 @@ pub(super) fn parser() -> clap::Command {
                 .value_parser(value_parser!(PathBuf))
                 .help("K3s' program, in place of a download"),
             value("version", "VERSION")
-                .value_parser(value_parser!(Version))
+                .value_parser(value_parser!(K3sVersion))
                 .help(format!("Release of K3s [default: {PINNED}, unless a newer one is installed]")),
             value("sha256", "HEX")
                 .value_parser(value_parser!(Checksum))
@@ -67,8 +67,8 @@ fn mirror(text: &str) -> Result<String, &'static str> {
     is_one.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
-    let request = Request {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let request = InstallRequest {
         file: call.value("file"),
         version: call.value("version"),
         checksum: call.value("sha256"),
@@ -86,17 +86,17 @@ pub(in crate::cli) fn teller(out: &mut dyn io::Write) -> impl FnMut(String) {
     |text| drop(writeln!(out, "{text}").and_then(|()| out.flush()))
 }
 
-fn refused(error: InstallError) -> Failure {
-    Failure::failed(error.to_string()).remedied(error.remedy())
+fn refused(error: InstallError) -> CommandFailure {
+    CommandFailure::failed(error.to_string()).remedied(error.remedy())
 }
 
 /// Starts the K3s that is in place and waits for it, or says what it lacks. Without `wait` nothing
 /// is started.
 pub(in crate::cli) fn finish(
     call: &mut Call<'_>,
-    change: Change,
+    change: BinaryChange,
     wait: Option<Duration>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let (is_configured, mut say) = (is_configured(&call.world.paths), teller(call.out));
     let proxy = client::block_on(installer::keep_proxy(&host::env(), &call.world.variables))?;
     if let Some(file) = proxy.map_err(refused)? {
@@ -123,22 +123,31 @@ pub(in crate::cli) fn finish(
     start(change, wait, &mut say)
 }
 
-fn start(change: Change, wait: Duration, say: &mut dyn FnMut(String)) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::failed(format!("K3s is installed, but {error}"));
-    start::begin(change == Change::Replaced).map_err(failed)?;
+fn start(
+    change: BinaryChange,
+    wait: Duration,
+    say: &mut dyn FnMut(String),
+) -> Result<(), CommandFailure> {
+    let failed =
+        |error: io::Error| CommandFailure::failed(format!("K3s is installed, but {error}"));
+    start::begin(change == BinaryChange::Replaced).map_err(failed)?;
     say(format!("waiting up to {} s for K3s", wait.as_secs()));
     let of_store = || {
-        let report = Report::read(Path::new(run_dir::DAEMON));
+        let report = PhaseReport::read(Path::new(run_dir::DAEMON));
         report.map_or(String::new(), |report| format!("; k3s-server says: {}", report.detail))
     };
     match start::wait(&*host::env().clock, wait).map_err(failed)? {
-        Start::Runs(systemctl::K3S_AGENT) => say("K3s runs as a worker".to_owned()),
-        Start::Runs(_) => say("K3s runs; see `sudo kubectl get nodes`".to_owned()),
-        Start::Pending => say(format!("K3s is not ready yet, and goes on starting{}", of_store())),
-        Start::Failed(unit) => {
+        StartOutcome::Runs(systemctl::K3S_AGENT) => say("K3s runs as a worker".to_owned()),
+        StartOutcome::Runs(_) => say("K3s runs; see `sudo kubectl get nodes`".to_owned()),
+        StartOutcome::Pending => {
+            say(format!("K3s is not ready yet, and goes on starting{}", of_store()))
+        }
+        StartOutcome::Failed(unit) => {
             let said = if unit == systemctl::DATASTORE { of_store() } else { String::new() };
-            return Err(Failure::failed(format!("K3s is installed, but {unit} has failed{said}"))
-                .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
+            return Err(CommandFailure::failed(format!(
+                "K3s is installed, but {unit} has failed{said}"
+            ))
+            .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
         }
     }
     Ok(())

@@ -11,16 +11,16 @@ use std::time::Duration;
 use clap::{Arg, ArgAction};
 
 use super::call::Call;
-use super::failure::{Failure, failed};
+use super::failure::{CommandFailure, failed};
 use super::options::with_keys;
-use k3s_server_cluster::client::{self, Connection};
+use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::existing::adopt;
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::nodes::members;
 use k3s_server_k3s::token::rotate;
 use k3s_server_k3s::token::store::Tokens as _;
-use k3s_server_k3s::{Places, program};
+use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
 /// How often the node is looked for, and the pause in between.
@@ -58,7 +58,7 @@ pub(super) fn parser() -> clap::Command {
             .subcommand(show_role).subcommands(units::parsers())
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (places, own_file) = (call.places(), &call.world.paths.default_file);
     let done = match call.subcommand() {
         Some("install") => return install::run(call),
@@ -80,22 +80,22 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 
 /// Whether the datastore has what K3s on this board has written. A K3s that has never run has
 /// written nothing that could be missing.
-async fn holds_data_of_k3s(config: &Config) -> Result<bool, Failure> {
+async fn holds_data_of_k3s(config: &Config) -> Result<bool, CommandFailure> {
     let Some(token) = rotate::token_of_k3s(&config.data_dir) else { return Ok(true) };
-    let seen = Connection::of(config).look().await;
+    let seen = ClientTarget::of(config).look().await;
     let seen = seen.map_err(|error| {
-        Failure::failed(error.to_string())
+        CommandFailure::failed(error.to_string())
             .fix("start the datastore first: systemctl start k3s-server")
     })?;
     Ok(seen.bootstrap.opens_with(token.expose()))
 }
 
 /// What `k3s-server-role.service` runs. K3s is ready some time before its node is registered.
-fn settle(config: &Config, places: &Places, out: &mut dyn Write) -> Result<(), Failure> {
+fn settle(config: &Config, places: &K3sPaths, out: &mut dyn Write) -> Result<(), CommandFailure> {
     // Without a kubelet there is no node.
     let own = program::own_node(config, &Effective::read(places));
     let own = (!config.boolean("disable-agent")).then_some(&*own);
-    let (connection, kubectl) = (Connection::of(config), Kubectl::of(config));
+    let (connection, kubectl) = (ClientTarget::of(config), Kubectl::of(config));
     let tell = &mut |node: &str| drop(writeln!(out, "{node} is deleted: its member was removed"));
     let mut last = String::new();
     for _ in 0..LABEL_TRIES {
@@ -105,5 +105,5 @@ fn settle(config: &Config, places: &Places, out: &mut dyn Write) -> Result<(), F
         }
         std::thread::sleep(LABEL_PAUSE);
     }
-    Err(Failure::failed(format!("this node cannot be labelled with its role: {last}")))
+    Err(CommandFailure::failed(format!("this node cannot be labelled with its role: {last}")))
 }

@@ -5,35 +5,36 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::cli::call::Call;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::failure::{CommandFailure, Exit};
 use crate::server;
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
-use k3s_server_cluster::client::{self, Connection, block_on};
+use k3s_server_cluster::client::{self, ClientTarget, block_on};
 use k3s_server_host::systemctl;
 use k3s_server_k3s::existing::differences;
 use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_k3s::handover::files::{Handover, Outcome};
+use k3s_server_k3s::handover::files::{Handover, HandoverOutcome};
 use k3s_server_k3s::handover::variables;
 use k3s_server_k3s::handover::{finalizers, lease_policy, settings};
 use k3s_server_k3s::nodes::{address, password};
 use k3s_server_k3s::worker::{self, mdns};
-use k3s_server_k3s::{Places, own_address, program, units};
+use k3s_server_k3s::{K3sPaths, own_address, program, units};
 use k3s_server_settings::config::Variables;
-use k3s_server_settings::config::{self, Config, Given};
+use k3s_server_settings::config::{self, CommandLineArgument, Config};
 
 /// How long K3s' start waits for the removal of finalizers.
 const FINALIZERS_PATIENCE: Duration = Duration::from_secs(15);
 
 /// A worker whose server has a `.local` name gets its address instead. With `--start`, a K3s that
 /// has another address is stopped before, and started again.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, places, start) = (call.config_of_k3s()?, call.places(), call.flag("start"));
     if !worker::is_worker(&config) {
         return prepare(&config, &places, &call.world.variables, start, call.out);
     }
-    let failed = |error: io::Error| Failure::failed(format!("the server's address: {error}"));
+    let failed =
+        |error: io::Error| CommandFailure::failed(format!("the server's address: {error}"));
     let found = block_on(mdns::look_up(&config))?;
     if let Some((key, found)) = config::keys::find("server").zip(found.as_ref()) {
         writeln!(call.out, "{found}")?;
@@ -41,7 +42,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             units::stop(systemctl::K3S_AGENT, Path::new(run_dir::HANDOVER)).map_err(failed)?;
         }
         call.given.retain(|given| given.key.name != key.name);
-        call.given.push(Given::new(key, &found.url()));
+        call.given.push(CommandLineArgument::new(key, &found.url()));
     }
     block_on(mdns::remember(&host::env(), &config, found.as_ref()))?.map_err(failed)?;
     prepare(&call.config_of_k3s()?, &places, &call.world.variables, start, call.out)?;
@@ -50,24 +51,26 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 
 fn prepare(
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     own: &Variables,
     start: bool,
     out: &mut dyn Write,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let env = host::env();
     let address = server::address_of_default_route;
-    let connection = Connection::of(config);
+    let connection = ClientTarget::of(config);
     let runs = &|| units::runs(systemctl::K3S);
     let store = &connection;
     let directory = run_dir::own().unwrap_or(Path::new(run_dir::HANDOVER));
-    let failed = |error: io::Error| Failure::failed(format!("{}: {error}", directory.display()));
+    let failed =
+        |error: io::Error| CommandFailure::failed(format!("{}: {error}", directory.display()));
     if start && !places.is_handed_over() {
         units::start_next(directory).map_err(failed)?;
     }
     if start && !config.boolean("agent") {
         let noted = password::note_new_card(Path::new(password::DIRECTORY));
-        noted.map_err(|error| Failure::failed(format!("{}: {error}", password::DIRECTORY)))?;
+        noted
+            .map_err(|error| CommandFailure::failed(format!("{}: {error}", password::DIRECTORY)))?;
     }
     let stop = &|| units::stop(systemctl::K3S, directory);
     // A datastore that does not answer is reported by the handover.
@@ -78,10 +81,10 @@ fn prepare(
     let outcome = client::block_on(handover.run())?;
     let outcome = outcome.map_err(|error| {
         let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-        Failure { exit, ..Failure::failed(error.to_string()) }
+        CommandFailure { exit, ..CommandFailure::failed(error.to_string()) }
     })?;
     writeln!(out, "{outcome}")?;
-    if matches!(outcome, Outcome::Server | Outcome::OwnToken(_)) {
+    if matches!(outcome, HandoverOutcome::Server | HandoverOutcome::OwnToken(_)) {
         let found = differences::differences(config, &Effective::read(places));
         for difference in found.iter().filter(|one| one.is_argument) {
             writeln!(out, "{}", differences::overruled(difference))?;
@@ -90,14 +93,14 @@ fn prepare(
     if directory.is_dir() {
         leave_terms(config, places, own, &outcome, directory).map_err(failed)?;
     }
-    if outcome != Outcome::Worker {
+    if outcome != HandoverOutcome::Worker {
         remove_finalizers(&connection, out)?;
     }
     let unit = match outcome {
-        Outcome::Server | Outcome::OwnToken(_) => systemctl::K3S,
-        Outcome::Worker => systemctl::K3S_AGENT,
-        Outcome::Left(_) if start => return units::cancel_start(directory).map_err(failed),
-        Outcome::Left(_) => return Ok(()),
+        HandoverOutcome::Server | HandoverOutcome::OwnToken(_) => systemctl::K3S,
+        HandoverOutcome::Worker => systemctl::K3S_AGENT,
+        HandoverOutcome::Left(_) if start => return units::cancel_start(directory).map_err(failed),
+        HandoverOutcome::Left(_) => return Ok(()),
     };
     if !start {
         return Ok(());
@@ -108,34 +111,41 @@ fn prepare(
         fitted = fitted.and_then(|()| forget_former(config, &effective, out));
     }
     // K3s starts all the same, and the unit tries again.
-    units::start(unit, directory).and(fitted).map_err(|error| Failure::failed(error.to_string()))
+    units::start(unit, directory)
+        .and(fitted)
+        .map_err(|error| CommandFailure::failed(error.to_string()))
 }
 
 /// Tells the daemon what it may do when a board is lost, and K3s' unit its variables.
 fn leave_terms(
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     own: &Variables,
-    outcome: &Outcome,
+    outcome: &HandoverOutcome,
     directory: &Path,
 ) -> io::Result<()> {
     let (effective, host) = (Effective::of(config, places), nix::unistd::gethostname()?);
-    let terms = matches!(outcome, Outcome::Server | Outcome::OwnToken(_)).then(|| {
-        let owners = settings::owners(config, &settings::elsewhere(&effective));
-        owners.terms(&host.to_string_lossy(), &program::own_node(config, &effective))
-    });
+    let terms =
+        matches!(outcome, HandoverOutcome::Server | HandoverOutcome::OwnToken(_)).then(|| {
+            let owners = settings::owners(config, &settings::elsewhere(&effective));
+            owners.terms(&host.to_string_lossy(), &program::own_node(config, &effective))
+        });
     lease_policy::leave(directory, terms.as_ref())?;
     let given = match outcome {
-        Outcome::Left(_) => Variables::new(),
-        Outcome::Server | Outcome::OwnToken(_) | Outcome::Worker => {
-            variables::for_k3s(*outcome == Outcome::Worker, &effective.variable_names(), own)
+        HandoverOutcome::Left(_) => Variables::new(),
+        HandoverOutcome::Server | HandoverOutcome::OwnToken(_) | HandoverOutcome::Worker => {
+            variables::for_k3s(
+                *outcome == HandoverOutcome::Worker,
+                &effective.variable_names(),
+                own,
+            )
         }
     };
     variables::leave(directory, &given)
 }
 
 /// A failure does not keep K3s from starting: the next hand-over tries again.
-fn remove_finalizers(connection: &Connection, out: &mut dyn Write) -> io::Result<()> {
+fn remove_finalizers(connection: &ClientTarget, out: &mut dyn Write) -> io::Result<()> {
     let mut lines = Vec::new();
     let done = client::block_on(async {
         let tell = &mut |line| lines.push(line);
@@ -175,7 +185,7 @@ fn follow_address(
 
 /// Takes from the datastore what this server's Node has of a former address or card.
 fn forget_former(config: &Config, effective: &Effective, out: &mut dyn Write) -> io::Result<()> {
-    let (connection, node) = (Connection::of(config), program::own_node(config, effective));
+    let (connection, node) = (ClientTarget::of(config), program::own_node(config, effective));
     let directory = Path::new(password::DIRECTORY);
     if client::block_on(password::forget_former(&connection, directory, &node))?? {
         writeln!(out, "the node password of the former card of {node} is deleted")?;

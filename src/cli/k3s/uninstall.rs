@@ -3,7 +3,7 @@
 use clap::{Arg, ArgAction};
 
 use crate::cli::call::{Call, confirm};
-use crate::cli::failure::Failure;
+use crate::cli::failure::CommandFailure;
 use crate::cli::options::with_keys;
 use k3s_server_base::env::host;
 use k3s_server_k3s::installer::{InstallError, uninstall};
@@ -25,8 +25,9 @@ pub(super) fn parser() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
-    let failed = |error: InstallError| Failure::failed(error.to_string()).remedied(error.remedy());
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let failed =
+        |error: InstallError| CommandFailure::failed(error.to_string()).remedied(error.remedy());
     let (env, data_dir) = (host::env(), call.config_of_k3s()?.data_dir.clone());
     uninstall::check(&env).map_err(failed)?;
     let volumes = uninstall::volumes(&data_dir);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::cli::call::Call;
-use crate::cli::failure::{Failure, failed};
+use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::directory_argument;
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::installation::{self, Installation};
@@ -23,22 +23,22 @@ pub(super) fn parsers() -> [clap::Command; 3] {
     .map(|command| command.hide(true))
 }
 
-pub(super) fn locate(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
     if let Some((why, fix)) = installation::doubt(&call.places(), is_worker) {
         writeln!(call.out, "{why}\n  fix: {fix}")?;
     }
     let found = Installation::find(&call.places(), is_worker);
-    let Installation { unit, program, .. } = found.ok_or_else(|| Failure::failed(""))?;
+    let Installation { unit, program, .. } = found.ok_or_else(|| CommandFailure::failed(""))?;
     Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
 }
 
-pub(super) fn alias(call: &Call<'_>) -> Result<(), Failure> {
+pub(super) fn alias(call: &Call<'_>) -> Result<(), CommandFailure> {
     installation::write_aliases(&call.places(), &call.directory()).map_err(failed)
 }
 
 /// It runs in K3s' unit, with K3s' variables, so it reads what K3s reads and not our configuration.
-pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let places = call.places();
     let (told, _) = read_layer("", &fs::read(places.file()).unwrap_or_default());
     let told = Settings::merge(&[told], &[], &Variables::new());

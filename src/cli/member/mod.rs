@@ -20,7 +20,7 @@ use super::admin::MemberError;
 use super::admin::{AdminError, majority};
 use super::call::Call;
 use super::call::confirm;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::options::Format;
 use super::options::{AFTER_HELP, formats, on_server};
 use super::rollout;
@@ -32,7 +32,7 @@ use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
 use k3s_server_raft as raft;
 
@@ -73,7 +73,7 @@ pub(super) fn parser() -> clap::Command {
         )
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (connection, member) = (call.connection()?, call.word("member"));
     let done = match call.subcommand() {
         Some("remove") => {
@@ -232,7 +232,7 @@ impl Roll {
     }
 
     pub(super) async fn gather(
-        connection: &Connection,
+        connection: &ClientTarget,
         channel: Channel,
     ) -> Result<Self, AdminError> {
         let linearizable = majority(&channel).await.is_ok();
@@ -263,7 +263,7 @@ impl Roll {
 }
 
 /// Asks a member itself.
-async fn ask(connection: &Connection, member: &pb::Member) -> Option<Answer> {
+async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<Answer> {
     let ask = async {
         let channel = connection.to(&member.client_ur_ls).open().await.ok()?;
         let mut client = MaintenanceClient::new(channel);
@@ -278,7 +278,7 @@ async fn ask(connection: &Connection, member: &pb::Member) -> Option<Answer> {
 
 /// `member list`
 async fn list(
-    connection: &Connection,
+    connection: &ClientTarget,
     format: Format,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
@@ -394,7 +394,7 @@ pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
 
 /// `member remove`
 async fn remove(
-    connection: &Connection,
+    connection: &ClientTarget,
     wanted: &str,
     is_sure: bool,
     ignores_budgets: bool,
@@ -462,7 +462,7 @@ fn refused(status: &Status, numbers: &str) -> AdminError {
 
 /// `member promote`
 async fn promote(
-    connection: &Connection,
+    connection: &ClientTarget,
     wanted: &str,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {

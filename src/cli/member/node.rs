@@ -7,8 +7,8 @@ use std::io::{self, Write};
 
 use crate::cli::admin::AdminError;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::Connection;
-use k3s_server_k3s::Places;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::nodes::departure::{DRAIN_LIMIT, Departure};
 use k3s_server_k3s::nodes::drain::DrainError;
@@ -21,12 +21,12 @@ pub(super) struct NodeOfMember(Option<Departure>);
 impl NodeOfMember {
     /// Looks for it, and names what is lost with it. `name` is the member's, if no other has it.
     pub(super) async fn find(
-        connection: &Connection,
+        connection: &ClientTarget,
         member: NodeId,
         name: Option<&str>,
         out: &mut dyn Write,
     ) -> io::Result<Self> {
-        let found = match Kubectl::on(connection, &Places::default()) {
+        let found = match Kubectl::on(connection, &K3sPaths::default()) {
             Some(kubectl) => Departure::find(kubectl, member, name),
             None if connection.look().await.is_ok_and(|seen| seen.bootstrap.is_empty()) => Ok(None),
             None => Err(io::Error::other("that takes root, on a server whose K3s k3s-server runs")),

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 
-use self::requests::{Order, Task};
+use self::requests::{SnapshotCommand, SnapshotOperation};
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::failure::failed;
 use super::options::SERVER;
 use super::options::{AFTER_HELP, formats, on_server, with_keys};
@@ -17,7 +17,7 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::restore;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{Key, S3Texts, kinds};
+use k3s_server_settings::config::{ConfigKey, S3Texts, kinds};
 
 const VERIFY: &str = "verify";
 const DIR: &str = "etcd-snapshot-dir";
@@ -41,7 +41,7 @@ enum Effect {
     Needless,
 }
 
-fn effect(key: &Key, subcommand: &str) -> Effect {
+fn effect(key: &ConfigKey, subcommand: &str) -> Effect {
     match (key.name, subcommand) {
         (DIR, _) | (NAME, "save" | "prune") | (COMPRESS, "save") => Effect::Obeyed,
         (RETENTION | S3_RETENTION, "prune") => Effect::Obeyed,
@@ -150,7 +150,7 @@ pub(super) fn parser() -> clap::Command {
         .after_help(AFTER_HELP)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if call.subcommand() == Some(VERIFY) {
         let (config, backup) =
             (call.config()?, call.value::<PathBuf>("backup").unwrap_or_default());
@@ -158,8 +158,10 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
         let said = said.map_err(|error| failed(&error).remedied(error.remedy()))?;
         return Ok(writeln!(call.out, "{said}")?);
     }
-    let order =
-        Order { s3: s3(call), ..order(call.subcommand().unwrap_or_default(), call.matches) };
+    let order = SnapshotCommand {
+        s3: s3(call),
+        ..order(call.subcommand().unwrap_or_default(), call.matches)
+    };
     Ok(block_on(requests::run(&call.connection()?, &order, call.format(), call.out))??)
 }
 
@@ -172,24 +174,24 @@ fn s3(call: &Call<'_>) -> S3Texts {
 }
 
 /// What the subcommand of this name asks for.
-fn order(name: &str, matches: &ArgMatches) -> Order {
+fn order(name: &str, matches: &ArgMatches) -> SnapshotCommand {
     let last = |name| matches.get_many::<String>(name).into_iter().flatten().last();
     let series = || last(NAME).or_else(|| last("name")).cloned().unwrap_or_default();
     let task = match name {
-        "save" => Task::Save {
+        "save" => SnapshotOperation::Save {
             name: series(),
             compress: last(COMPRESS).and_then(|text| kinds::boolean(text).ok()),
         },
         "delete" => {
             let names = matches.get_many::<String>("backup").into_iter().flatten();
-            Task::Delete(names.cloned().collect())
+            SnapshotOperation::Delete(names.cloned().collect())
         }
-        "prune" => Task::Prune {
+        "prune" => SnapshotOperation::Prune {
             name: series(),
             retention: last(RETENTION)
                 .and_then(|text| kinds::integer(text, 0, i64::MAX).ok()?.try_into().ok()),
         },
-        _ => Task::List,
+        _ => SnapshotOperation::List,
     };
     let dir = last(DIR).cloned().unwrap_or_default();
     let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
@@ -197,14 +199,14 @@ fn order(name: &str, matches: &ArgMatches) -> Order {
         |wanted| KEYS.iter().filter(move |key| effect(key, name) == wanted).map(|key| key.name);
     let needless = keys(Effect::Needless).chain([TOKEN]).filter(is_given).collect();
     let s3_flags = S3Texts::given(keys(Effect::Obeyed).filter_map(|key| Some((key, last(key)?))));
-    Order { dir, task, s3: S3Texts::default(), s3_flags, needless }
+    SnapshotCommand { dir, task, s3: S3Texts::default(), s3_flags, needless }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<Order, String> {
+    fn parsed(line: &str) -> Result<SnapshotCommand, String> {
         let words = ["etcd-snapshot"].into_iter().chain(line.split(' '));
         let matches = parser().try_get_matches_from(words).map_err(|error| error.to_string())?;
         let (name, matches) = matches.subcommand().unwrap();
@@ -215,9 +217,15 @@ mod tests {
     fn both_flags_name_the_series() {
         for flag in ["--name", "--etcd-snapshot-name"] {
             let order = parsed(&format!("prune {flag} nightly --snapshot-retention 2")).unwrap();
-            assert_eq!(order.task, Task::Prune { name: "nightly".into(), retention: Some(2) });
+            assert_eq!(
+                order.task,
+                SnapshotOperation::Prune { name: "nightly".into(), retention: Some(2) }
+            );
             let order = parsed(&format!("save {flag} nightly")).unwrap();
-            assert_eq!(order.task, Task::Save { name: "nightly".into(), compress: None });
+            assert_eq!(
+                order.task,
+                SnapshotOperation::Save { name: "nightly".into(), compress: None }
+            );
         }
     }
 

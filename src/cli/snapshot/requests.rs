@@ -20,7 +20,7 @@ use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{
     BackupFile, BackupsReply, BackupsRequest, DeleteBackups, Nothing, PruneBackups, SaveBackup,
 };
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::S3Texts;
 
 /// A large datastore on a slow card takes minutes, because the log comes first.
@@ -28,11 +28,11 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// What is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct SnapshotCommand {
     /// Where, instead of the servers' own directories; empty: there.
     pub dir: String,
     /// What to do.
-    pub task: Task,
+    pub task: SnapshotOperation,
     /// What the command knows of S3.
     pub s3: S3Texts,
     /// The part of it that is from flags.
@@ -43,7 +43,7 @@ pub struct Order {
 
 /// What to do with backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Task {
+pub enum SnapshotOperation {
     /// Make one.
     Save {
         /// What its name begins with.
@@ -64,7 +64,7 @@ pub enum Task {
     },
 }
 
-impl Order {
+impl SnapshotCommand {
     /// For the server that is asked first: it looks after S3, too.
     fn first_request(&self) -> BackupsRequest {
         let own = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
@@ -75,12 +75,14 @@ impl Order {
 
     fn request(&self) -> BackupsRequest {
         let operation = match self.task.clone() {
-            Task::Save { name, compress } => {
+            SnapshotOperation::Save { name, compress } => {
                 Operation::Save(SaveBackup { name, compress, ..SaveBackup::default() })
             }
-            Task::List => Operation::List(Nothing {}),
-            Task::Delete(names) => Operation::Delete(DeleteBackups { names }),
-            Task::Prune { name, retention } => Operation::Prune(PruneBackups { name, retention }),
+            SnapshotOperation::List => Operation::List(Nothing {}),
+            SnapshotOperation::Delete(names) => Operation::Delete(DeleteBackups { names }),
+            SnapshotOperation::Prune { name, retention } => {
+                Operation::Prune(PruneBackups { name, retention })
+            }
         };
         let operation = Some(operation);
         BackupsRequest { operation, dir: self.dir.clone(), ..BackupsRequest::default() }
@@ -89,8 +91,8 @@ impl Order {
 
 /// Asks the servers, and prints their answers.
 pub(super) async fn run(
-    connection: &Connection,
-    order: &Order,
+    connection: &ClientTarget,
+    order: &SnapshotCommand,
     format: Format,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
@@ -98,7 +100,7 @@ pub(super) async fn run(
         writeln!(io::stderr(), "warning: --{flag} has no effect on this command")?;
     }
     match &order.task {
-        Task::Save { .. } => {
+        SnapshotOperation::Save { .. } => {
             let mut server = AdminClient::new(connection.open_for(SAVE_TIMEOUT).await?);
             let reply = server.backups(order.first_request()).await?.into_inner();
             for file in reply.files {
@@ -106,13 +108,13 @@ pub(super) async fn run(
             }
             done(reply.trouble)?;
         }
-        Task::List => {
+        SnapshotOperation::List => {
             let Gathered { mut files, trouble } = everywhere(connection, order).await?;
             files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
             print(&files, format, out)?;
             done(trouble)?;
         }
-        Task::Delete(names) => {
+        SnapshotOperation::Delete(names) => {
             let Gathered { files, trouble } = everywhere(connection, order).await?;
             let is_found = |name: &&String| files.iter().any(|file| file.name == **name);
             for name in names.iter().filter(is_found) {
@@ -126,7 +128,7 @@ pub(super) async fn run(
                 return Err(AdminError::Refused(text));
             }
         }
-        Task::Prune { .. } => {
+        SnapshotOperation::Prune { .. } => {
             let Gathered { files, trouble } = everywhere(connection, order).await?;
             for file in files {
                 writeln!(out, "Snapshot {} deleted.", file.name)?;
@@ -148,7 +150,10 @@ fn done(trouble: String) -> Result<(), AdminError> {
 }
 
 /// Asks all members. The one that is asked first must answer; others may be down, which is said.
-async fn everywhere(connection: &Connection, order: &Order) -> Result<Gathered, AdminError> {
+async fn everywhere(
+    connection: &ClientTarget,
+    order: &SnapshotCommand,
+) -> Result<Gathered, AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
     let asked = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
     let BackupsReply { mut files, mut trouble, .. } = asked.into_inner();

@@ -17,7 +17,7 @@ use serde_json::{Value as Json, json};
 
 use super::admin::AdminError;
 use super::call::Call;
-use super::failure::Failure;
+use super::failure::CommandFailure;
 use super::member::{self, Roll};
 use super::options::Format;
 use super::options::{formats, on_server};
@@ -25,21 +25,21 @@ use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::Overview;
 use k3s_server_appliance::conditions::words::{micros, size, to_the_minute};
 use k3s_server_base::env::host;
-use k3s_server_base::hardware::{self, Board, Card, Mount, THROTTLING_CELSIUS, Weight};
+use k3s_server_base::hardware::{self, BoardHardware, Card, Mount, THROTTLING_CELSIUS, Weight};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
 use k3s_server_base::run_dir;
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
-use k3s_server_cluster::client::{self, Connection, ConnectionError};
+use k3s_server_cluster::client::{self, ClientTarget, ConnectionError};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_data::recovery::aside::{self, Aside};
-use k3s_server_host::supply::{self, Supply};
+use k3s_server_data::recovery::aside::{self, QuarantineDirectory};
+use k3s_server_host::supply::{self, PowerSupply};
 use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_k3s::installation::Installation;
-use k3s_server_k3s::nodes::volumes::{self, Volume};
+use k3s_server_k3s::nodes::volumes::{self, LocalVolume};
 use k3s_server_k3s::program;
 use k3s_server_k3s::worker::is_worker;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
@@ -54,21 +54,21 @@ struct Page {
     /// All boards; `None` if the server does not answer, or is of an older release.
     overview: Option<Overview>,
     /// Those that live on one card.
-    volumes: Vec<Volume>,
+    volumes: Vec<LocalVolume>,
     /// Whether there is a configuration file.
     configured: bool,
     /// What it said last of its start.
-    report: Option<Report>,
+    report: Option<PhaseReport>,
     unit: Option<UnitState>,
     k3s: Option<K3s>,
     /// Whether this board has the program.
     has_k3s: bool,
     synchronized: Option<bool>,
     disk: Disk,
-    aside: Vec<Aside>,
-    board: Board,
+    aside: Vec<QuarantineDirectory>,
+    board: BoardHardware,
     celsius: Option<f64>,
-    supply: Option<Supply>,
+    supply: Option<PowerSupply>,
     free_bytes: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ pub(super) fn parser() -> clap::Command {
 
 /// Prints the status, with `--watch` over and over. Fails unless the server serves, or the worker
 /// works.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, connection) = (call.config()?, call.connection()?);
     client::block_on(async {
         loop {
@@ -137,7 +137,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
             call.out.flush()?;
             let Some(seconds) = call.value("watch") else {
                 // What is wrong was printed.
-                return if page.works() { Ok(()) } else { Err(Failure::failed("")) };
+                return if page.works() { Ok(()) } else { Err(CommandFailure::failed("")) };
             };
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             writeln!(call.out)?;
@@ -146,7 +146,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), Failure> {
 }
 
 /// A server without a vote does not list the members, as in etcd.
-async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), AdminError> {
+async fn ask(connection: &ClientTarget) -> Result<(ServerStatus, Option<Roll>), AdminError> {
     let channel = connection.open().await?;
     let mut client = AdminClient::new(channel.clone());
     let status = client.status(ServerStatusRequest {}).await?.into_inner();
@@ -155,9 +155,13 @@ async fn ask(connection: &Connection) -> Result<(ServerStatus, Option<Roll>), Ad
 
 /// The server takes some seconds to call another one away. One that has answered neither this
 /// command nor that server's next call is away now.
-async fn reports(connection: &Connection, roll: Option<&Roll>) -> Option<Vec<boards::Board>> {
+async fn reports(
+    connection: &ClientTarget,
+    roll: Option<&Roll>,
+) -> Option<Vec<boards::ReportedBoard>> {
     let mut all = boards::ask(connection).await.ok()?;
-    let is_silent = |one: &boards::Board| roll.is_some_and(|roll| roll.misses(one.member.id));
+    let is_silent =
+        |one: &boards::ReportedBoard| roll.is_some_and(|roll| roll.misses(one.member.id));
     if all.iter().any(|one| is_silent(one) && one.silent_for < silence::HEARD) {
         tokio::time::sleep(silence::HEARD).await;
         all = boards::ask(connection).await.ok()?;
@@ -169,7 +173,7 @@ async fn reports(connection: &Connection, roll: Option<&Roll>) -> Option<Vec<boa
 }
 
 impl Page {
-    async fn gather(config: &Config, connection: &Connection) -> Self {
+    async fn gather(config: &Config, connection: &ClientTarget) -> Self {
         let unit = UnitState::of(systemctl::DATASTORE);
         let installed = Installation::of_host(is_worker(config));
         let k3s = installed.as_ref().and_then(K3s::of);
@@ -199,7 +203,7 @@ impl Page {
             server,
             overview: reports.filter(|all| !all.is_empty()).map(|all| Overview::of(&all)),
             configured: !config.files().is_empty(),
-            report: Report::read(Path::new(run_dir::DAEMON)),
+            report: PhaseReport::read(Path::new(run_dir::DAEMON)),
             unit,
             k3s,
             has_k3s,
@@ -208,7 +212,7 @@ impl Page {
             aside: aside::list(directory).unwrap_or_default(),
             board: hardware::look(Path::new("/"), directory),
             celsius: hardware::temperature(Path::new("/")),
-            supply: Supply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
+            supply: PowerSupply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
             free_bytes: host::env().disk.free_bytes(directory).ok(),
         }
     }
@@ -577,7 +581,7 @@ fn server_json(status: &ServerStatus) -> Json {
     })
 }
 
-fn supply_json(supply: Supply) -> Json {
+fn supply_json(supply: PowerSupply) -> Json {
     json!({
         "under_voltage_now": supply.is_low,
         "under_voltage_count": supply.dips.map(|dips| dips.count),
@@ -617,7 +621,7 @@ const fn clock(synchronized: Option<bool>) -> &'static str {
 }
 
 /// What is missing, the important first.
-fn advice(board: &Board) -> String {
+fn advice(board: &BoardHardware) -> String {
     let mut text = String::new();
     for weight in [Weight::Needed, Weight::Advised] {
         for missing in board.missing.iter().filter(|missing| missing.weight == weight) {
@@ -677,8 +681,8 @@ mod tests {
         }
     }
 
-    fn board() -> Board {
-        Board {
+    fn board() -> BoardHardware {
+        BoardHardware {
             model: Some("Raspberry Pi 4 Model B Rev 1.4".to_owned()),
             card: Some(Card {
                 device: "mmcblk0".to_owned(),
@@ -711,8 +715,8 @@ mod tests {
             overview: None,
             volumes: Vec::new(),
             configured: true,
-            report: Some(Report {
-                phase: k3s_server_base::systemd::Phase::Failed,
+            report: Some(PhaseReport {
+                phase: k3s_server_base::systemd::StartupPhase::Failed,
                 detail: "1 setting differs\n  flag  here".to_owned(),
                 pid: 0,
                 exit: Some(78),

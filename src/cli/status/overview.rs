@@ -10,13 +10,13 @@ use k3s_server_appliance::conditions::words::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::nodes::volumes::{self, Volume};
+use k3s_server_k3s::nodes::volumes::{self, LocalVolume};
 
 /// The answer comes last: that is what a terminal shows of a long output.
 pub(super) fn print(
     overview: &Overview,
     roll: Option<&Roll>,
-    volumes: &[Volume],
+    volumes: &[LocalVolume],
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let rows: Vec<_> = overview.boards.iter().map(|board| row(board, roll)).collect();
@@ -81,7 +81,7 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
 }
 
-pub(super) fn as_json(overview: &Overview, volumes: &[Volume]) -> Json {
+pub(super) fn as_json(overview: &Overview, volumes: &[LocalVolume]) -> Json {
     let shared = &overview.shared;
     let board = |board: &BoardOverview| {
         let vitals = board.vitals.as_ref();
@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
     use k3s_server_appliance::boards::{K3sHealth, K3sState};
-    use k3s_server_appliance::conditions::{Severity, Vitals};
+    use k3s_server_appliance::conditions::{BoardMeasurements, Severity};
 
     #[test]
     fn all_boards_are_one_table_and_each_condition_has_its_remedy() {
@@ -142,7 +142,11 @@ mod tests {
             is_voter: true,
             ..BoardOverview::default()
         };
-        let vitals = Vitals { celsius: Some(52), free_bytes: Some(20 << 30), ..Vitals::default() };
+        let vitals = BoardMeasurements {
+            celsius: Some(52),
+            free_bytes: Some(20 << 30),
+            ..BoardMeasurements::default()
+        };
         let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
         let overview = Overview {
             boards: vec![
@@ -163,7 +167,7 @@ mod tests {
         let mut out = Vec::new();
         let [node, claim, name, size, path] =
             ["pi-1", "apps/db", "pv", "2Gi", "/d"].map(String::from);
-        print(&overview, None, &[Volume { node, claim, name, size, path }], &mut out).unwrap();
+        print(&overview, None, &[LocalVolume { node, claim, name, size, path }], &mut out).unwrap();
         expect![[r#"
             +-------+----------+----------+---------+-----+-------+-------+----------+
             | BOARD | ADDRESS  | ROLE     | ANSWERS | LAG | K3S   | HEAT  | FREE     |

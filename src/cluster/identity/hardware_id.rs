@@ -106,7 +106,7 @@ impl HardwareId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use k3s_server_base::testkit::disk::Operation;
+    use k3s_server_base::testkit::disk::DiskOperation;
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
 
     fn hardware_id(card: &str, board: &str) -> HardwareId {
@@ -146,7 +146,8 @@ mod tests {
         let first = hardware_id("SC32G 0353", "10000000");
         testkit::wait(first.keep(&env, dir));
         assert_eq!(load(), Some(first.clone()));
-        let written = || disk.operations(|kind| matches!(kind, Operation::Write | Operation::Sync));
+        let written =
+            || disk.operations(|kind| matches!(kind, DiskOperation::Write | DiskOperation::Sync));
         let before = written();
         testkit::wait(first.keep(&env, dir));
         assert_eq!(written(), before, "a start writes nothing if nothing has moved");

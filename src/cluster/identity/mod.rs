@@ -29,7 +29,7 @@ const FORMAT_OLDEST: u32 = 1;
 
 /// How far a node has come on its way into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum MembershipPhase {
     /// It bootstraps a cluster: every step is to be repeated until the first membership is applied.
     Founding,
     /// It has the cluster's credentials and is to be admitted, in the place of the node it was
@@ -44,7 +44,7 @@ pub enum Phase {
         /// The id it had before.
         replaces: NodeId,
     },
-    /// It was given up before it had a vote: as [`Phase::SettingAside`], but its data will never be
+    /// It was given up before it had a vote: as [`MembershipPhase::SettingAside`], but its data will never be
     /// needed.
     GivenUp {
         /// The id it had before.
@@ -54,7 +54,7 @@ pub enum Phase {
     Member,
 }
 
-impl Phase {
+impl MembershipPhase {
     const FOUNDING: &str = "founding";
     const JOINING: &str = "joining";
     const SETTING_ASIDE: &str = "setting-aside";
@@ -110,7 +110,7 @@ pub struct Identity {
     /// Counts its starts. 0 before the first.
     pub epoch: u64,
     /// How far it has come.
-    pub phase: Phase,
+    pub phase: MembershipPhase,
 }
 
 /// Why the identity could not be read or made.
@@ -183,7 +183,7 @@ impl Document {
         let cluster = ClusterId::new(id("cluster", &self.cluster)?);
         let node = NodeId::new(id("node", &self.node)?);
         if self.format == FORMAT_OLDEST {
-            let identity = Identity { cluster, node, epoch: 0, phase: Phase::Founding };
+            let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
             return if self.check == crc32c::crc32c(&check_ids(&identity)) {
                 Ok(identity)
             } else {
@@ -191,9 +191,10 @@ impl Document {
             };
         }
         let replaces = self.replaces.as_ref().map(|text| id("replaces", text)).transpose()?;
-        let phase = Phase::of(&self.phase, replaces.map(NodeId::new)).ok_or_else(|| {
-            format!("phase is {:?}, which this release does not know", self.phase)
-        })?;
+        let phase =
+            MembershipPhase::of(&self.phase, replaces.map(NodeId::new)).ok_or_else(|| {
+                format!("phase is {:?}, which this release does not know", self.phase)
+            })?;
         let identity = Identity { cluster, node, epoch: self.epoch, phase };
         if self.check == check(&identity) {
             Ok(identity)
@@ -207,7 +208,7 @@ impl Identity {
     /// Makes a random one that bootstraps a cluster. 0 is left out: on the wire it means "none".
     pub fn random(env: &Env) -> Self {
         let cluster = ClusterId::new(nonzero(env));
-        Self { cluster, node: random_node(env), epoch: 0, phase: Phase::Founding }
+        Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Founding }
     }
 
     /// Reads the identity from a data directory; `None` if the node has none yet.
@@ -260,10 +261,10 @@ impl Identity {
 
     /// The node is a member from now on. Does nothing if it was before.
     pub async fn become_member(self, env: &Env, dir: &Path) -> Result<Self, IdentityError> {
-        if self.phase == Phase::Member {
+        if self.phase == MembershipPhase::Member {
             return Ok(self);
         }
-        let member = Self { phase: Phase::Member, ..self };
+        let member = Self { phase: MembershipPhase::Member, ..self };
         member.store(env, dir).await?;
         Ok(member)
     }
@@ -285,19 +286,19 @@ mod tests {
     use k3s_server_base::testkit::disk::{Fate, Fault};
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
 
-    fn identity(phase: Phase) -> Identity {
+    fn identity(phase: MembershipPhase) -> Identity {
         Identity { cluster: ClusterId::new(0xfeed), node: NodeId::new(0xbeef), epoch: 7, phase }
     }
 
-    fn phases() -> [Phase; 6] {
+    fn phases() -> [MembershipPhase; 6] {
         let replaces = NodeId::new(0xdead);
         [
-            Phase::Founding,
-            Phase::Joining { replaces: None },
-            Phase::Joining { replaces: Some(replaces) },
-            Phase::SettingAside { replaces },
-            Phase::GivenUp { replaces },
-            Phase::Member,
+            MembershipPhase::Founding,
+            MembershipPhase::Joining { replaces: None },
+            MembershipPhase::Joining { replaces: Some(replaces) },
+            MembershipPhase::SettingAside { replaces },
+            MembershipPhase::GivenUp { replaces },
+            MembershipPhase::Member,
         ]
     }
 
@@ -345,12 +346,12 @@ mod tests {
     #[test]
     fn format_1_is_read_as_a_founding_to_be_finished() {
         let dir = tempfile::tempdir().unwrap();
-        let ids = check_ids(&identity(Phase::Founding));
+        let ids = check_ids(&identity(MembershipPhase::Founding));
         let check = crc32c::crc32c(&ids);
         let text = format!(r#"{{"format":1,"cluster":"feed","node":"beef","check":{check}}}"#);
         std::fs::write(dir.path().join(FILE), text).unwrap();
         let found = Identity::load(&host::env(), dir.path()).unwrap().unwrap();
-        assert_eq!(found, Identity { epoch: 0, ..identity(Phase::Founding) });
+        assert_eq!(found, Identity { epoch: 0, ..identity(MembershipPhase::Founding) });
     }
 
     /// Whatever a power cut leaves, the next start has an epoch that no earlier start has shown to
@@ -362,7 +363,7 @@ mod tests {
             for fate in [Fate::KEPT, Fate::LOST] {
                 let disk = FaultDisk::with_dir(dir);
                 let env = testkit::env(&disk, &ManualClock::new(), 1);
-                testkit::wait(identity(Phase::Member).store(&env, dir)).unwrap();
+                testkit::wait(identity(MembershipPhase::Member).store(&env, dir)).unwrap();
                 disk.fail(Fault::power_loss(nth));
                 let started = Identity::load(&env, dir).unwrap().unwrap();
                 let shown = testkit::wait(started.next_epoch(&env, dir)).ok().map(|it| it.epoch);

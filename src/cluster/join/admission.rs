@@ -78,7 +78,7 @@ fn reply(result: Answer, detail: impl Into<String>) -> AdmitReply {
 
 /// Nodes that ask to be let in again in place of a voter.
 #[derive(Debug, Default)]
-pub struct Waiting(Mutex<Forgot>);
+pub struct PendingReplacements(Mutex<Forgot>);
 
 #[derive(Debug, Default)]
 struct Forgot {
@@ -86,7 +86,7 @@ struct Forgot {
     told: Option<String>,
 }
 
-impl Waiting {
+impl PendingReplacements {
     /// Notes a knock. What to say, the first time that too few are left to choose a leader.
     fn note(
         &self,
@@ -118,7 +118,7 @@ impl Waiting {
 /// The leader's side.
 pub async fn answer(
     node: &Node,
-    waiting: &Waiting,
+    waiting: &PendingReplacements,
     from: NodeId,
     request: Bytes,
 ) -> Result<Bytes, Refused> {
@@ -192,7 +192,7 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
 
 /// What came of asking every member once.
 #[derive(Debug)]
-pub enum Asked {
+pub enum AdmissionAttempt {
     /// The leader answered.
     Answered(AdmitReply),
     /// No member could admit it.
@@ -205,7 +205,11 @@ pub enum Asked {
 }
 
 /// The asking side: one round, which follows the answers to the leader.
-pub async fn ask(transport: &dyn Transport, contacts: &[Member], request: &AdmitRequest) -> Asked {
+pub async fn ask(
+    transport: &dyn Transport,
+    contacts: &[Member],
+    request: &AdmitRequest,
+) -> AdmissionAttempt {
     let bytes = Bytes::from(request.encode_to_vec());
     let mut left: Vec<&Member> = contacts.iter().collect();
     let (mut last, mut there) = ("no other server is known".to_owned(), BTreeSet::new());
@@ -213,7 +217,7 @@ pub async fn ask(transport: &dyn Transport, contacts: &[Member], request: &Admit
         let timeout = ANSWER_TIMEOUT + Duration::from_secs(2);
         match transport.call(to, Method::Admit, bytes.clone(), timeout).await {
             Ok(answer) => match AdmitReply::decode(answer) {
-                Ok(reply) => return Asked::Answered(reply),
+                Ok(reply) => return AdmissionAttempt::Answered(reply),
                 Err(error) => last = format!("{}: {error}", to.name),
             },
             Err(CallError::Refused(Refused::NotLeader(Some(leader)))) => {
@@ -233,7 +237,7 @@ pub async fn ask(transport: &dyn Transport, contacts: &[Member], request: &Admit
             }
         }
     }
-    Asked::Nobody { why: last, there }
+    AdmissionAttempt::Nobody { why: last, there }
 }
 
 /// What a node says of itself when it asks.

@@ -23,7 +23,7 @@ use prost::Message;
 use thiserror::Error;
 
 use super::enrol::Enrolled;
-use crate::identity::{self, Identity, IdentityError, Phase};
+use crate::identity::{self, Identity, IdentityError, MembershipPhase};
 use crate::pki::{Pki, PkiError};
 use crate::token::{self, ObtainError};
 use k3s_server_base::env::Env;
@@ -90,7 +90,7 @@ pub async fn adopt(
     Pki::adopt(env, &dir.join(TLS), enrolled.cluster, certificate, key).await?;
     token::store(env, dir, &enrolled.token).await?;
     store_contacts(env, dir, &enrolled.membership).await?;
-    let phase = Phase::Joining { replaces: None };
+    let phase = MembershipPhase::Joining { replaces: None };
     let node = identity::random_node(env);
     let identity = Identity { cluster: enrolled.cluster, node, epoch: 0, phase };
     identity.store(env, dir).await?;

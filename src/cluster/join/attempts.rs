@@ -185,12 +185,12 @@ impl<T> Attempts<T> {
 
 /// Says at most one line a second, and how many it left out.
 #[derive(Debug, Default)]
-pub struct Mentions {
+pub struct LogLimiter {
     last: Option<Instant>,
     left_out: u64,
 }
 
-impl Mentions {
+impl LogLimiter {
     /// Whether to say it; with how many that were not said since.
     pub fn mention(&mut self, now: Instant) -> Option<u64> {
         let due = |last| MENTION_INTERVAL <= now.saturating_duration_since(last);
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn refusals_are_mentioned_once_a_second_with_a_count() {
         let now = Instant::now();
-        let mut mentions = Mentions::default();
+        let mut mentions = LogLimiter::default();
         assert_eq!(mentions.mention(now), Some(0));
         for _ in 0..9 {
             assert_eq!(mentions.mention(now), None);

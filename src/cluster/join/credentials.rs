@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::join::Grant;
+use crate::join::JoinGrant;
 use crate::pki::Pki;
-use crate::start_check::HelloBook;
-use crate::start_check::seeker::Former;
+use crate::start_check::PeerRecords;
+use crate::start_check::seeker::PreviousMember;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
@@ -22,10 +22,10 @@ pub struct OwnCredentials {
     /// The state.
     pub store: Store,
     /// What the other nodes have promised.
-    pub book: Arc<HelloBook>,
+    pub book: Arc<PeerRecords>,
 }
 
-impl Grant for OwnCredentials {
+impl JoinGrant for OwnCredentials {
     fn credentials(&self) -> Result<Credentials, String> {
         let view = self.store.read().map_err(|error| error.to_string())?;
         let flags = apply::flags(&view).map_err(|error| error.to_string())?;
@@ -42,7 +42,7 @@ impl Grant for OwnCredentials {
         })
     }
 
-    fn called_by(&self, former: Former) {
+    fn called_by(&self, former: PreviousMember) {
         if former.seeker.cluster != self.cluster {
             self.book.note_former(former);
         }

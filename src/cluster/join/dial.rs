@@ -4,25 +4,25 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::enrol::{Dial, Stranger};
+use super::enrol::{Dial, UnverifiedServer};
 use crate::peers;
 use k3s_server_base::env::BoxFuture;
 
 /// The network.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Network;
+pub struct NetworkDialer;
 
-impl Dial for Network {
+impl Dial for NetworkDialer {
     fn resolve(&self, host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let host = host.to_owned();
         Box::pin(async move { peers::names::addresses(&host, port).await })
     }
 
-    fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>> {
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>> {
         Box::pin(async move {
             let peers::join::JoinConnection { channel, chain, binding } =
                 peers::join::connect(address).await?;
-            Ok(Stranger { calls: Box::new(channel), chain, binding })
+            Ok(UnverifiedServer { calls: Box::new(channel), chain, binding })
         })
     }
 }

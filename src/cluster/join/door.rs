@@ -2,8 +2,8 @@
 //!
 //! # Shape
 //!
-//! [`Door`] implements the service. What happened on the connection (its exporter, the caller's
-//! address) is in each request's [`Caller`]; what is given away in the end comes from [`Grant`].
+//! [`JoinService`] implements the service. What happened on the connection (its exporter, the caller's
+//! address) is in each request's [`Caller`]; what is given away in the end comes from [`JoinGrant`].
 //!
 //! # Invariants
 //!
@@ -22,10 +22,10 @@ use prost::Message;
 use thiserror::Error;
 use tonic::{Code, Request, Response, Status};
 
-use super::attempts::{Attempts, Mentions, SessionId, TooMany};
-use super::pake::{self, Confirmed, Context, MESSAGE_BYTES, PakeError, Session};
+use super::attempts::{Attempts, LogLimiter, SessionId, TooMany};
+use super::pake::{self, Confirmed, ExchangeContext, MESSAGE_BYTES, PakeError, Session};
 use crate::pki::{Caller, ChannelBinding};
-use crate::start_check::seeker::{Former, Seeker};
+use crate::start_check::seeker::{DiscoveryRequest, PreviousMember};
 use crate::token::AuthorityHash;
 use crate::token::rotation::Current;
 use k3s_server_base::announce;
@@ -43,13 +43,13 @@ use k3s_server_base::versions;
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
 /// What a server gives to a node that has proved that it knows the token.
-pub trait Grant: Send + Sync + 'static {
+pub trait JoinGrant: Send + Sync + 'static {
     /// As of now. The error says why this server cannot answer yet; the joiner asks again.
     fn credentials(&self) -> Result<Credentials, String>;
 
     /// A member of a cluster looks for another one here, and has proved that it knows the token. It
     /// gets no credentials.
-    fn called_by(&self, _former: Former) {}
+    fn called_by(&self, _former: PreviousMember) {}
 
     /// The cluster's format, which a joiner must read.
     fn format(&self) -> u32 {
@@ -59,7 +59,7 @@ pub trait Grant: Send + Sync + 'static {
 
 /// What is public, and the secret to compare with.
 #[derive(Clone, Debug)]
-pub struct House {
+pub struct JoinServiceState {
     /// The cluster.
     pub cluster: ClusterId,
     /// `ca.crt`, byte for byte.
@@ -110,24 +110,24 @@ impl From<JoinRefused> for Status {
 }
 
 /// Admits servers that prove the token.
-pub struct Door {
+pub struct JoinService {
     env: Env,
-    house: House,
+    house: JoinServiceState,
     authority: AuthorityHash,
-    grant: Arc<dyn Grant>,
+    grant: Arc<dyn JoinGrant>,
     state: Mutex<State>,
 }
 
 struct State {
     attempts: Attempts<Session>,
-    mentions: Mentions,
+    mentions: LogLimiter,
 }
 
-impl Door {
+impl JoinService {
     /// Opens when it is served.
-    pub fn new(env: &Env, house: House, grant: Arc<dyn Grant>) -> Self {
+    pub fn new(env: &Env, house: JoinServiceState, grant: Arc<dyn JoinGrant>) -> Self {
         let state =
-            State { attempts: Attempts::new(env.clock.now()), mentions: Mentions::default() };
+            State { attempts: Attempts::new(env.clock.now()), mentions: LogLimiter::default() };
         let authority = AuthorityHash::of(&house.authority_pem);
         Self { env: env.clone(), house, authority, grant, state: Mutex::new(state) }
     }
@@ -141,9 +141,9 @@ impl Door {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn context(&self, binding: &ChannelBinding) -> Context {
+    fn context(&self, binding: &ChannelBinding) -> ExchangeContext {
         let (authority, cluster) = (self.authority, self.house.cluster);
-        Context { authority, cluster, exporter: *binding.bytes() }
+        ExchangeContext { authority, cluster, exporter: *binding.bytes() }
     }
 
     fn introduction(&self, request: &IntroduceRequest) -> Result<IntroduceReply, JoinRefused> {
@@ -206,8 +206,8 @@ impl Door {
             self.confirm(purpose(request), caller, &request.session, &request.confirmation)?;
         if request.member_of != 0 {
             let cluster = ClusterId::new(request.member_of);
-            let seeker = Seeker { cluster, urls: request.member_urls.clone() };
-            self.grant.called_by(Former { address: caller.address, seeker });
+            let seeker = DiscoveryRequest { cluster, urls: request.member_urls.clone() };
+            self.grant.called_by(PreviousMember { address: caller.address, seeker });
             return Err(JoinRefused::NotReady("this is no member of that cluster".to_owned()));
         }
         let credentials = self.grant.credentials().map_err(JoinRefused::NotReady)?;
@@ -285,7 +285,7 @@ pub(super) fn visitor<T>(request: &Request<T>) -> Result<Visitor, Status> {
 }
 
 #[tonic::async_trait]
-impl Join for Door {
+impl Join for JoinService {
     async fn introduce(
         &self,
         request: Request<IntroduceRequest>,

@@ -26,9 +26,9 @@ use thiserror::Error;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::pake::{Context, Joiner, PakeError};
+use super::pake::{ExchangeContext, Joiner, PakeError};
 use crate::pki::{self, CertificateClock, ChannelBinding};
-use crate::start_check::seeker::Seeker;
+use crate::start_check::seeker::DiscoveryRequest;
 use crate::token::{AuthorityHash, Token};
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::proto::node::join_client::JoinClient;
@@ -54,28 +54,28 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// The calls of the Join service, over one connection.
 pub trait JoinCalls: Send + Sync {
     /// `Introduce`.
-    fn introduce(&self, request: IntroduceRequest) -> Call<'_, IntroduceReply>;
+    fn introduce(&self, request: IntroduceRequest) -> JoinCall<'_, IntroduceReply>;
     /// `Begin`.
-    fn begin(&self, request: BeginRequest) -> Call<'_, BeginReply>;
+    fn begin(&self, request: BeginRequest) -> JoinCall<'_, BeginReply>;
     /// `Finish`.
-    fn finish(&self, request: FinishRequest) -> Call<'_, FinishReply>;
+    fn finish(&self, request: FinishRequest) -> JoinCall<'_, FinishReply>;
 }
 
 /// One call under way.
-pub type Call<'a, T> = BoxFuture<'a, Result<T, Status>>;
+pub type JoinCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
 impl JoinCalls for Channel {
-    fn introduce(&self, request: IntroduceRequest) -> Call<'_, IntroduceReply> {
+    fn introduce(&self, request: IntroduceRequest) -> JoinCall<'_, IntroduceReply> {
         let mut client = client(self);
         Box::pin(async move { client.introduce(request).await.map(tonic::Response::into_inner) })
     }
 
-    fn begin(&self, request: BeginRequest) -> Call<'_, BeginReply> {
+    fn begin(&self, request: BeginRequest) -> JoinCall<'_, BeginReply> {
         let mut client = client(self);
         Box::pin(async move { client.begin(request).await.map(tonic::Response::into_inner) })
     }
 
-    fn finish(&self, request: FinishRequest) -> Call<'_, FinishReply> {
+    fn finish(&self, request: FinishRequest) -> JoinCall<'_, FinishReply> {
         let mut client = client(self);
         Box::pin(async move { client.finish(request).await.map(tonic::Response::into_inner) })
     }
@@ -86,7 +86,7 @@ fn client(channel: &Channel) -> JoinClient<Channel> {
 }
 
 /// A connection to a server that may or may not be a member of the right cluster.
-pub struct Stranger {
+pub struct UnverifiedServer {
     /// Calls on this connection.
     pub calls: Box<dyn JoinCalls>,
     /// The certificates shown, the other end's own first. It has proved that it has that one's key,
@@ -101,7 +101,7 @@ pub trait Dial: Send + Sync {
     /// The addresses of a host.
     fn resolve(&self, host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>>;
     /// Connects, without checking which server answers.
-    fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>>;
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>>;
 }
 
 /// What a server needs to become a member. Holds the CA's key: not to be printed.
@@ -264,7 +264,7 @@ pub struct Enrolment {
     /// Whether an address is this server's own: see [`is_own`].
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     /// What the caller says of itself if it does not want to join: see `recovery::former_cluster`.
-    pub seeker: Option<Seeker>,
+    pub seeker: Option<DiscoveryRequest>,
 }
 
 impl Enrolment {
@@ -336,7 +336,7 @@ impl Enrolment {
         }
     }
 
-    async fn call<T>(&self, call: Call<'_, T>) -> Result<T, JoinError> {
+    async fn call<T>(&self, call: JoinCall<'_, T>) -> Result<T, JoinError> {
         let answer = tokio::select! {
             answer = call => answer,
             () = self.env.clock.sleep(CALL_TIMEOUT) => {
@@ -372,9 +372,9 @@ impl Enrolment {
     }
 
     /// The whole conversation.
-    async fn ask(&self, stranger: &Stranger) -> Result<Enrolled, JoinError> {
+    async fn ask(&self, stranger: &UnverifiedServer) -> Result<Enrolled, JoinError> {
         let introduced = self.introduce(stranger).await?;
-        let context = Context {
+        let context = ExchangeContext {
             authority: introduced.hash,
             cluster: introduced.cluster,
             exporter: *stranger.binding.bytes(),
@@ -394,7 +394,7 @@ impl Enrolment {
     }
 
     /// The identity that the other end claims, as far as it can be checked.
-    async fn introduce(&self, stranger: &Stranger) -> Result<Introduced, JoinError> {
+    async fn introduce(&self, stranger: &UnverifiedServer) -> Result<Introduced, JoinError> {
         let request = IntroduceRequest {
             wire_version_min: *versions::own().wire.start(),
             wire_version_max: *versions::own().wire.end(),
@@ -431,8 +431,8 @@ impl Enrolment {
     /// Both sides prove that they know the password; then the server's credentials are opened.
     async fn exchange(
         &self,
-        stranger: &Stranger,
-        context: Context,
+        stranger: &UnverifiedServer,
+        context: ExchangeContext,
     ) -> Result<Credentials, JoinError> {
         let nonsense = |found: String| JoinError::Nonsense { server: self.server(), found };
         let entropy = &*self.env.entropy;

@@ -47,7 +47,7 @@ const LOOK_INTERVAL_FIRST: Duration = Duration::from_millis(100);
 
 /// Why a server could not be matched with its cluster.
 #[derive(Debug, Error)]
-pub enum EstablishError {
+pub enum EstablishFlagsError {
     /// It does not match, or that cannot be told.
     #[error(transparent)]
     Flags(#[from] FlagsError),
@@ -61,7 +61,7 @@ pub enum EstablishError {
 
 /// How a server's flags fit its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fit {
+pub enum FlagCompatibility {
     /// They are the cluster's.
     Equal,
     /// They were, before the operator changed them on purpose. [`follow`] says which.
@@ -69,10 +69,17 @@ pub enum Fit {
 }
 
 /// Compares with the record in the store. `None`: there is none.
-fn compare(own: &CriticalFlags, view: &ReadTxn) -> Result<Option<Fit>, EstablishError> {
+fn compare(
+    own: &CriticalFlags,
+    view: &ReadTxn,
+) -> Result<Option<FlagCompatibility>, EstablishFlagsError> {
     let Some(record) = apply::flags(view)? else { return Ok(None) };
     let outdated = matching::start(own, &record)?;
-    Ok(Some(if outdated.is_none() { Fit::Equal } else { Fit::Outdated }))
+    Ok(Some(if outdated.is_none() {
+        FlagCompatibility::Equal
+    } else {
+        FlagCompatibility::Outdated
+    }))
 }
 
 /// Compares with the record, and writes it first where there is none: then these flags are the
@@ -82,7 +89,7 @@ pub async fn establish(
     own: &CriticalFlags,
     node_name: &str,
     deadline: Instant,
-) -> Result<Fit, EstablishError> {
+) -> Result<FlagCompatibility, EstablishFlagsError> {
     if let Some(fit) = compare(own, &node.store().read()?)? {
         return Ok(fit);
     }

@@ -15,10 +15,12 @@ use rustls::{ClientConnection, ServerConnection};
 use tonic::{Request, Response, Status};
 
 use super::adopt::{self, adopt, undo_unfinished};
-use super::door::{Door, Grant, House};
-use super::enrol::{Call, Dial, Enrolled, Enrolment, JoinCalls, JoinError, Stranger, is_own};
-use crate::identity::{Identity, Phase};
-use crate::pki::{Caller, ChannelBinding, Names, Owner, Pki, Port, call_stranger};
+use super::door::{JoinGrant, JoinService, JoinServiceState};
+use super::enrol::{
+    Dial, Enrolled, Enrolment, JoinCall, JoinCalls, JoinError, UnverifiedServer, is_own,
+};
+use crate::identity::{Identity, MembershipPhase};
+use crate::pki::{Caller, CertificateOwner, ChannelBinding, Names, Pki, Port, call_stranger};
 use crate::token::rotation;
 use crate::token::{self, AuthorityHash, Token};
 use k3s_server_base::env::{BoxFuture, Env};
@@ -48,14 +50,14 @@ struct Server {
     env: Env,
     clock: ManualClock,
     pki: Pki,
-    door: Arc<Door>,
+    door: Arc<JoinService>,
     hash: AuthorityHash,
     key_pem: Bytes,
 }
 
 struct Gives(Credentials);
 
-impl Grant for Gives {
+impl JoinGrant for Gives {
     fn credentials(&self) -> Result<Credentials, String> {
         Ok(self.0.clone())
     }
@@ -64,7 +66,7 @@ impl Grant for Gives {
 fn server(cluster: u64, password: &str) -> Server {
     let (disk, clock) = (FaultDisk::with_dir(Path::new("db")), ManualClock::new());
     let env = testkit::env(&disk, &clock, cluster);
-    let owner = Owner { cluster: ClusterId::new(cluster), node: NodeId::new(0xa) };
+    let owner = CertificateOwner { cluster: ClusterId::new(cluster), node: NodeId::new(0xa) };
     let names = Names::loopback();
     let establish = Pki::establish(&env, Path::new(TLS), owner, &names);
     let (pki, _) = testkit::wait(establish).unwrap();
@@ -80,8 +82,8 @@ fn server(cluster: u64, password: &str) -> Server {
     let password = Token::parse(password).unwrap().password;
     let hash = AuthorityHash::of(&authority_pem);
     let password = rotation::Current::new(password);
-    let house = House { cluster: owner.cluster, authority_pem, password };
-    let door = Arc::new(Door::new(&env, house, Arc::new(Gives(credentials))));
+    let house = JoinServiceState { cluster: owner.cluster, authority_pem, password };
+    let door = Arc::new(JoinService::new(&env, house, Arc::new(Gives(credentials))));
     Server { env, clock, pki, door, hash, key_pem }
 }
 
@@ -117,7 +119,7 @@ fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<Certificat
 
 /// Calls a door over one connection, and remembers every byte that the joiner sent.
 struct Wire {
-    door: Arc<Door>,
+    door: Arc<JoinService>,
     caller: Caller,
     sent: Arc<Mutex<Vec<u8>>>,
     begun: Arc<AtomicUsize>,
@@ -144,7 +146,7 @@ impl Wire {
 }
 
 impl JoinCalls for Wire {
-    fn introduce(&self, request: IntroduceRequest) -> Call<'_, IntroduceReply> {
+    fn introduce(&self, request: IntroduceRequest) -> JoinCall<'_, IntroduceReply> {
         let request = self.request(request);
         Box::pin(async move {
             match &self.introduction {
@@ -154,13 +156,13 @@ impl JoinCalls for Wire {
         })
     }
 
-    fn begin(&self, request: BeginRequest) -> Call<'_, BeginReply> {
+    fn begin(&self, request: BeginRequest) -> JoinCall<'_, BeginReply> {
         self.begun.fetch_add(1, Ordering::Relaxed);
         let request = self.request(request);
         Box::pin(async move { self.door.begin(request).await.map(Response::into_inner) })
     }
 
-    fn finish(&self, request: FinishRequest) -> Call<'_, FinishReply> {
+    fn finish(&self, request: FinishRequest) -> JoinCall<'_, FinishReply> {
         let request = self.request(request);
         Box::pin(async move { self.door.finish(request).await.map(Response::into_inner) })
     }
@@ -174,7 +176,7 @@ struct World {
 }
 
 /// Hands out connections that were prepared.
-struct Prepared(Mutex<Vec<Result<Stranger, io::ErrorKind>>>);
+struct Prepared(Mutex<Vec<Result<UnverifiedServer, io::ErrorKind>>>);
 
 impl Dial for Prepared {
     fn resolve(&self, _host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
@@ -182,7 +184,7 @@ impl Dial for Prepared {
         Box::pin(async move { Ok(vec![address]) })
     }
 
-    fn connect(&self, _address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>> {
+    fn connect(&self, _address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>> {
         let next = self.0.lock().unwrap().pop();
         Box::pin(async move {
             next.unwrap_or(Err(io::ErrorKind::ConnectionRefused)).map_err(Into::into)
@@ -190,7 +192,11 @@ impl Dial for Prepared {
     }
 }
 
-fn enrolment(env: &Env, token: &str, strangers: Vec<Result<Stranger, io::ErrorKind>>) -> Enrolment {
+fn enrolment(
+    env: &Env,
+    token: &str,
+    strangers: Vec<Result<UnverifiedServer, io::ErrorKind>>,
+) -> Enrolment {
     Enrolment {
         env: env.clone(),
         dial: Arc::new(Prepared(Mutex::new(strangers))),
@@ -202,9 +208,9 @@ fn enrolment(env: &Env, token: &str, strangers: Vec<Result<Stranger, io::ErrorKi
 }
 
 /// A connection to `server`, with no attacker in between.
-fn straight(server: &Server, world: &World) -> Stranger {
+fn straight(server: &Server, world: &World) -> UnverifiedServer {
     let (ours, theirs, chain) = handshake(server);
-    Stranger { calls: Box::new(Wire::to(server, theirs, world)), chain, binding: ours }
+    UnverifiedServer { calls: Box::new(Wire::to(server, theirs, world)), chain, binding: ours }
 }
 
 fn join(server: &Server, token: &str, world: &World) -> Result<Enrolled, JoinError> {
@@ -259,7 +265,7 @@ fn another_authority_than_the_tokens_ends_it_before_anything_is_sent() {
 
 /// A man in the middle: TLS with his own certificates to the joiner, TLS to the real server behind
 /// him, every message passed on.
-fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> Stranger {
+fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> UnverifiedServer {
     let (_, behind, _) = handshake(real);
     let (ours, _, chain) = handshake(middle);
     let mut wire = Wire::to(real, behind, world);
@@ -274,7 +280,7 @@ fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> Stran
             release: String::new(),
         });
     }
-    Stranger { calls: Box::new(wire), chain, binding: ours }
+    UnverifiedServer { calls: Box::new(wire), chain, binding: ours }
 }
 
 #[test]
@@ -334,7 +340,7 @@ fn a_name_that_all_servers_share_leads_past_this_one() {
             Box::pin(async move { Ok(addresses.to_vec()) })
         }
 
-        fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Stranger>> {
+        fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>> {
             assert_eq!(address.to_string(), "192.168.1.1:2380", "this server itself was asked");
             self.0.connect(address)
         }
@@ -419,7 +425,7 @@ fn truncated_and_repeated_messages_get_nothing() {
     }
     let wire = Wire::to(&server, theirs, &World::default());
     let password = Token::parse(PASSWORD).unwrap().password;
-    let context = super::pake::Context {
+    let context = super::pake::ExchangeContext {
         authority: server.hash,
         cluster: ClusterId::new(0xc1),
         exporter: *theirs.bytes(),
@@ -447,14 +453,14 @@ fn connection_of_another_kind_is_refused() {
 }
 
 fn matched() -> k3s_server_settings::critical_flags::MatchedFlags {
-    let request = k3s_server_settings::config::Request {
+    let request = k3s_server_settings::config::ConfigSources {
         command_line: Vec::new(),
         environment: std::collections::BTreeMap::new(),
         host: k3s_server_settings::config::Host {
             name: Some("pi-2".to_owned()),
             ..k3s_server_settings::config::Host::default()
         },
-        paths: k3s_server_settings::config::Paths::default(),
+        paths: k3s_server_settings::config::ConfigPaths::default(),
     };
     let loaded = k3s_server_settings::config::resolve(
         &[],
@@ -497,7 +503,7 @@ fn join_cut_at_every_disk_operation_is_finished_or_undone() {
             match start(&env) {
                 Some(identity) => {
                     finished += 1;
-                    assert_eq!(identity.phase, Phase::Joining { replaces: None });
+                    assert_eq!(identity.phase, MembershipPhase::Joining { replaces: None });
                     check_adopted(&env, identity);
                 }
                 None => {
@@ -519,7 +525,7 @@ fn check_adopted(env: &Env, identity: Identity) {
     let kept = token::load(env, dir).unwrap().unwrap();
     assert!(kept.password.equals(&Token::parse(PASSWORD).unwrap().password));
     assert!(kept.authority.is_some());
-    let owner = Owner { cluster: identity.cluster, node: identity.node };
+    let owner = CertificateOwner { cluster: identity.cluster, node: identity.node };
     let names = Names::loopback();
     let establish = Pki::establish(env, Path::new(TLS), owner, &names);
     let (_, issued) = testkit::wait(establish).unwrap();

@@ -36,7 +36,7 @@ pub mod admission;
 mod join_tests;
 
 pub use adopt::{AdoptError, adopt, contacts, has_others, keep_contacts, undo_unfinished};
-pub use dial::Network;
-pub use door::{Door, Grant, House, JoinRefused};
+pub use dial::NetworkDialer;
+pub use door::{JoinGrant, JoinRefused, JoinService, JoinServiceState};
 pub use enrol::{Enrolled, Enrolment, JoinError};
-pub use plan::{Plan, PlanError, remedy_of_removal, start_plan};
+pub use plan::{PlanError, StartPlan, remedy_of_removal, start_plan};

@@ -13,7 +13,7 @@
 //!
 //! # Invariants
 //!
-//! - Everything is bound to one [`Context`]: CA, cluster, and the TLS connection by its exporter
+//! - Everything is bound to one [`ExchangeContext`]: CA, cluster, and the TLS connection by its exporter
 //!   (RFC 9266). An exchange relayed over another connection has another exporter and does not
 //!   confirm.
 //! - The server says nothing that depends on the password before the joiner has proved that it
@@ -43,7 +43,7 @@ pub const MESSAGE_BYTES: usize = 33;
 
 /// What an exchange is bound to. Both sides must see the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Context {
+pub struct ExchangeContext {
     /// The CA's certificate.
     pub authority: AuthorityHash,
     /// The cluster.
@@ -107,7 +107,7 @@ impl Side {
     }
 }
 
-fn identity(side: Side, context: &Context) -> Identity {
+fn identity(side: Side, context: &ExchangeContext) -> Identity {
     let cluster = context.cluster.get().to_be_bytes();
     Identity::new(
         &[PROTOCOL, b" ", side.name(), context.authority.bytes().as_slice(), &cluster].concat(),
@@ -121,13 +121,17 @@ fn secret(password: &Password) -> Spake2Password {
 /// A joiner that waits for the server's message.
 pub struct Joiner {
     state: Spake2<Ed25519Group>,
-    context: Context,
+    context: ExchangeContext,
     message: Bytes,
 }
 
 impl Joiner {
     /// Begins; the message is for the server.
-    pub fn begin(entropy: &dyn Entropy, password: &Password, context: Context) -> (Self, Bytes) {
+    pub fn begin(
+        entropy: &dyn Entropy,
+        password: &Password,
+        context: ExchangeContext,
+    ) -> (Self, Bytes) {
         let (state, message) = Spake2::<Ed25519Group>::start_a_with_rng(
             &secret(password),
             &identity(Side::Joiner, &context),
@@ -139,20 +143,20 @@ impl Joiner {
     }
 
     /// Takes the server's message; the confirmation is for the server.
-    pub fn finish(self, message: &[u8]) -> Result<(Expecting, Bytes), PakeError> {
+    pub fn finish(self, message: &[u8]) -> Result<(AwaitingConfirmation, Bytes), PakeError> {
         let shared = self.state.finish(message).map_err(|_| PakeError::Malformed)?;
         let keys = Keys::derive(&shared, &self.context, &self.message, message);
         let confirmation = keys.confirmation(Side::Joiner);
-        Ok((Expecting { keys }, confirmation))
+        Ok((AwaitingConfirmation { keys }, confirmation))
     }
 }
 
 /// A joiner that has proved its knowledge and waits for the server's proof.
-pub struct Expecting {
+pub struct AwaitingConfirmation {
     keys: Keys,
 }
 
-impl Expecting {
+impl AwaitingConfirmation {
     /// Checks the server's confirmation. Only then is anything it sent worth reading.
     pub fn confirm(self, confirmation: &[u8]) -> Result<Confirmed, PakeError> {
         self.keys.check(Side::Server, confirmation)?;
@@ -198,7 +202,7 @@ pub struct Session {
 pub fn answer(
     entropy: &dyn Entropy,
     password: &Password,
-    context: &Context,
+    context: &ExchangeContext,
     message: &[u8],
 ) -> Result<(Session, Bytes), PakeError> {
     if message.len() != MESSAGE_BYTES {
@@ -240,7 +244,7 @@ impl hkdf::KeyType for Length {
 }
 
 impl Keys {
-    fn derive(shared: &[u8], context: &Context, joiner: &[u8], server: &[u8]) -> Self {
+    fn derive(shared: &[u8], context: &ExchangeContext, joiner: &[u8], server: &[u8]) -> Self {
         let mut transcript = Sha256::new();
         // All of fixed length, but for the messages, whose lengths were checked before they were
         // used.
@@ -312,13 +316,16 @@ mod tests {
         Token::parse(text).unwrap().password
     }
 
-    fn context() -> Context {
+    fn context() -> ExchangeContext {
         let authority = AuthorityHash::of(b"ca");
-        Context { authority, cluster: ClusterId::new(7), exporter: [9; 32] }
+        ExchangeContext { authority, cluster: ClusterId::new(7), exporter: [9; 32] }
     }
 
     /// A whole exchange; what the joiner opened.
-    fn exchange(joiner: (&str, Context), server: (&str, Context)) -> Result<Vec<u8>, PakeError> {
+    fn exchange(
+        joiner: (&str, ExchangeContext),
+        server: (&str, ExchangeContext),
+    ) -> Result<Vec<u8>, PakeError> {
         let entropy = SeededEntropy::new(3);
         let (state, message) = Joiner::begin(&entropy, &password(joiner.0), joiner.1);
         let (session, message) = answer(&entropy, &password(server.0), &server.1, &message)?;
@@ -338,10 +345,10 @@ mod tests {
     #[test]
     fn other_password_authority_cluster_or_connection_is_noticed() {
         let ours = context();
-        let other_authority = Context { authority: AuthorityHash::of(b"mitm"), ..ours };
-        let other_cluster = Context { cluster: ClusterId::new(8), ..ours };
+        let other_authority = ExchangeContext { authority: AuthorityHash::of(b"mitm"), ..ours };
+        let other_cluster = ExchangeContext { cluster: ClusterId::new(8), ..ours };
         // Relayed: the man in the middle has one connection with each side.
-        let relayed = Context { exporter: [8; 32], ..ours };
+        let relayed = ExchangeContext { exporter: [8; 32], ..ours };
         for (what, server) in [
             ("password", ("battery-staple", ours)),
             ("authority", ("correct-horse", other_authority)),

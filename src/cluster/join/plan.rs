@@ -20,16 +20,16 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::identity::{Identity, Phase};
+use crate::identity::{Identity, MembershipPhase};
 use crate::token::Token;
 use k3s_server_settings::config::{
-    Config, DatastoreArgument, Problem, Problems, ServerUrl, Start, TokenSource, disguised,
+    Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode, TokenSource, disguised,
     is_unfilled,
 };
 
 /// What a start does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Plan {
+pub enum StartPlan {
     /// Make a new cluster of which this is the first server.
     Found,
     /// Become a member through this server.
@@ -46,7 +46,7 @@ pub enum Plan {
     },
 }
 
-impl Plan {
+impl StartPlan {
     /// For the journal: that arguments are ignored, and why.
     pub fn note(&self) -> Option<String> {
         let Self::Continue { ignored } = self else { return None };
@@ -84,13 +84,13 @@ impl fmt::Display for PlanError {
 impl std::error::Error for PlanError {}
 
 /// Decides whether a start bootstraps, joins or goes on.
-pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<Plan, PlanError> {
+pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPlan, PlanError> {
     let start = config.start.clone();
     if let Some(on_disk) = on_disk {
         return Ok(match start {
-            Start::Reset { restore } => Plan::Reset { restore },
-            Start::Standalone | Start::Found | Start::Join(_) => {
-                Plan::Continue { ignored: ignored(on_disk.phase, config) }
+            StartMode::Reset { restore } => StartPlan::Reset { restore },
+            StartMode::Standalone | StartMode::Found | StartMode::Join(_) => {
+                StartPlan::Continue { ignored: ignored(on_disk.phase, config) }
             }
         });
     }
@@ -102,23 +102,23 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<Plan, P
         }
     }
     match &start {
-        Start::Join(url) => refuse_join(url, config, &mut problems),
-        Start::Reset { restore: None } => problems.push(nothing_to_reset(config)),
-        Start::Standalone | Start::Found | Start::Reset { restore: Some(_) } => {}
+        StartMode::Join(url) => refuse_join(url, config, &mut problems),
+        StartMode::Reset { restore: None } => problems.push(nothing_to_reset(config)),
+        StartMode::Standalone | StartMode::Found | StartMode::Reset { restore: Some(_) } => {}
     }
     if !problems.is_empty() {
         return Err(PlanError(problems.sorted()));
     }
     Ok(match start {
-        Start::Join(url) => Plan::Join(url),
-        Start::Reset { restore } => Plan::Reset { restore },
-        Start::Standalone | Start::Found => Plan::Found,
+        StartMode::Join(url) => StartPlan::Join(url),
+        StartMode::Reset { restore } => StartPlan::Reset { restore },
+        StartMode::Standalone | StartMode::Found => StartPlan::Found,
     })
 }
 
 /// What is still under way is not ignored: a join through `server`, a bootstrap by `cluster-init`.
-fn ignored(phase: Phase, config: &Config) -> Vec<DatastoreArgument> {
-    let founds = phase == Phase::Founding;
+fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {
+    let founds = phase == MembershipPhase::Founding;
     let joins = phase.joins();
     let mut ignored = Vec::new();
     for (name, set, under_way) in [
@@ -135,7 +135,7 @@ fn ignored(phase: Phase, config: &Config) -> Vec<DatastoreArgument> {
 
 /// A token in the configuration with which no cluster can be bootstrapped or joined. One in a file
 /// is looked at when it is read: the file may not be there yet.
-fn unusable_token(config: &Config, start: &Start) -> Option<Problem> {
+fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
     let Some(TokenSource::Inline(secret)) = &config.token else { return None };
     let text = secret.expose();
     let problem = |what: &str| Problem::error(config.origin("token"), what);
@@ -155,7 +155,7 @@ fn unusable_token(config: &Config, start: &Start) -> Option<Problem> {
         Ok(token) => token,
         Err(error) => return Some(problem(&error.to_string()).fix(error.remedy())),
     };
-    if matches!(start, Start::Join(_)) {
+    if matches!(start, StartMode::Join(_)) {
         return None;
     }
     let another = token.check_founding(None).err()?;
@@ -244,17 +244,17 @@ pub(crate) mod tests {
 
     use super::*;
     use k3s_server_base::types::{ClusterId, NodeId};
-    use k3s_server_settings::config::{Host, Paths, Request, Source, resolve};
+    use k3s_server_settings::config::{ConfigPaths, ConfigSources, Host, SourceFile, resolve};
 
     const DISK: Option<Identity> = Some(Identity {
         cluster: ClusterId::new(0xc1),
         node: NodeId::new(0xab),
         epoch: 3,
-        phase: Phase::Member,
+        phase: MembershipPhase::Member,
     });
 
     pub(crate) fn config(text: &str) -> Config {
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
             host: Host {
@@ -262,15 +262,15 @@ pub(crate) mod tests {
                 address: "10.0.0.2".parse().ok(),
                 ..Host::default()
             },
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
         let bytes = text.as_bytes().to_vec();
-        let source = Source { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
+        let source = SourceFile { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
         let loaded = resolve(&[source], Problems::default(), &request);
         loaded.unwrap_or_else(|problems| panic!("{text}\n{problems}")).config
     }
 
-    fn plan(on_disk: Option<Identity>, text: &str) -> Result<Plan, String> {
+    fn plan(on_disk: Option<Identity>, text: &str) -> Result<StartPlan, String> {
         start_plan(on_disk.as_ref(), &config(text)).map_err(|error| error.to_string())
     }
 
@@ -280,18 +280,21 @@ pub(crate) mod tests {
 
     #[test]
     fn an_empty_disk_is_founded_on_or_joins() {
-        assert_eq!(plan(None, ""), Ok(Plan::Found));
-        assert_eq!(plan(None, "cluster-init: true\ntoken: abcdefgh12345678\n"), Ok(Plan::Found));
+        assert_eq!(plan(None, ""), Ok(StartPlan::Found));
+        assert_eq!(
+            plan(None, "cluster-init: true\ntoken: abcdefgh12345678\n"),
+            Ok(StartPlan::Found)
+        );
         let url = ServerUrl::parse("https://pi-1:6443").unwrap();
         let joined = plan(None, "server: https://pi-1:6443\ntoken: abcdefgh12345678\n");
-        assert_eq!(joined, Ok(Plan::Join(url.clone())));
+        assert_eq!(joined, Ok(StartPlan::Join(url.clone())));
         let joined = plan(None, "server: https://pi-1:6443\ntoken-file: /run/token\n");
-        assert_eq!(joined, Ok(Plan::Join(url)));
+        assert_eq!(joined, Ok(StartPlan::Join(url)));
     }
 
     #[test]
     fn a_datastore_on_disk_wins_over_every_argument_and_says_so() {
-        assert_eq!(plan(DISK, ""), Ok(Plan::Continue { ignored: Vec::new() }));
+        assert_eq!(plan(DISK, ""), Ok(StartPlan::Continue { ignored: Vec::new() }));
         let text = "cluster-init: true\nserver: https://10.0.0.2:6443\n\
             datastore-endpoint: mysql://db\ndatastore-cafile: /ca\n";
         let plan = plan(DISK, text).unwrap();
@@ -318,13 +321,13 @@ pub(crate) mod tests {
         let replaces = NodeId::new(7);
 
         for (phase, text, silent) in [
-            (phase(Phase::Joining { replaces: None }), join, true),
-            (phase(Phase::SettingAside { replaces }), join, true),
-            (phase(Phase::Member), join, false),
-            (phase(Phase::Founding), join, false),
-            (phase(Phase::Founding), found, true),
-            (phase(Phase::Joining { replaces: None }), found, false),
-            (phase(Phase::Member), found, false),
+            (phase(MembershipPhase::Joining { replaces: None }), join, true),
+            (phase(MembershipPhase::SettingAside { replaces }), join, true),
+            (phase(MembershipPhase::Member), join, false),
+            (phase(MembershipPhase::Founding), join, false),
+            (phase(MembershipPhase::Founding), found, true),
+            (phase(MembershipPhase::Joining { replaces: None }), found, false),
+            (phase(MembershipPhase::Member), found, false),
         ] {
             let plan = plan(phase, text).unwrap();
             assert_eq!(plan.note().is_none(), silent, "{phase:?} {text}");
@@ -333,7 +336,7 @@ pub(crate) mod tests {
 
     #[test]
     fn reset_needs_a_datastore() {
-        assert_eq!(plan(DISK, "cluster-reset: true\n"), Ok(Plan::Reset { restore: None }));
+        assert_eq!(plan(DISK, "cluster-reset: true\n"), Ok(StartPlan::Reset { restore: None }));
         refused(
             "cluster-reset: true\ndb-dir: /d\n",
             expect![[r#"
@@ -346,7 +349,7 @@ pub(crate) mod tests {
     fn a_backup_is_put_back_with_and_without_a_datastore() {
         for disk in [DISK, None] {
             let planned = plan(disk, "cluster-reset: true\ncluster-reset-restore-path: /b\n");
-            assert_eq!(planned, Ok(Plan::Reset { restore: Some("/b".into()) }));
+            assert_eq!(planned, Ok(StartPlan::Reset { restore: Some("/b".into()) }));
         }
     }
 
@@ -378,7 +381,10 @@ pub(crate) mod tests {
                 config.yaml:1:21: datastore-endpoint names another datastore, but k3s-server is the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
                   fix: remove `datastore-endpoint`; what that datastore holds is not taken over, see docs/import.md"#]],
         );
-        assert_eq!(plan(None, "datastore-endpoint: https://127.0.0.1:2379\n"), Ok(Plan::Found));
+        assert_eq!(
+            plan(None, "datastore-endpoint: https://127.0.0.1:2379\n"),
+            Ok(StartPlan::Found)
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Carries the messages of workers, which have no certificate, over the connection for joining.
 //!
-//! A worker proves the token once ([`Visit::prove`]), and so learns the CA and whatever secret the
-//! [`Desk`] gives it. From then on it knows servers by that CA, and its messages carry its own
-//! proof ([`Visit::send`]). So a new token does not lock it out, and it never holds the CA's key.
+//! A worker proves the token once ([`WorkerSession::prove`]), and so learns the CA and whatever secret the
+//! [`WorkerHandler`] gives it. From then on it knows servers by that CA, and its messages carry its own
+//! proof ([`WorkerSession::send`]). So a new token does not lock it out, and it never holds the CA's key.
 //!
 //! # Not here
 //!
@@ -16,8 +16,8 @@ use thiserror::Error;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::door::{Door, visitor};
-use super::pake::{Context, Joiner, PakeError};
+use super::door::{JoinService, visitor};
+use super::pake::{ExchangeContext, Joiner, PakeError};
 use crate::peers;
 use crate::pki::{self, CertificateClock};
 use crate::token::{AuthorityHash, Password};
@@ -32,29 +32,29 @@ use k3s_server_base::versions;
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 
 /// Answers the messages of workers.
-pub trait Desk: Send + Sync + 'static {
+pub trait WorkerHandler: Send + Sync + 'static {
     /// `knows_token`: the caller has proved it on this connection.
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 }
 
 /// Where the desk is put once the node runs. The port opens before that.
-pub type DeskSlot = Arc<OnceLock<Box<dyn Desk>>>;
+pub type DeskSlot = Arc<OnceLock<Box<dyn WorkerHandler>>>;
 
 /// The server's side.
-pub struct Reception {
-    door: Arc<Door>,
+pub struct WorkerListener {
+    door: Arc<JoinService>,
     desk: DeskSlot,
 }
 
-impl Reception {
+impl WorkerListener {
     /// As a gRPC service, to be served beside that of `door`.
-    pub fn service(door: Arc<Door>, desk: DeskSlot) -> VisitsServer<Self> {
+    pub fn service(door: Arc<JoinService>, desk: DeskSlot) -> VisitsServer<Self> {
         VisitsServer::new(Self { door, desk }).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 
 #[tonic::async_trait]
-impl Visits for Reception {
+impl Visits for WorkerListener {
     async fn visit(&self, request: Request<VisitRequest>) -> Result<Response<VisitReply>, Status> {
         let caller = visitor(&request)?;
         let VisitRequest { session, confirmation, message } = request.into_inner();
@@ -91,12 +91,12 @@ pub enum VisitError {
 
 /// The worker's side: a connection to a server of the CA [`Self::authority`]. It has no deadline
 /// of its own.
-pub struct Visit {
+pub struct WorkerSession {
     channel: Channel,
-    context: Context,
+    context: ExchangeContext,
 }
 
-impl Visit {
+impl WorkerSession {
     /// Connects, and checks that the other end is a server of the CA that it names.
     pub async fn open(env: &Env, address: SocketAddr) -> Result<Self, VisitError> {
         let connection = peers::join::connect(address).await?;
@@ -112,7 +112,7 @@ impl Visit {
         let reply = join.introduce(request).await?.into_inner();
         let clock = CertificateClock::new(Arc::clone(&env.clock));
         let identity = pki::introduced(&connection.chain, &reply.authority_pem, &clock)?;
-        let context = Context {
+        let context = ExchangeContext {
             authority: AuthorityHash::of(&reply.authority_pem),
             cluster: identity.cluster,
             exporter: *connection.binding.bytes(),

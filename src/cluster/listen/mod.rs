@@ -3,9 +3,9 @@
 //! # Shape
 //!
 //! [`Listeners::bind`] opens every address or none. [`Listeners::accept`] runs one accept loop per
-//! address and yields established [`Connection`]s as a stream, ready for tonic's
+//! address and yields established [`AcceptedConnection`]s as a stream, ready for tonic's
 //! `serve_with_incoming_shutdown` and for `telemetry::http`. A TLS handshake runs in a task of its
-//! own, so a client that stalls in it delays no other client. [`Places`] is the pure part: it
+//! own, so a client that stalls in it delays no other client. [`ConnectionSlots`] is the pure part: it
 //! counts and says yes or no.
 //!
 //! [`Listeners::accept_peers`] is for port 2380, where two kinds of callers come: nodes, and
@@ -48,11 +48,11 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
-use crate::pki::{ALPN_JOIN, ALPN_RAW_STREAM, Caller, ChannelBinding, Identity};
+use crate::pki::{ALPN_JOIN, ALPN_RAW_STREAM, Caller, CertificateIdentity, ChannelBinding};
 use k3s_server_base::announce;
 use k3s_server_base::env::threads::blocking_steps;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::metrics::Connections;
+use k3s_server_base::metrics::ConnectionMetrics;
 
 mod inherited;
 mod outbox;
@@ -61,7 +61,7 @@ mod port_owner;
 
 pub use inherited::Inherited;
 use outbox::Outbox;
-pub use places::{Caps, Place, Places};
+pub use places::{Caps, ConnectionSlot, ConnectionSlots};
 
 /// A client has this long to finish its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -264,7 +264,7 @@ impl Listeners {
 
     /// Starts accepting. Dropping the stream closes the sockets and gives up unfinished handshakes;
     /// connections that were taken from it live on.
-    pub fn accept(self, caps: Caps, metrics: Connections) -> Incoming {
+    pub fn accept(self, caps: Caps, metrics: ConnectionMetrics) -> IncomingConnections {
         let tls = match &self.security {
             Security::Tls(config) => Some(Arc::clone(config)),
             Security::PlainLoopback | Security::PlainReadOnly => None,
@@ -277,12 +277,16 @@ impl Listeners {
 
     /// Starts accepting nodes, which have a certificate, and newcomers, which do not. Dropping the
     /// nodes' stream closes the sockets for both.
-    pub fn accept_peers(self, doors: InboundPeers, metrics: Connections) -> PeersIncoming {
+    pub fn accept_peers(self, doors: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
         let (sender, newcomers) = mpsc::channel(QUEUE);
-        let side = SideDoor { tls: doors.newcomers, places: Places::new(Caps::JOINERS), sender };
+        let side =
+            SideDoor { tls: doors.newcomers, places: ConnectionSlots::new(Caps::JOINERS), sender };
         let nodes = self.run(Some(doors.nodes), Some(side), Caps::PEERS, metrics);
-        let newcomers =
-            Incoming { receiver: newcomers, door: Door::default(), _loops: JoinSet::new() };
+        let newcomers = IncomingConnections {
+            receiver: newcomers,
+            door: ListenerHandle::default(),
+            _loops: JoinSet::new(),
+        };
         PeersIncoming { nodes, newcomers }
     }
 
@@ -291,14 +295,14 @@ impl Listeners {
         tls: Option<Arc<ServerConfig>>,
         side: Option<SideDoor>,
         caps: Caps,
-        metrics: Connections,
-    ) -> Incoming {
+        metrics: ConnectionMetrics,
+    ) -> IncomingConnections {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        let places = Places::new(caps);
+        let places = ConnectionSlots::new(caps);
         let signing = Arc::new(Semaphore::new(SIGNING_MAX));
         let (purpose, floats) = (self.purpose, false);
         let acceptor = Acceptor { places, signing, metrics, tls, side, floats, purpose, sender };
-        let (door, mut loops) = (Door::default(), JoinSet::new());
+        let (door, mut loops) = (ListenerHandle::default(), JoinSet::new());
         for listener in self.listeners {
             loops.spawn(acceptor.clone().run(listener, door.closing.subscribe()));
         }
@@ -306,7 +310,7 @@ impl Listeners {
             let acceptor = Acceptor { floats: true, ..acceptor };
             loops.spawn(acceptor.follow(address, port, door.closing.subscribe()));
         }
-        Incoming { receiver, door, _loops: loops }
+        IncomingConnections { receiver, door, _loops: loops }
     }
 }
 
@@ -323,9 +327,9 @@ pub struct InboundPeers {
 #[derive(Debug)]
 pub struct PeersIncoming {
     /// Their certificates say which nodes they are.
-    pub nodes: Incoming,
+    pub nodes: IncomingConnections,
     /// They have shown nothing; [`Caller::binding`] is there.
-    pub newcomers: Incoming,
+    pub newcomers: IncomingConnections,
 }
 
 fn listen_on(address: SocketAddr, presence: Presence) -> io::Result<TcpListener> {
@@ -359,22 +363,22 @@ fn listen_error(purpose: &'static str, address: SocketAddr, source: io::Error) -
 
 /// Established connections, in the order in which they were established.
 #[derive(Debug)]
-pub struct Incoming {
-    receiver: mpsc::Receiver<Connection>,
-    door: Door,
+pub struct IncomingConnections {
+    receiver: mpsc::Receiver<AcceptedConnection>,
+    door: ListenerHandle,
     /// The accept loops and, inside them, the handshakes: aborted when this is dropped.
     _loops: JoinSet<()>,
 }
 
-impl Incoming {
+impl IncomingConnections {
     /// To close its ports before it is dropped.
-    pub fn door(&self) -> Door {
+    pub fn door(&self) -> ListenerHandle {
         self.door.clone()
     }
 }
 
-impl Stream for Incoming {
-    type Item = io::Result<Connection>;
+impl Stream for IncomingConnections {
+    type Item = io::Result<AcceptedConnection>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match ready!(self.receiver.poll_recv(cx)) {
@@ -385,14 +389,14 @@ impl Stream for Incoming {
     }
 }
 
-/// Closes the ports of an [`Incoming`] in good order.
+/// Closes the ports of an [`IncomingConnections`] in good order.
 #[derive(Clone, Debug, Default)]
-pub struct Door {
+pub struct ListenerHandle {
     /// Each accept loop has a receiver.
     closing: watch::Sender<bool>,
 }
 
-impl Door {
+impl ListenerHandle {
     /// Accepts no more connections, and returns when those that were in the middle of it have come
     /// through: a client whose connection is cut there waits a second before it tries again.
     pub async fn close(self) {
@@ -408,23 +412,23 @@ impl Door {
 /// What every accept loop shares.
 #[derive(Clone)]
 struct Acceptor {
-    places: Places,
+    places: ConnectionSlots,
     signing: Arc<Semaphore>,
-    metrics: Connections,
+    metrics: ConnectionMetrics,
     tls: Option<Arc<ServerConfig>>,
     side: Option<SideDoor>,
     /// Whether it accepts at the address of [`Listeners::also_at`].
     floats: bool,
     purpose: &'static str,
-    sender: mpsc::Sender<Connection>,
+    sender: mpsc::Sender<AcceptedConnection>,
 }
 
 /// Where callers go that ask to join: few at a time.
 #[derive(Clone)]
 struct SideDoor {
     tls: Arc<ServerConfig>,
-    places: Places,
-    sender: mpsc::Sender<Connection>,
+    places: ConnectionSlots,
+    sender: mpsc::Sender<AcceptedConnection>,
 }
 
 /// What to do after `accept` failed.
@@ -548,7 +552,7 @@ impl Acceptor {
         self,
         stream: TcpStream,
         remote: SocketAddr,
-        place: Place,
+        place: ConnectionSlot,
     ) -> io::Result<()> {
         tune(&stream)?;
         let local = stream.local_addr()?;
@@ -604,10 +608,10 @@ impl Acceptor {
 
     async fn hand_over(
         &self,
-        to: &mpsc::Sender<Connection>,
+        to: &mpsc::Sender<AcceptedConnection>,
         io: Io,
         caller: Caller,
-        mut place: Place,
+        mut place: ConnectionSlot,
     ) -> io::Result<()> {
         if !place.established(tokio::time::Instant::now().into_std()) {
             self.refused(caller.remote);
@@ -619,7 +623,7 @@ impl Acceptor {
         open.gauge.inc();
         // The server may have stopped meanwhile; then this connection is dropped.
         let outbox = Outbox::new(&outbox::PLACES);
-        let connection = Connection { io, outbox, info: caller, unwanted, _open: open };
+        let connection = AcceptedConnection { io, outbox, info: caller, unwanted, _open: open };
         let _unwanted = to.send(connection).await.is_err();
         Ok(())
     }
@@ -630,10 +634,10 @@ fn wants_to_join(hello: &ClientHello<'_>) -> bool {
 }
 
 /// The owner of the certificate, which the verifier has accepted.
-fn owner(stream: &TlsStream<TcpStream>) -> io::Result<Identity> {
+fn owner(stream: &TlsStream<TcpStream>) -> io::Result<CertificateIdentity> {
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or_else(|| io::Error::other("no client certificate"))?;
-    Identity::of(certificate).map_err(io::Error::other)
+    CertificateIdentity::of(certificate).map_err(io::Error::other)
 }
 
 /// No delay for small replies, and a dead peer is noticed in seconds instead of in a quarter of an
@@ -658,7 +662,7 @@ enum Io {
 /// Counts an open connection, and gives its place back when it closes.
 #[derive(Debug)]
 struct Open {
-    _place: Place,
+    _place: ConnectionSlot,
     gauge: prometheus_client::metrics::gauge::Gauge,
 }
 
@@ -673,7 +677,7 @@ type PushedOut = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// An established connection, for a server that reads from it whenever it runs, as hyper does: then
 /// leaves what was flushed before.
-pub struct Connection {
+pub struct AcceptedConnection {
     io: Io,
     outbox: Outbox,
     info: Caller,
@@ -681,7 +685,7 @@ pub struct Connection {
     _open: Open,
 }
 
-impl fmt::Debug for Connection {
+impl fmt::Debug for AcceptedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection")
             .field("io", &self.io)
@@ -690,14 +694,14 @@ impl fmt::Debug for Connection {
     }
 }
 
-impl Connection {
+impl AcceptedConnection {
     /// The other end.
     pub const fn info(&self) -> &Caller {
         &self.info
     }
 }
 
-impl Connected for Connection {
+impl Connected for AcceptedConnection {
     type ConnectInfo = Caller;
 
     fn connect_info(&self) -> Caller {
@@ -705,7 +709,7 @@ impl Connected for Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -730,7 +734,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for AcceptedConnection {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -95,7 +95,7 @@ const BUCKETS: usize = 512;
 
 /// The connections of one port. Clones share the counts.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct ConnectionSlots {
     caps: Caps,
     counts: Arc<Mutex<Counts>>,
 }
@@ -131,8 +131,8 @@ struct OfAddress {
 /// The right to be connected. Given back when dropped.
 #[derive(Debug)]
 #[must_use = "the connection's place is given back when this is dropped"]
-pub struct Place {
-    places: Places,
+pub struct ConnectionSlot {
+    places: ConnectionSlots,
     address: IpAddr,
     /// Numbers are given in the order of coming.
     number: u64,
@@ -141,7 +141,7 @@ pub struct Place {
     pushed_out: Option<oneshot::Receiver<()>>,
 }
 
-impl Places {
+impl ConnectionSlots {
     /// Without any connection.
     pub fn new(caps: Caps) -> Self {
         let counts = Counts {
@@ -156,7 +156,7 @@ impl Places {
     }
 
     /// A place for one more connection, which begins with a handshake, if there is one.
-    pub fn enter(&self, address: IpAddr, now: Instant) -> Option<Place> {
+    pub fn enter(&self, address: IpAddr, now: Instant) -> Option<ConnectionSlot> {
         // An IPv4 caller on an IPv6 socket is the same caller.
         let address = self.caps.counted(address.to_canonical());
         let mut counts = self.lock();
@@ -185,7 +185,7 @@ impl Places {
         drop(counts);
         let places = self.clone();
         let pushed_out = Some(pushed_out);
-        Some(Place { places, address, number, shakes_hands: true, pushed_out })
+        Some(ConnectionSlot { places, address, number, shakes_hands: true, pushed_out })
     }
 
     /// Connections open now, those in the handshake included.
@@ -199,7 +199,7 @@ impl Places {
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Completes when this handshake, or this connection, has to make room for another one.
     pub fn pushed_out(&mut self) -> impl Future<Output = ()> + Send + 'static {
         let pushed_out = self.pushed_out.take();
@@ -249,7 +249,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = self.places.lock();
         let counts = &mut *counts;
@@ -394,18 +394,18 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn enter(places: &Places, from: &str) -> Option<Place> {
+    fn enter(places: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
         places.enter(address(from), Instant::now())
     }
 
-    fn settled(places: &Places, from: &str) -> Option<Place> {
+    fn settled(places: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
         let mut place = enter(places, from)?;
         place.established(Instant::now()).then_some(place)
     }
 
     #[test]
     fn one_address_cannot_take_every_place() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let taken: Vec<_> = (0..3).map(|_| settled(&places, "10.0.0.1").unwrap()).collect();
         assert!(enter(&places, "10.0.0.1").is_none());
         assert!(enter(&places, "::ffff:10.0.0.1").is_none(), "same caller over IPv6");
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn stalled_handshakes_of_one_address_are_capped_before_its_connections_are() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let mut first = enter(&places, "10.0.0.1").unwrap();
         let _second = enter(&places, "10.0.0.1").unwrap();
         assert!(enter(&places, "10.0.0.1").is_none());
@@ -426,7 +426,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_oldest_handshake_makes_room_for_the_newest() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let mut open: Vec<_> = (0..4).map(|_| enter(&places, "127.0.0.1").unwrap()).collect();
         let newest = enter(&places, "10.0.0.9").unwrap();
         open.remove(0).pushed_out().await;
@@ -442,7 +442,7 @@ mod tests {
 
     #[test]
     fn open_handshakes_take_no_place_of_established_connections() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let stalled: Vec<_> = (0..9).map(|_| enter(&places, "127.0.0.1").unwrap()).collect();
         let members: Vec<_> = (0..5).map(|_| settled(&places, "127.0.0.1").unwrap()).collect();
         assert!(enter(&places, "127.0.0.1").is_none(), "the port is full");
@@ -452,7 +452,7 @@ mod tests {
 
     #[test]
     fn a_handshake_that_ends_when_all_places_are_taken_gets_none() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let mut late = enter(&places, "127.0.0.1").unwrap();
         let _members: Vec<_> = (0..5).map(|_| settled(&places, "127.0.0.1").unwrap()).collect();
         assert!(!late.established(Instant::now()));
@@ -462,7 +462,7 @@ mod tests {
 
     #[test]
     fn an_address_that_keeps_failing_has_to_wait_and_one_that_succeeds_does_not() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let mut now = Instant::now();
         for _ in 0..FAILURES_MAX {
             assert!(places.enter(address("10.0.0.1"), now).is_some());
@@ -473,7 +473,7 @@ mod tests {
         assert!(places.enter(address("10.0.0.1"), now).is_some());
         assert!(places.enter(address("10.0.0.1"), now).is_none());
 
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         for _ in 0..4 * FAILURES_MAX {
             let mut place = places.enter(address("10.0.0.1"), now).unwrap();
             assert!(place.established(now));
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn one_ipv6_network_counts_as_one_address() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         let now = Instant::now();
         for host in 0..FAILURES_MAX {
             let from = address(&format!("2001:db8:1:2::{host:x}"));
@@ -491,12 +491,12 @@ mod tests {
         assert!(places.enter(address("2001:db8:1:2:ffff::1"), now).is_none());
     }
 
-    fn held(places: &Places, from: &str, now: Instant) -> Option<Place> {
+    fn held(places: &ConnectionSlots, from: &str, now: Instant) -> Option<ConnectionSlot> {
         let mut place = places.enter(address(from), now)?;
         place.established(now).then_some(place)
     }
 
-    async fn has_to_go(place: &mut Place) -> bool {
+    async fn has_to_go(place: &mut ConnectionSlot) -> bool {
         let pushed_out = place.pushed_out();
         tokio::time::timeout(Duration::ZERO, pushed_out).await.is_ok()
     }
@@ -504,7 +504,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn newcomers_that_stay_make_room_for_new_ones_whoever_holds_most_first() {
         let caps = Caps { yields_after: Some(Duration::from_secs(5)), ..CAPS };
-        let (places, start) = (Places::new(caps), Instant::now());
+        let (places, start) = (ConnectionSlots::new(caps), Instant::now());
         let one = held(&places, "10.0.0.1", start).unwrap();
         let mut many: Vec<_> = (0..3).map(|_| held(&places, "10.0.0.2", start).unwrap()).collect();
         let third = held(&places, "10.0.0.3", start).unwrap();
@@ -524,7 +524,7 @@ mod tests {
     #[test]
     fn newcomers_from_one_ipv6_network_share_its_places() {
         let caps = Caps { yields_after: Some(Duration::from_secs(5)), ..CAPS };
-        let (places, now) = (Places::new(caps), Instant::now());
+        let (places, now) = (ConnectionSlots::new(caps), Instant::now());
         let from = |host: u16| format!("2001:db8:1:2::{host:x}");
         let taken: Vec<_> = (0..9).filter_map(|host| held(&places, &from(host), now)).collect();
         assert_eq!(taken.len(), 3);
@@ -533,7 +533,7 @@ mod tests {
 
     #[test]
     fn nothing_is_remembered_of_callers_that_left() {
-        let places = Places::new(CAPS);
+        let places = ConnectionSlots::new(CAPS);
         for last in 0..=255 {
             drop(enter(&places, &format!("10.0.0.{last}")).unwrap());
         }
@@ -543,12 +543,13 @@ mod tests {
 
     #[test]
     fn callers_from_the_network_leave_places_for_loopback() {
-        let (places, now) = (Places::new(Caps::OBSERVERS), Instant::now());
+        let (places, now) = (ConnectionSlots::new(Caps::OBSERVERS), Instant::now());
         let connect = |address: [u8; 4]| {
             let mut place = places.enter(address.into(), now)?;
             place.established(now).then_some(place)
         };
-        let held: Vec<Place> = (0..=255).filter_map(|host| connect([10, 0, 0, host])).collect();
+        let held: Vec<ConnectionSlot> =
+            (0..=255).filter_map(|host| connect([10, 0, 0, host])).collect();
         assert_eq!(held.len(), 48);
         assert!(connect([127, 0, 0, 1]).is_some());
     }

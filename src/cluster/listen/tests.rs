@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 use tokio_stream::StreamExt;
 
 use super::*;
-use crate::pki::{Names, Owner, Pki, Port, Role};
+use crate::pki::{CertificateOwner, CertificateRole, Names, Pki, Port};
 use k3s_server_base::env::host;
 use k3s_server_base::metrics::{Metrics, Versions};
 use k3s_server_base::types::{ClusterId, NodeId};
@@ -32,7 +32,11 @@ fn loopback() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-async fn listen(security: Security, caps: Caps, metrics: &Metrics) -> (SocketAddr, Incoming) {
+async fn listen(
+    security: Security,
+    caps: Caps,
+    metrics: &Metrics,
+) -> (SocketAddr, IncomingConnections) {
     let listeners = Listeners::bind(&[loopback()], security, "the test").unwrap();
     let address = listeners.addresses().unwrap()[0];
     (address, listeners.accept(caps, metrics.connections.clone()))
@@ -40,7 +44,7 @@ async fn listen(security: Security, caps: Caps, metrics: &Metrics) -> (SocketAdd
 
 async fn pki() -> (tempfile::TempDir, Pki) {
     let dir = tempfile::tempdir().unwrap();
-    let owner = Owner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
+    let owner = CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
     let tls = dir.path().join("tls");
     let (pki, _) = Pki::establish(&host::env(), &tls, owner, &Names::loopback()).await.unwrap();
     (dir, pki)
@@ -92,7 +96,7 @@ async fn tls_connection_carries_the_identity_of_its_certificate() {
 
     let (client, accepted) = tokio::join!(connector.connect(name, stream), incoming.next());
     let (mut client, mut server) = (client.unwrap(), accepted.unwrap().unwrap());
-    assert_eq!(server.info().identity, Some(pki.identity(Role::Client)));
+    assert_eq!(server.info().identity, Some(pki.identity(CertificateRole::Client)));
     assert_eq!(server.info().local, address);
 
     client.write_all(b"ping").await.unwrap();

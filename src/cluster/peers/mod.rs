@@ -9,7 +9,7 @@
 //! two, `dial` opens one, [`address`] decides where to look, `gone` notices that a process has
 //! ended.
 //!
-//! [`serve`] is the answering side: it knows the caller by its certificate, asks a [`Standings`]
+//! [`serve`] is the answering side: it knows the caller by its certificate, asks a [`PeerStatuses`]
 //! what the cluster knows of it, and passes messages to a
 //! [`raft::transport::Answer`](k3s_server_raft::transport::Answer). [`join`] is the door for nodes that
 //! have no certificate yet.
@@ -27,7 +27,7 @@
 //!
 //! # Not here
 //!
-//! What messages say (`raft`, `join`, `server`), the membership (behind [`Standings`]), sockets
+//! What messages say (`raft`, `join`, `server`), the membership (behind [`PeerStatuses`]), sockets
 //! that listen (`listen`).
 
 pub mod address;
@@ -50,5 +50,5 @@ mod transport;
 pub use call_metadata::CallMetadata;
 pub use k3s_server_raft::transport::MESSAGE_BYTES_MAX;
 pub use serve::{serve, serve_join};
-pub use service::{Standing, Standings, Visitor};
+pub use service::{CallingPeer, PeerStatus, PeerStatuses};
 pub use transport::Peers;

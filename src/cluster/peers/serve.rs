@@ -23,7 +23,7 @@ use super::dial::{CONNECTION_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_W
 use super::envelope::ENVELOPE_BYTES_MAX;
 use super::join::MESSAGE_BYTES_MAX as JOIN_BYTES_MAX;
 use super::raw_stream;
-use super::service::{Service, Standings};
+use super::service::{PeerStatuses, Service};
 use super::tracked::Tracked;
 use super::transport::Peers;
 use crate::pki::Caller;
@@ -53,7 +53,7 @@ const JOIN_WINDOW_BYTES: u32 = 64 << 10;
 pub async fn serve<IO>(
     peers: &Peers,
     answer: Arc<dyn Answer>,
-    standings: Arc<dyn Standings>,
+    standings: Arc<dyn PeerStatuses>,
     incoming: impl Stream<Item = io::Result<IO>>,
 ) -> Result<(), tonic::transport::Error>
 where

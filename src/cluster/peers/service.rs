@@ -17,7 +17,7 @@ use super::call_metadata::CallMetadata;
 use super::traffic::Traffic;
 use super::transport::Shared;
 use super::{dial, envelope};
-use crate::pki::{Caller, Role};
+use crate::pki::{Caller, CertificateRole};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Envelope;
@@ -33,7 +33,7 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A caller, as it is asked about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Visitor {
+pub struct CallingPeer {
     /// Proved by its certificate.
     pub node: NodeId,
     /// Where it calls from.
@@ -44,7 +44,7 @@ pub struct Visitor {
 
 /// What the cluster knows of a caller, as far as this node has heard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum PeerStatus {
     /// Heard. Also the answer for a node that is not known yet: entries come from leaders that this
     /// node will only hear of in those entries.
     Member,
@@ -57,22 +57,22 @@ pub enum Standing {
 }
 
 /// Knows the standing of callers.
-pub trait Standings: Send + Sync + 'static {
+pub trait PeerStatuses: Send + Sync + 'static {
     /// Asked for every call and stream, so it answers from memory.
-    fn standing(&self, visitor: &Visitor) -> Standing;
+    fn standing(&self, visitor: &CallingPeer) -> PeerStatus;
 
     /// A caller asked for something that its standing does not allow: it takes itself for a member.
-    fn turned_away(&self, _visitor: &Visitor, _why: &Refused) {}
+    fn turned_away(&self, _visitor: &CallingPeer, _why: &Refused) {}
 }
 
-impl<F: Fn(&Visitor) -> Standing + Send + Sync + 'static> Standings for F {
-    fn standing(&self, visitor: &Visitor) -> Standing {
+impl<F: Fn(&CallingPeer) -> PeerStatus + Send + Sync + 'static> PeerStatuses for F {
+    fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
         self(visitor)
     }
 }
 
 /// Whether a caller of this standing may ask for this.
-fn admit(standing: Standing, method: Method) -> Result<(), Refused> {
+fn admit(standing: PeerStatus, method: Method) -> Result<(), Refused> {
     let is_open_to_all = match method {
         Method::Hello | Method::Admit => true,
         Method::Append
@@ -90,12 +90,12 @@ fn admit(standing: Standing, method: Method) -> Result<(), Refused> {
 }
 
 /// Whether a caller of this standing may ask for anything.
-fn admit_to_all(standing: Standing) -> Result<(), Refused> {
+fn admit_to_all(standing: PeerStatus) -> Result<(), Refused> {
     match standing {
-        Standing::Member => Ok(()),
-        Standing::Stranger => Err(Refused::NotAMember),
-        Standing::Removed(why) => Err(Refused::Removed(why)),
-        Standing::Duplicate(other) => Err(Refused::Duplicate(other)),
+        PeerStatus::Member => Ok(()),
+        PeerStatus::Stranger => Err(Refused::NotAMember),
+        PeerStatus::Removed(why) => Err(Refused::Removed(why)),
+        PeerStatus::Duplicate(other) => Err(Refused::Duplicate(other)),
     }
 }
 
@@ -108,12 +108,12 @@ type Replies = BoxStream<Result<Bytes, Refused>>;
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) answer: Arc<dyn Answer>,
-    pub(super) standings: Arc<dyn Standings>,
+    pub(super) standings: Arc<dyn PeerStatuses>,
 }
 
 impl Service {
     /// The caller of a gRPC method.
-    fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<Visitor, Refused>, Status> {
+    fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<CallingPeer, Refused>, Status> {
         let caller = request.extensions().get::<Caller>().ok_or_else(no_certificate)?;
         let node = self.node_of(caller)?;
         let call_metadata = CallMetadata::read(request.metadata());
@@ -123,7 +123,7 @@ impl Service {
     /// Without a certificate no call gets this far; one that does is a defect.
     pub(super) fn node_of(&self, caller: &Caller) -> Result<NodeId, Status> {
         let identity = caller.identity.filter(|identity| {
-            identity.role == Role::Peer
+            identity.role == CertificateRole::Peer
                 && identity.cluster == self.shared.own().call_metadata.cluster
         });
         Ok(identity.ok_or_else(no_certificate)?.node)
@@ -135,7 +135,7 @@ impl Service {
         node: NodeId,
         remote: SocketAddr,
         call_metadata: CallMetadata,
-    ) -> Result<Visitor, Refused> {
+    ) -> Result<CallingPeer, Refused> {
         let fits = self.shared.own().call_metadata.check(&call_metadata);
         if let Err(refused @ Refused::Incompatible(_)) = &fits
             && self.shared.is_first_refusal(node, call_metadata.incarnation)
@@ -148,7 +148,7 @@ impl Service {
             );
         }
         fits?;
-        Ok(Visitor { node, remote, call_metadata })
+        Ok(CallingPeer { node, remote, call_metadata })
     }
 
     /// Whether a message in this version can be read. A caller that names none speaks the first.
@@ -156,11 +156,11 @@ impl Service {
         self.shared.own().call_metadata.reads(version.max(1))
     }
 
-    async fn answer(&self, visitor: Visitor, envelope: Envelope) -> Result<Bytes, Refused> {
+    async fn answer(&self, visitor: CallingPeer, envelope: Envelope) -> Result<Bytes, Refused> {
         let standing = self.standings.standing(&visitor);
         if envelope.method == 0 {
             // A node that is out, or a double, shall not direct us anywhere.
-            if matches!(standing, Standing::Member | Standing::Stranger) {
+            if matches!(standing, PeerStatus::Member | PeerStatus::Stranger) {
                 let from = visitor.remote.ip();
                 self.shared.greeted(visitor.node, from, &envelope.body);
             }
@@ -184,7 +184,7 @@ impl Service {
     /// Starts the stream that `opening` asks for.
     pub(super) fn start(
         &self,
-        visitor: &Visitor,
+        visitor: &CallingPeer,
         opening: &Envelope,
         requests: impl Stream<Item = Arrived> + Send + Unpin + 'static,
     ) -> Result<Replies, Refused> {
@@ -339,9 +339,9 @@ mod tests {
     #[test]
     fn only_hello_and_admit_are_open_to_those_who_are_out() {
         let out = [
-            (Standing::Stranger, Refused::NotAMember),
-            (Standing::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),
-            (Standing::Duplicate("pi-2".to_owned()), Refused::Duplicate("pi-2".to_owned())),
+            (PeerStatus::Stranger, Refused::NotAMember),
+            (PeerStatus::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),
+            (PeerStatus::Duplicate("pi-2".to_owned()), Refused::Duplicate("pi-2".to_owned())),
         ];
         for (standing, refused) in out {
             for method in Method::ALL {
@@ -352,7 +352,7 @@ mod tests {
             assert_eq!(admit_to_all(standing), Err(refused));
         }
         for method in Method::ALL {
-            assert_eq!(admit(Standing::Member, *method), Ok(()));
+            assert_eq!(admit(PeerStatus::Member, *method), Ok(()));
         }
     }
 }

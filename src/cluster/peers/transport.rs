@@ -27,7 +27,7 @@ use super::inbound::Inbound;
 use super::lane::{Dialer, Peer, Use, lock};
 use super::raw_stream;
 use super::traffic;
-use crate::pki::{Pki, Role};
+use crate::pki::{CertificateRole, Pki};
 use k3s_server_base::env::{BoxFuture, Entropy};
 use k3s_server_base::metrics::Page;
 use k3s_server_base::proto::node::{self as wire, Envelope};
@@ -86,7 +86,7 @@ impl Peers {
         member: &Member,
         entropy: Arc<dyn Entropy>,
     ) -> Self {
-        let node = pki.identity(Role::Peer).node;
+        let node = pki.identity(CertificateRole::Peer).node;
         let mut headers = MetadataMap::new();
         call_metadata.write(&mut headers);
         let own = Own { call_metadata, headers, announcement: announcement(member) };

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use rustls::{ConnectionCommon, Error};
 
-use super::Identity;
+use super::CertificateIdentity;
 
 /// What both ends of one TLS connection know and no third party can: from RFC 8446's exporter.
 const BINDING_LABEL: &[u8] = b"EXPORTER-k3s-server-join";
@@ -42,7 +42,7 @@ pub struct Caller {
     /// The address it called.
     pub local: SocketAddr,
     /// The owner of its certificate; `None` if it showed none, which only some ports allow.
-    pub identity: Option<Identity>,
+    pub identity: Option<CertificateIdentity>,
     /// On a connection for joining, what binds a proof to this connection.
     pub binding: Option<ChannelBinding>,
     /// It has asked for [`super::ALPN_RAW_STREAM`].

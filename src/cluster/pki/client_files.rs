@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use thiserror::Error;
 
-use super::store::Paths;
+use super::store::ClientPaths;
 use super::tls::provider;
 use super::validity::CertificateClock;
 
@@ -36,7 +36,7 @@ fn error(path: &Path, what: impl ToString) -> ClientFilesError {
 /// The server's certificate is checked as any etcd client does: signed by the CA, and for the name
 /// that is called.
 pub fn call_with_files(
-    paths: &Paths,
+    paths: &ClientPaths,
     clock: CertificateClock,
 ) -> Result<Arc<ClientConfig>, ClientFilesError> {
     let mut roots = RootCertStore::empty();

@@ -14,7 +14,7 @@ const SCHEME: &str = "k3s-server://";
 
 /// What a certificate is for. Each role opens one door only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
+pub enum CertificateRole {
     /// Answers on port 2379.
     Server,
     /// Talks to other nodes on port 2380, both ways.
@@ -23,7 +23,7 @@ pub enum Role {
     Client,
 }
 
-impl Role {
+impl CertificateRole {
     /// Every role.
     pub const ALL: [Self; 3] = [Self::Server, Self::Peer, Self::Client];
 
@@ -37,7 +37,7 @@ impl Role {
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for CertificateRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -45,37 +45,37 @@ impl fmt::Display for Role {
 
 /// The owner of a certificate, written as `k3s-server://<cluster>/<role>/<node>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Identity {
+pub struct CertificateIdentity {
     /// The cluster it is valid in.
     pub cluster: ClusterId,
     /// What it is for.
-    pub role: Role,
+    pub role: CertificateRole,
     /// The node it was issued to.
     pub node: NodeId,
 }
 
 /// The node that the certificates are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owner {
+pub struct CertificateOwner {
     /// The cluster.
     pub cluster: ClusterId,
     /// The node.
     pub node: NodeId,
 }
 
-impl Owner {
-    pub(super) const fn identity(self, role: Role) -> Identity {
-        Identity { cluster: self.cluster, role, node: self.node }
+impl CertificateOwner {
+    pub(super) const fn identity(self, role: CertificateRole) -> CertificateIdentity {
+        CertificateIdentity { cluster: self.cluster, role, node: self.node }
     }
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for CertificateIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.role, self.node)
     }
 }
 
-impl FromStr for Identity {
+impl FromStr for CertificateIdentity {
     type Err = WrongIdentity;
 
     fn from_str(text: &str) -> Result<Self, WrongIdentity> {
@@ -88,7 +88,10 @@ impl FromStr for Identity {
         };
         let identity = Self {
             cluster: ClusterId::new(u64::from_str_radix(cluster, 16).map_err(|_| unnamed())?),
-            role: Role::ALL.into_iter().find(|known| known.name() == role).ok_or_else(unnamed)?,
+            role: CertificateRole::ALL
+                .into_iter()
+                .find(|known| known.name() == role)
+                .ok_or_else(unnamed)?,
             node: NodeId::new(u64::from_str_radix(node, 16).map_err(|_| unnamed())?),
         };
         // One spelling per identity: no leading zeros, signs or capitals.
@@ -96,7 +99,7 @@ impl FromStr for Identity {
     }
 }
 
-impl Identity {
+impl CertificateIdentity {
     /// Reads the owner out of a certificate. Says nothing about whether the certificate is genuine.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, WrongIdentity> {
         match uris(certificate)?.as_slice() {
@@ -110,7 +113,7 @@ impl Identity {
     pub fn expect(
         self,
         cluster: ClusterId,
-        role: Role,
+        role: CertificateRole,
         node: Option<NodeId>,
     ) -> Result<Self, WrongIdentity> {
         let right_node = node.is_none_or(|node| node == self.node);
@@ -155,7 +158,7 @@ pub enum WrongIdentity {
     #[error("the certificate is {found}, expected {expected}")]
     Other {
         /// Whose it is.
-        found: Identity,
+        found: CertificateIdentity,
         /// Whose it should be; a `*` stands for any node.
         expected: String,
     },
@@ -175,8 +178,12 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::new(0xc1);
 
-    fn peer() -> Identity {
-        Identity { cluster: CLUSTER, role: Role::Peer, node: NodeId::new(0xab) }
+    fn peer() -> CertificateIdentity {
+        CertificateIdentity {
+            cluster: CLUSTER,
+            role: CertificateRole::Peer,
+            node: NodeId::new(0xab),
+        }
     }
 
     #[test]
@@ -200,18 +207,19 @@ mod tests {
             "k3s-server://c1/root/ab",
             "k3s-server://c1/peer/10000000000000000",
         ] {
-            assert!(text.parse::<Identity>().is_err(), "{text}");
+            assert!(text.parse::<CertificateIdentity>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn wrong_cluster_role_and_node_are_each_refused() {
         let node = NodeId::new(0xab);
-        assert!(peer().expect(CLUSTER, Role::Peer, None).is_ok());
-        assert!(peer().expect(CLUSTER, Role::Peer, Some(node)).is_ok());
-        assert!(peer().expect(ClusterId::new(1), Role::Peer, None).is_err());
-        assert!(peer().expect(CLUSTER, Role::Client, None).is_err());
-        let error = peer().expect(CLUSTER, Role::Peer, Some(NodeId::new(1))).unwrap_err();
+        assert!(peer().expect(CLUSTER, CertificateRole::Peer, None).is_ok());
+        assert!(peer().expect(CLUSTER, CertificateRole::Peer, Some(node)).is_ok());
+        assert!(peer().expect(ClusterId::new(1), CertificateRole::Peer, None).is_err());
+        assert!(peer().expect(CLUSTER, CertificateRole::Client, None).is_err());
+        let error =
+            peer().expect(CLUSTER, CertificateRole::Peer, Some(NodeId::new(1))).unwrap_err();
         assert_eq!(
             error.to_string(),
             "the certificate is k3s-server://c1/peer/ab, expected k3s-server://c1/peer/1"

@@ -16,7 +16,7 @@ use k3s_server_base::types::ClusterId;
 
 use super::identity::authority_uri;
 use super::validity::{AUTHORITY_LIFE, CertificateFacts, LEAF_LIFE, NOT_BEFORE};
-use super::{Identity, Names, Role};
+use super::{CertificateIdentity, CertificateRole, Names};
 
 /// A number that no two certificates of a CA share.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub(super) struct Signer<'a> {
 /// A node's certificate for a role, in PEM.
 pub(super) fn leaf(
     signer: Signer<'_>,
-    owner: Identity,
+    owner: CertificateIdentity,
     names: &Names,
     key: &KeyPair,
     serial: Serial,
@@ -75,11 +75,11 @@ pub(super) fn leaf(
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = match owner.role {
-        Role::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
-        Role::Peer => {
+        CertificateRole::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
+        CertificateRole::Peer => {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
         }
-        Role::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
+        CertificateRole::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
     };
     params.subject_alt_names.push(SanType::URI(owner.to_string().try_into()?));
     for host in names.hosts() {
@@ -149,7 +149,8 @@ mod tests {
         let ca = der(&authority(&key, cluster, Serial([0xff; 16]), RELEASED).unwrap());
         assert_eq!(facts(&ca).unwrap().not_after, RELEASED + AUTHORITY_LIFE);
 
-        let owner = Identity { cluster, role: Role::Server, node: NodeId::new(0xab) };
+        let owner =
+            CertificateIdentity { cluster, role: CertificateRole::Server, node: NodeId::new(0xab) };
         let mut names = Names::loopback();
         names.add("pi-1.lan").unwrap();
         names.add("192.168.1.10").unwrap();
@@ -160,7 +161,7 @@ mod tests {
         let read = facts(&leaf).unwrap();
         assert_eq!(read.names, names);
         assert_eq!(read.not_after, RELEASED + 100, "must not outlive its CA");
-        assert_eq!(Identity::of(&leaf).unwrap(), owner);
+        assert_eq!(CertificateIdentity::of(&leaf).unwrap(), owner);
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! | `client.crt`, `client.key` | to talk to port 2379 | etcdctl, K3s, our own commands |
 //!
 //! Every certificate names its owner in one URI, `k3s-server://<cluster>/<role>/<node>`, ids in
-//! hexadecimal ([`Identity`]). Addresses and host names are there for clients that check them;
+//! hexadecimal ([`CertificateIdentity`]). Addresses and host names are there for clients that check them;
 //! peers check the URI only, so that a node may change its address.
 //!
 //! `issue` and [`validity`] decide what goes into a certificate and when it is due; `files` is the
@@ -51,9 +51,9 @@ pub mod validity;
 pub use caller::{Caller, ChannelBinding};
 pub use client_files::{ClientFilesError, call_with_authority, call_with_files};
 pub use error::{NamesError, PkiError};
-pub use identity::{Identity, Owner, Role, WrongIdentity};
+pub use identity::{CertificateIdentity, CertificateOwner, CertificateRole, WrongIdentity};
 pub use names::Names;
-pub use store::{Issued, Paths, Pki, check_authority_pair};
+pub use store::{ClientPaths, IssuedCertificate, Pki, check_authority_pair};
 pub use stranger::{call_stranger, introduced};
 pub use tls::{ALPN_JOIN, ALPN_RAW_STREAM, Port};
 pub use validity::{CertificateClock, Due, clock_is_unset};

@@ -17,14 +17,16 @@ use super::identity::{authority_uri, uris};
 use super::issue::{self, Serial, Signer};
 use super::tls::{LiveCertificate, Port, Tls};
 use super::validity::{self, CertificateClock, CertificateFacts, Due};
-use super::{Identity, Names, Owner, PkiError, Role, WrongIdentity, files};
+use super::{
+    CertificateIdentity, CertificateOwner, CertificateRole, Names, PkiError, WrongIdentity, files,
+};
 use k3s_server_base::duty;
 
 /// A certificate that was issued, for the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedCertificate {
     /// What it is for.
-    pub role: Role,
+    pub role: CertificateRole,
     /// Why the old one would not do.
     pub reason: Due,
     /// Where it is.
@@ -33,7 +35,7 @@ pub struct Issued {
 
 /// The files a client needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Paths {
+pub struct ClientPaths {
     /// The CA's certificate.
     pub authority: PathBuf,
     /// The certificate.
@@ -58,7 +60,7 @@ struct Inner {
 /// One role's certificate in use.
 #[derive(Debug)]
 struct Pair {
-    role: Role,
+    role: CertificateRole,
     live: Arc<LiveCertificate>,
     facts: CertificateFacts,
 }
@@ -72,15 +74,15 @@ impl Pki {
     pub async fn establish(
         env: &Env,
         dir: &Path,
-        owner: Owner,
+        owner: CertificateOwner,
         names: &Names,
-    ) -> Result<(Self, Vec<Issued>), PkiError> {
+    ) -> Result<(Self, Vec<IssuedCertificate>), PkiError> {
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
         files::prepare(&*env.disk, &dir.path)?;
         let authority = dir.establish_authority().await?;
         let mut live = Vec::new();
         let (mut pairs, mut all_issued) = (Vec::new(), Vec::new());
-        for role in Role::ALL {
+        for role in CertificateRole::ALL {
             let (certified, facts, issued) = dir.establish_pair(&authority, role, names).await?;
             let certificate = Arc::new(LiveCertificate::new(certified));
             live.push(Arc::clone(&certificate));
@@ -111,7 +113,7 @@ impl Pki {
         key_pem: &[u8],
     ) -> Result<(), PkiError> {
         // No certificate is issued here, so no node is named.
-        let owner = Owner { cluster, node: NodeId::default() };
+        let owner = CertificateOwner { cluster, node: NodeId::default() };
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
         dir.check_offered(certificate_pem, key_pem)?;
         files::prepare(&*env.disk, &dir.path)?;
@@ -121,7 +123,7 @@ impl Pki {
 
     /// Removes a CA that was adopted and not used yet.
     pub fn forget(env: &Env, dir: &Path) -> Result<(), PkiError> {
-        let owner = Owner { cluster: ClusterId::default(), node: NodeId::default() };
+        let owner = CertificateOwner { cluster: ClusterId::default(), node: NodeId::default() };
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
         files::prepare(&*env.disk, &dir.path)?;
         for path in [dir.authority_certificate(), dir.authority_key()] {
@@ -132,7 +134,7 @@ impl Pki {
 
     /// Issues what has become due, with `names` as the names that are wanted now. New handshakes
     /// use it at once. On a node without the CA's key nothing is issued.
-    pub async fn renew(&self, names: &Names) -> Result<Vec<Issued>, PkiError> {
+    pub async fn renew(&self, names: &Names) -> Result<Vec<IssuedCertificate>, PkiError> {
         let Inner { dir, authority, pairs, .. } = &*self.0;
         let mut pairs = pairs.lock().await;
         let mut all_issued = Vec::new();
@@ -159,7 +161,7 @@ impl Pki {
     pub async fn keep_fresh(
         &self,
         mut names: watch::Receiver<Names>,
-        report: impl Fn(Result<Issued, PkiError>),
+        report: impl Fn(Result<IssuedCertificate, PkiError>),
     ) {
         let mut names_may_change = true;
         loop {
@@ -181,7 +183,7 @@ impl Pki {
     }
 
     /// This node's identity in a role.
-    pub fn identity(&self, role: Role) -> Identity {
+    pub fn identity(&self, role: CertificateRole) -> CertificateIdentity {
         self.0.dir.owner.identity(role)
     }
 
@@ -198,9 +200,9 @@ impl Pki {
     }
 
     /// The files of a role, for example to show how to call etcdctl.
-    pub fn paths(&self, role: Role) -> Paths {
+    pub fn paths(&self, role: CertificateRole) -> ClientPaths {
         let dir = &self.0.dir;
-        Paths {
+        ClientPaths {
             authority: dir.authority_certificate(),
             certificate: dir.certificate(role),
             key: dir.key(role),
@@ -225,10 +227,10 @@ impl Pki {
 
 /// The names a role's certificate carries. A client's address means nothing, so it is not in there,
 /// and a new lease from the router does not change the file that etcdctl uses.
-fn wanted(role: Role, names: &Names) -> Names {
+fn wanted(role: CertificateRole, names: &Names) -> Names {
     match role {
-        Role::Server | Role::Peer => names.clone(),
-        Role::Client => Names::none(),
+        CertificateRole::Server | CertificateRole::Peer => names.clone(),
+        CertificateRole::Client => Names::none(),
     }
 }
 
@@ -256,7 +258,7 @@ struct Authority {
 struct Dir {
     env: Env,
     path: PathBuf,
-    owner: Owner,
+    owner: CertificateOwner,
 }
 
 impl Dir {
@@ -268,11 +270,11 @@ impl Dir {
         self.path.join("ca.key")
     }
 
-    fn certificate(&self, role: Role) -> PathBuf {
+    fn certificate(&self, role: CertificateRole) -> PathBuf {
         self.path.join(format!("{role}.crt"))
     }
 
-    fn key(&self, role: Role) -> PathBuf {
+    fn key(&self, role: CertificateRole) -> PathBuf {
         self.path.join(format!("{role}.key"))
     }
 
@@ -286,8 +288,8 @@ impl Dir {
         Serial(bytes)
     }
 
-    fn issued(&self, role: Role, reason: Due) -> Issued {
-        Issued { role, reason, path: self.certificate(role) }
+    fn issued(&self, role: CertificateRole, reason: Due) -> IssuedCertificate {
+        IssuedCertificate { role, reason, path: self.certificate(role) }
     }
 
     async fn establish_authority(&self) -> Result<Authority, PkiError> {
@@ -295,7 +297,7 @@ impl Dir {
         if let Some((pem, certificate)) = self.read_certificate(&path)? {
             return self.check_authority(pem, certificate);
         }
-        for role in Role::ALL {
+        for role in CertificateRole::ALL {
             if files::read(&*self.env.disk, &self.certificate(role))?.is_some() {
                 return Err(PkiError::AuthorityMissing { path });
             }
@@ -324,11 +326,11 @@ impl Dir {
         // What it says of itself may still be wrong: it has to do what a CA does.
         let probe = issue::new_key()?;
         let signer = Signer { certificate: &certificate, key, ends };
-        let owner = self.owner.identity(Role::Peer);
+        let owner = self.owner.identity(CertificateRole::Peer);
         let pem =
             issue::leaf(signer, owner, &Names::loopback(), &probe, self.serial(), self.now())?;
         let issued = parse_certificate(&path, pem.as_bytes())?;
-        super::tls::check_signature(&certificate, &issued, Role::Peer).map_err(|error| {
+        super::tls::check_signature(&certificate, &issued, CertificateRole::Peer).map_err(|error| {
             PkiError::CertificateDamaged { path, found: format!("it is not a CA: {error}") }
         })
     }
@@ -372,9 +374,9 @@ impl Dir {
     async fn establish_pair(
         &self,
         authority: &Authority,
-        role: Role,
+        role: CertificateRole,
         names: &Names,
-    ) -> Result<(Arc<CertifiedKey>, CertificateFacts, Option<Issued>), PkiError> {
+    ) -> Result<(Arc<CertifiedKey>, CertificateFacts, Option<IssuedCertificate>), PkiError> {
         let wanted = wanted(role, names);
         let path = self.certificate(role);
         let found = self.read_certificate(&path)?.map(|(_, certificate)| certificate);
@@ -425,7 +427,7 @@ impl Dir {
     async fn issue(
         &self,
         authority: &Authority,
-        role: Role,
+        role: CertificateRole,
         names: &Names,
         key: &KeyPair,
     ) -> Result<CertificateDer<'static>, PkiError> {
@@ -449,9 +451,9 @@ impl Dir {
         &self,
         path: &Path,
         certificate: &CertificateDer<'_>,
-        role: Role,
+        role: CertificateRole,
     ) -> Result<(), PkiError> {
-        Identity::of(certificate)
+        CertificateIdentity::of(certificate)
             .and_then(|found| found.expect(self.owner.cluster, role, Some(self.owner.node)))
             .map(|_| ())
             .map_err(|wrong| PkiError::WrongOwner { path: path.to_owned(), wrong })
@@ -462,7 +464,7 @@ impl Dir {
         authority: &Authority,
         path: &Path,
         certificate: &CertificateDer<'_>,
-        role: Role,
+        role: CertificateRole,
     ) -> Result<(), PkiError> {
         super::tls::check_signature(&authority.certificate, certificate, role).map_err(|_| {
             PkiError::WrongAuthority {
@@ -474,7 +476,7 @@ impl Dir {
 
     fn facts(
         &self,
-        role: Role,
+        role: CertificateRole,
         certificate: &CertificateDer<'_>,
     ) -> Result<CertificateFacts, PkiError> {
         self.facts_of(&self.certificate(role), certificate)
@@ -504,7 +506,7 @@ impl Dir {
         }
     }
 
-    fn load_key(&self, role: Role) -> Result<KeyPair, PkiError> {
+    fn load_key(&self, role: CertificateRole) -> Result<KeyPair, PkiError> {
         let path = self.key(role);
         match self.read_key(&path)? {
             Some(key) => Ok(key),

@@ -19,7 +19,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Signa
 use super::identity::{authority_uri, uris};
 use super::tls::{ALPN_JOIN, provider, refused, roots, signatures_by_algorithms};
 use super::validity::{CertificateClock, unix};
-use super::{Identity, Role, WrongIdentity};
+use super::{CertificateIdentity, CertificateRole, WrongIdentity};
 
 /// How to call port 2380 with nothing but a token: any certificate will do, if the other end has
 /// its key.
@@ -45,7 +45,7 @@ pub fn introduced(
     chain: &[CertificateDer<'_>],
     authority_pem: &[u8],
     clock: &CertificateClock,
-) -> Result<Identity, Error> {
+) -> Result<CertificateIdentity, Error> {
     let leaf = chain.first().ok_or(Error::NoCertificatesPresented)?;
     let authority = CertificateDer::from_pem_slice(authority_pem)
         .map_err(|_| Error::InvalidCertificate(CertificateError::BadEncoding))?;
@@ -56,12 +56,12 @@ pub fn introduced(
         unix(clock.now()),
         provider().signature_verification_algorithms.all,
     )?;
-    let found = Identity::of(leaf).map_err(refused)?;
+    let found = CertificateIdentity::of(leaf).map_err(refused)?;
     let expected = authority_uri(found.cluster);
     if uris(&authority).map_err(refused)? != [expected.as_str()] {
         return Err(refused(WrongIdentity::Unnamed(format!("its CA is not {expected}"))));
     }
-    found.expect(found.cluster, Role::Peer, None).map_err(refused)
+    found.expect(found.cluster, CertificateRole::Peer, None).map_err(refused)
 }
 
 /// Checks that the other end has the key of its certificate, and nothing else.

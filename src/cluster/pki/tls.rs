@@ -30,9 +30,9 @@ use rustls::{
 
 use k3s_server_base::types::{ClusterId, NodeId};
 
-use super::Owner;
+use super::CertificateOwner;
 use super::validity::{CertificateClock, NOT_BEFORE, unix};
-use super::{Identity, Role, WrongIdentity};
+use super::{CertificateIdentity, CertificateRole, WrongIdentity};
 
 /// gRPC's protocol name; what is spoken behind TLS.
 const ALPN_H2: &[u8] = b"h2";
@@ -66,10 +66,10 @@ pub enum Port {
 
 impl Port {
     /// The role a caller must have; `None` if it need not have one.
-    pub const fn caller(self) -> Option<Role> {
+    pub const fn caller(self) -> Option<CertificateRole> {
         match self {
-            Self::Clients => Some(Role::Client),
-            Self::Peers => Some(Role::Peer),
+            Self::Clients => Some(CertificateRole::Client),
+            Self::Peers => Some(CertificateRole::Peer),
             Self::Join => None,
         }
     }
@@ -192,7 +192,7 @@ pub(super) struct Tls {
     roots: Arc<RootCertStore>,
     authority: CertificateDer<'static>,
     clock: Arc<CertificateClock>,
-    owner: Owner,
+    owner: CertificateOwner,
     server: Arc<LiveCertificate>,
     peer: Arc<LiveCertificate>,
     client: Arc<LiveCertificate>,
@@ -201,7 +201,7 @@ pub(super) struct Tls {
 impl Tls {
     pub(super) fn new(
         authority: &CertificateDer<'static>,
-        owner: Owner,
+        owner: CertificateOwner,
         clock: CertificateClock,
         server: Arc<LiveCertificate>,
         peer: Arc<LiveCertificate>,
@@ -322,20 +322,20 @@ fn client_verifier(
 pub(super) fn check_signature(
     authority: &CertificateDer<'static>,
     certificate: &CertificateDer<'_>,
-    role: Role,
+    role: CertificateRole,
 ) -> Result<(), Error> {
     // The one moment at which every certificate of ours is valid.
     let moment = unix(NOT_BEFORE + 1);
     let (roots, provider) = (roots(authority)?, Arc::new(provider()));
     match role {
-        Role::Server => verify_server_cert_signed_by_trust_anchor(
+        CertificateRole::Server => verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(certificate)?,
             &roots,
             &[],
             moment,
             provider.signature_verification_algorithms.all,
         ),
-        Role::Peer | Role::Client => client_verifier(&roots, &provider)?
+        CertificateRole::Peer | CertificateRole::Client => client_verifier(&roots, &provider)?
             .verify_client_cert(certificate, &[], moment)
             .map(|_| ()),
     }
@@ -345,10 +345,12 @@ pub(super) fn check_signature(
 fn check_owner(
     certificate: &CertificateDer<'_>,
     cluster: ClusterId,
-    role: Role,
+    role: CertificateRole,
     node: Option<NodeId>,
-) -> Result<Identity, Error> {
-    Identity::of(certificate).and_then(|found| found.expect(cluster, role, node)).map_err(refused)
+) -> Result<CertificateIdentity, Error> {
+    CertificateIdentity::of(certificate)
+        .and_then(|found| found.expect(cluster, role, node))
+        .map_err(refused)
 }
 
 pub(super) fn refused(wrong: WrongIdentity) -> Error {
@@ -389,7 +391,7 @@ struct CallerVerifier {
     webpki: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
     cluster: ClusterId,
-    role: Role,
+    role: CertificateRole,
 }
 
 impl ClientCertVerifier for CallerVerifier {
@@ -430,7 +432,7 @@ impl ServerCertVerifier for CalledServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let verified =
             self.webpki.verify_server_cert(end_entity, intermediates, server_name, ocsp, now)?;
-        check_owner(end_entity, self.cluster, Role::Server, None)?;
+        check_owner(end_entity, self.cluster, CertificateRole::Server, None)?;
         Ok(verified)
     }
 
@@ -463,7 +465,7 @@ impl ServerCertVerifier for CalledPeerVerifier {
             now,
             self.algorithms.all,
         )?;
-        check_owner(end_entity, self.cluster, Role::Peer, Some(self.node))?;
+        check_owner(end_entity, self.cluster, CertificateRole::Peer, Some(self.node))?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use super::book::{HelloBook, Incarnation, Known};
+use super::book::{Incarnation, PeerRecord, PeerRecords};
 use super::wire;
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
@@ -37,7 +37,7 @@ use k3s_server_store::wal::Wal;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers hellos.
-pub struct Answerer {
+pub struct CheckResponder {
     cluster: ClusterId,
     node: NodeId,
     incarnation: u64,
@@ -51,14 +51,14 @@ pub struct Answerer {
     epochs: BTreeMap<NodeId, u64>,
     /// The resets in log and state when this node started.
     resets: Vec<Reset>,
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     env: Env,
     leader_silent_max: Duration,
 }
 
-/// Everything an [`Answerer`] works with.
-pub struct Parts {
+/// Everything an [`CheckResponder`] works with.
+pub struct ResponderParts {
     /// The cluster.
     pub cluster: ClusterId,
     /// This node.
@@ -72,7 +72,7 @@ pub struct Parts {
     /// The log.
     pub wal: Wal,
     /// What others have promised.
-    pub book: Arc<HelloBook>,
+    pub book: Arc<PeerRecords>,
     /// How others are reached.
     pub transport: Arc<dyn Transport>,
     /// Time, and the card.
@@ -81,14 +81,14 @@ pub struct Parts {
     pub leader_silent_max: Duration,
 }
 
-impl Answerer {
+impl CheckResponder {
     /// Reads what the log holds beyond the state, once.
-    pub fn new(parts: Parts) -> Result<Self, String> {
+    pub fn new(parts: ResponderParts) -> Result<Self, String> {
         let view = parts.store.read().map_err(|error| error.to_string())?;
         let stored::Tail { epochs, committed: membership, resets, .. } =
             stored::tail(&view, &parts.wal)?;
-        let Parts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
-        let Parts { book, transport, env, leader_silent_max, .. } = parts;
+        let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
+        let ResponderParts { book, transport, env, leader_silent_max, .. } = parts;
         Ok(Self {
             cluster,
             node,
@@ -191,7 +191,7 @@ impl Answerer {
     }
 
     /// Where another incarnation of the caller lives, if one does.
-    async fn duplicate(&self, request: &HelloRequest, known: &Known) -> Option<String> {
+    async fn duplicate(&self, request: &HelloRequest, known: &PeerRecord) -> Option<String> {
         let old = known.incarnation.as_ref()?;
         if old.number == request.incarnation {
             return None;
@@ -210,7 +210,7 @@ impl Answerer {
     fn describe(
         &self,
         from: NodeId,
-        known: &Known,
+        known: &PeerRecord,
         duplicate: String,
     ) -> Result<HelloReply, String> {
         let view = self.store.read().map_err(|error| error.to_string())?;
@@ -279,7 +279,7 @@ impl Answerer {
     }
 
     /// A node that led, as our own log tells, had voted for itself.
-    fn vote_known(&self, from: NodeId, known: &Known, own: Option<Vote>) -> Option<Vote> {
+    fn vote_known(&self, from: NodeId, known: &PeerRecord, own: Option<Vote>) -> Option<Vote> {
         let led = own.filter(|vote| vote.committed && vote.node == from);
         match (known.vote, led) {
             (known, Some(led)) if super::verdict::later(known, led) => Some(led),

@@ -18,12 +18,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
-use super::book::{HelloBook, Incarnation, LackOfRoom};
+use super::book::{Incarnation, LackOfSpace, PeerRecords};
 use super::find::Finder;
 use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
 use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
-use super::verdict::{Forgotten, Own, Restored, Said, Verdict, decide};
+use super::verdict::{LocalState, LostState, PeerResponse, Restored, StartupDecision, decide};
 use super::wire;
 use crate::identity::Identity;
 use crate::start_check::lost_quorum::stranded;
@@ -57,18 +57,18 @@ const ROOM_SPARE: u64 = 4 << 20;
 pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
 
 /// One question to all, under way.
-pub struct Hello {
+pub struct StartupCheck {
     env: Env,
     transport: Arc<dyn Transport>,
-    book: Arc<HelloBook>,
-    own: Own,
+    book: Arc<PeerRecords>,
+    own: LocalState,
     /// Its name and addresses now.
     member: Member,
     request: Bytes,
     /// The members, by the newest membership known so far, without this one.
     others: Vec<Member>,
     compare: CompareFlags,
-    said: BTreeMap<NodeId, Said>,
+    said: BTreeMap<NodeId, PeerResponse>,
     finder: Finder,
     /// The member that has this node's place, as each of the others says.
     successors: BTreeMap<NodeId, Successor>,
@@ -79,14 +79,14 @@ pub struct Hello {
     store: Store,
 }
 
-/// Everything a [`Hello`] works with.
-pub struct Asked<'a> {
+/// Everything a [`StartupCheck`] works with.
+pub struct StartupCheckParts<'a> {
     /// The world.
     pub env: &'a Env,
     /// How others are reached.
     pub transport: Arc<dyn Transport>,
     /// Where the others' incarnations are noted.
-    pub book: Arc<HelloBook>,
+    pub book: Arc<PeerRecords>,
     /// This node's identity, with this start counted.
     pub identity: Identity,
     /// The number of this run of the process.
@@ -105,7 +105,12 @@ pub struct Asked<'a> {
     pub compare: CompareFlags,
 }
 
-fn request(identity: Identity, incarnation: u64, member: &Member, own: &Own) -> HelloRequest {
+fn request(
+    identity: Identity,
+    incarnation: u64,
+    member: &Member,
+    own: &LocalState,
+) -> HelloRequest {
     HelloRequest {
         cluster: identity.cluster.get(),
         epoch: identity.epoch,
@@ -121,10 +126,20 @@ fn request(identity: Identity, incarnation: u64, member: &Member, own: &Own) -> 
     }
 }
 
-impl Hello {
+impl StartupCheck {
     /// Reads what this node has. The error says what cannot be read.
-    pub fn new(asked: Asked<'_>) -> Result<Self, String> {
-        let Asked { env, transport, book, identity, incarnation, member, store, wal, .. } = asked;
+    pub fn new(asked: StartupCheckParts<'_>) -> Result<Self, String> {
+        let StartupCheckParts {
+            env,
+            transport,
+            book,
+            identity,
+            incarnation,
+            member,
+            store,
+            wal,
+            ..
+        } = asked;
         let view = store.read().map_err(|error| error.to_string())?;
         let tail = stored::tail(&view, wal)?;
         let membership = match (tail.membership.log_id, asked.contacts) {
@@ -141,7 +156,7 @@ impl Hello {
             let epoch = known.entry(node).or_default();
             *epoch = record.epoch.max(*epoch);
         }
-        let own = Own {
+        let own = LocalState {
             node: identity.node,
             epoch: identity.epoch,
             vote: wal.hard_state().vote,
@@ -186,22 +201,22 @@ impl Hello {
     }
 
     /// What this node has, as it is compared.
-    pub const fn own(&self) -> &Own {
+    pub const fn own(&self) -> &LocalState {
         &self.own
     }
 
     /// Asks until there is a verdict that is not to wait: never that one.
-    pub async fn run(mut self) -> Verdict {
+    pub async fn run(mut self) -> StartupDecision {
         let mut pause = PAUSE_FIRST;
         let (mut rounds, mut welcome, mut told) = (0u32, None, None);
         let patient_until = self.env.clock.now() + QUORUM_PATIENCE;
         loop {
             let verdict = self.round().await;
-            if verdict == Verdict::Welcome && self.lacks_room() {
+            if verdict == StartupDecision::Welcome && self.lacks_room() {
                 self.env.clock.sleep(PAUSE_LAST).await;
                 continue;
             }
-            if verdict == Verdict::Welcome && self.is_anybody_silent() {
+            if verdict == StartupDecision::Welcome && self.is_anybody_silent() {
                 // After a power cut all start at once, and the node that remembers more may be the
                 // last to open its port.
                 let now = self.env.clock.now();
@@ -210,11 +225,11 @@ impl Hello {
                     continue;
                 }
             }
-            let Verdict::Wait { missing } = &verdict else {
+            let StartupDecision::Wait { missing } = &verdict else {
                 return self.check_successor(verdict).await;
             };
             if let Some(called) = self.called.take_if(|_| patient_until <= self.env.clock.now()) {
-                return Verdict::Restored(called);
+                return StartupDecision::Restored(called);
             }
             if rounds.is_multiple_of(MENTION_EVERY) {
                 self.mention(missing);
@@ -236,7 +251,7 @@ impl Hello {
         let needed = self.lacking_bytes + ROOM_SPARE;
         let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
         let lacks = self.own.joining && 0 < self.lacking_bytes && free < needed;
-        self.book.note_lack(lacks.then_some(LackOfRoom { needed, free }));
+        self.book.note_lack(lacks.then_some(LackOfSpace { needed, free }));
         lacks
     }
 
@@ -247,8 +262,8 @@ impl Hello {
     }
 
     /// A node that was replaced is an old image like any other, if its successor is gone.
-    async fn check_successor(&self, verdict: Verdict) -> Verdict {
-        let Verdict::Retired { who, .. } = verdict else { return verdict };
+    async fn check_successor(&self, verdict: StartupDecision) -> StartupDecision {
+        let StartupDecision::Retired { who, .. } = verdict else { return verdict };
         let Some(Successor { member, membership }) = self.successors.get(&who) else {
             return verdict;
         };
@@ -258,7 +273,7 @@ impl Hello {
             }
         }
         self.book.note_told(membership);
-        Verdict::Amnesia { what: Forgotten::Member { known: member.id }, who }
+        StartupDecision::Amnesia { what: LostState::Member { known: member.id }, who }
     }
 
     fn mention(&self, missing: &BTreeSet<NodeId>) {
@@ -300,7 +315,7 @@ impl Hello {
     }
 
     /// Asks every known node once. What the others remembered in earlier rounds still counts.
-    pub(super) async fn round(&mut self) -> Verdict {
+    pub(super) async fn round(&mut self) -> StartupDecision {
         for said in self.said.values_mut() {
             said.earlier = true;
         }
@@ -317,7 +332,7 @@ impl Hello {
         let mut verdict = decide(&self.own, &self.said);
         let mut grace = None;
         loop {
-            if verdict != Verdict::Welcome {
+            if verdict != StartupDecision::Welcome {
                 grace = None;
             } else if grace.is_none() {
                 grace = Some(self.env.clock.sleep(GRACE));
@@ -377,11 +392,15 @@ impl Hello {
     }
 
     /// What an answer says of this node. Across a reset that is only whether this one is out.
-    fn read(&mut self, other: &Member, reply: HelloReply) -> Option<Said> {
+    fn read(&mut self, other: &Member, reply: HelloReply) -> Option<PeerResponse> {
         let said = wire::said(&reply, None);
         let out = |words| {
             let retired = said.retired.clone().or(Some(words));
-            Said { retired, wire_versions: said.wire_versions.clone(), ..Said::default() }
+            PeerResponse {
+                retired,
+                wire_versions: said.wire_versions.clone(),
+                ..PeerResponse::default()
+            }
         };
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);
@@ -390,7 +409,7 @@ impl Hello {
             Side::Same if is_known || has_called() => Some(self.take(other, &reply)),
             Side::Joined(cause) => {
                 let restored = Some(standpoint::restored(cause, other.id, reply));
-                Some(Said { restored, ..Said::default() })
+                Some(PeerResponse { restored, ..PeerResponse::default() })
             }
             Side::Called { on, .. } => {
                 self.called = Some(standpoint::restored(Cause::Called(on), other.id, reply));
@@ -401,7 +420,7 @@ impl Hello {
         }
     }
 
-    fn take(&mut self, other: &Member, reply: &HelloReply) -> Said {
+    fn take(&mut self, other: &Member, reply: &HelloReply) -> PeerResponse {
         // One that was called by its id alone may have greeted meanwhile, and must keep its name.
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
         let member = named.map_or_else(|| other.clone(), |own| wire::member(own, false));
@@ -424,7 +443,9 @@ impl Hello {
         let said = match result {
             Ok(reply) => match HelloReply::decode(reply) {
                 Ok(reply) => self.read(other, reply),
-                Err(error) => Some(Said { release: error.to_string(), ..Said::default() }),
+                Err(error) => {
+                    Some(PeerResponse { release: error.to_string(), ..PeerResponse::default() })
+                }
             },
             Err(CallError::Refused(refused)) => refusal(refused),
             Err(CallError::Unreachable(_) | CallError::Interrupted(_)) => None,
@@ -436,11 +457,17 @@ impl Hello {
 }
 
 /// What a refusal says of us, if it will not change by asking again.
-fn refusal(refused: Refused) -> Option<Said> {
+fn refusal(refused: Refused) -> Option<PeerResponse> {
     match refused {
-        Refused::Removed(reason) => Some(Said { retired: Some(reason), ..Said::default() }),
-        Refused::Duplicate(found) => Some(Said { duplicate: Some(found), ..Said::default() }),
-        Refused::Incompatible(found) => Some(Said { release: found, ..Said::default() }),
+        Refused::Removed(reason) => {
+            Some(PeerResponse { retired: Some(reason), ..PeerResponse::default() })
+        }
+        Refused::Duplicate(found) => {
+            Some(PeerResponse { duplicate: Some(found), ..PeerResponse::default() })
+        }
+        Refused::Incompatible(found) => {
+            Some(PeerResponse { release: found, ..PeerResponse::default() })
+        }
         // It may be behind, or starting; the others know.
         Refused::NotReady(_)
         | Refused::NotAMember

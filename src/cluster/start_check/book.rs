@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::splits::Splits;
 use super::verdict::later;
 use super::wire;
-use crate::start_check::seeker::Former;
+use crate::start_check::seeker::PreviousMember;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_raft::Member;
@@ -30,7 +30,7 @@ pub struct Incarnation {
 
 /// What is known of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct PeerRecord {
     /// The highest vote it has granted to this node.
     pub vote: Option<Vote>,
     /// The highest entry it has told this node that it keeps.
@@ -45,7 +45,7 @@ pub struct Known {
 
 /// The cluster's data does not fit on the card of a node that joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LackOfRoom {
+pub struct LackOfSpace {
     /// In bytes.
     pub needed: u64,
     /// In bytes.
@@ -54,8 +54,8 @@ pub struct LackOfRoom {
 
 /// What every other node has promised this one.
 #[derive(Debug, Default)]
-pub struct HelloBook {
-    known: Mutex<BTreeMap<NodeId, Known>>,
+pub struct PeerRecords {
+    known: Mutex<BTreeMap<NodeId, PeerRecord>>,
     /// The node that last spoke to this one as its leader, and when.
     led_by: Mutex<Option<(NodeId, Instant)>>,
     /// The last entry that others have of those that this node led to.
@@ -65,11 +65,11 @@ pub struct HelloBook {
     /// Every node that is a member as far as this node has heard; empty before it is told of any.
     met: RwLock<BTreeSet<NodeId>>,
     /// A member of another cluster that looks for this server.
-    former: watch::Sender<Option<Former>>,
+    former: watch::Sender<Option<PreviousMember>>,
     /// Nodes on the other side of a reset.
     pub splits: Splits,
     /// What keeps this node from joining.
-    lack: Mutex<Option<LackOfRoom>>,
+    lack: Mutex<Option<LackOfSpace>>,
     /// The newest membership with this node in it that another one has told.
     told: Mutex<Option<StoredMembership>>,
     /// Nodes to ask what they know of this one: those that it has not met, that start, or that
@@ -81,8 +81,8 @@ pub struct HelloBook {
     serves: AtomicBool,
 }
 
-impl HelloBook {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Known>> {
+impl PeerRecords {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerRecord>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -140,7 +140,7 @@ impl HelloBook {
     }
 
     /// What is known of a node.
-    pub fn known(&self, node: NodeId) -> Known {
+    pub fn known(&self, node: NodeId) -> PeerRecord {
         self.lock().get(&node).cloned().unwrap_or_default()
     }
 
@@ -160,7 +160,7 @@ impl HelloBook {
     }
 
     /// A member of another cluster looks for this server, and knows its token.
-    pub fn note_former(&self, former: Former) {
+    pub fn note_former(&self, former: PreviousMember) {
         self.former.send_if_modified(|known| {
             let is_news = known.as_ref() != Some(&former);
             *known = Some(former);
@@ -169,7 +169,7 @@ impl HelloBook {
     }
 
     /// The node that looks for this server.
-    pub fn former(&self) -> watch::Receiver<Option<Former>> {
+    pub fn former(&self) -> watch::Receiver<Option<PreviousMember>> {
         self.former.subscribe()
     }
 
@@ -191,12 +191,12 @@ impl HelloBook {
         self.serves.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_lack(&self, lack: Option<LackOfRoom>) {
+    pub(super) fn note_lack(&self, lack: Option<LackOfSpace>) {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner) = lack;
     }
 
     /// What keeps this node from joining, if its card does.
-    pub fn lack(&self) -> Option<LackOfRoom> {
+    pub fn lack(&self) -> Option<LackOfSpace> {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -239,7 +239,7 @@ impl HelloBook {
     /// All nodes that were heard of, at the addresses that they gave.
     pub fn seen(&self) -> Vec<Member> {
         let book = self.lock();
-        let place = |known: &Known| {
+        let place = |known: &PeerRecord| {
             let incarnation = known.incarnation.as_ref().map(|incarnation| &incarnation.member);
             known.place.as_ref().or(incarnation).cloned()
         };

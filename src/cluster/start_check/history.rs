@@ -47,7 +47,7 @@ impl Voters {
 
 /// What a committed membership says to a node that is shown it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum MembershipEvidence {
     /// Nothing new.
     Known,
     /// What happened while this node was away: its members are to be heard.
@@ -61,16 +61,21 @@ pub enum Shown {
 /// Reads a membership that another node of this cluster shows. `own` is the newest membership in
 /// this node's log or state, `knows` tells whether a node is or ever was a member, as far as this
 /// one has heard.
-pub fn read(node: NodeId, own: &Voters, shown: &Voters, knows: &dyn Fn(NodeId) -> bool) -> Shown {
+pub fn read(
+    node: NodeId,
+    own: &Voters,
+    shown: &Voters,
+    knows: &dyn Fn(NodeId) -> bool,
+) -> MembershipEvidence {
     let news = shown.members.iter().any(|member| *member != node && !knows(*member));
     if !news {
-        Shown::Known
+        MembershipEvidence::Known
     } else if !shown.members.contains(&node) {
-        Shown::Without
+        MembershipEvidence::Without
     } else if could_change_without(node, own) {
-        Shown::Continues
+        MembershipEvidence::Continues
     } else {
-        Shown::Forgotten
+        MembershipEvidence::Forgotten
     }
 }
 
@@ -102,21 +107,51 @@ mod tests {
                 &[1][..],
                 &[1, 2, 3][..],
                 &[][..],
-                Shown::Forgotten,
+                MembershipEvidence::Forgotten,
             ),
-            ("image of two, and a third has joined", &[1, 2], &[1, 2, 3], &[], Shown::Forgotten),
-            ("one of three was replaced meanwhile", &[1, 2, 3], &[1, 2, 4], &[], Shown::Continues),
+            (
+                "image of two, and a third has joined",
+                &[1, 2],
+                &[1, 2, 3],
+                &[],
+                MembershipEvidence::Forgotten,
+            ),
+            (
+                "one of three was replaced meanwhile",
+                &[1, 2, 3],
+                &[1, 2, 4],
+                &[],
+                MembershipEvidence::Continues,
+            ),
             (
                 "the others have grown without it",
                 &[1, 2, 3],
                 &[1, 2, 3, 4, 5],
                 &[],
-                Shown::Continues,
+                MembershipEvidence::Continues,
             ),
-            ("the same", &[1, 2, 3], &[1, 2, 3], &[], Shown::Known),
-            ("somebody who was removed since", &[1, 2], &[1, 2, 3], &[3], Shown::Known),
-            ("shrunk to this node alone, and the other is back", &[1], &[1, 2], &[2], Shown::Known),
-            ("a cluster that was reset and has grown", &[1, 2], &[2, 5], &[], Shown::Without),
+            ("the same", &[1, 2, 3], &[1, 2, 3], &[], MembershipEvidence::Known),
+            (
+                "somebody who was removed since",
+                &[1, 2],
+                &[1, 2, 3],
+                &[3],
+                MembershipEvidence::Known,
+            ),
+            (
+                "shrunk to this node alone, and the other is back",
+                &[1],
+                &[1, 2],
+                &[2],
+                MembershipEvidence::Known,
+            ),
+            (
+                "a cluster that was reset and has grown",
+                &[1, 2],
+                &[2, 5],
+                &[],
+                MembershipEvidence::Without,
+            ),
         ] {
             let own = voters(&[own]);
             let on_record: BTreeSet<_> = on_record.iter().copied().map(NodeId::new).collect();

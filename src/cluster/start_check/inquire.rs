@@ -26,13 +26,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::book::HelloBook;
-use super::history::{self, Shown};
+use super::book::PeerRecords;
+use super::history::{self, MembershipEvidence};
 use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
 use super::splits::Split;
 use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
-use super::verdict::{Forgotten, Own, Restored};
+use super::verdict::{LocalState, LostState, Restored};
 use super::wire;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
@@ -60,24 +60,24 @@ const ALL_AGAIN: Duration = Duration::from_secs(30);
 const CALLS_AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
 
 /// A running node's questions.
-pub struct Inquirer {
+pub struct RunningCheck {
     /// The cluster.
     pub cluster: ClusterId,
     /// The number of this run of the process.
     pub incarnation: u64,
     /// What this node had when it started.
-    pub own: Own,
+    pub own: LocalState,
     /// The callers, and the known nodes.
-    pub book: Arc<HelloBook>,
+    pub book: Arc<PeerRecords>,
     /// How others are reached.
     pub transport: Arc<dyn Transport>,
 }
 
 /// This node's data is an old image.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Outdated {
+pub struct OutdatedData {
     /// What shows it.
-    pub what: Forgotten,
+    pub what: LostState,
     /// The node that remembers.
     pub who: NodeId,
     /// The members, by which the others are found.
@@ -86,9 +86,9 @@ pub struct Outdated {
 
 /// Why a node cannot go on with its data.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Finding {
+pub enum DataProblem {
     /// It has forgotten something.
-    Outdated(Outdated),
+    Outdated(OutdatedData),
     /// It is from before a restore.
     Restored(Restored),
 }
@@ -111,9 +111,9 @@ fn has_quorum(node: &Node) -> bool {
     crate::status::status(node).leader.is_some()
 }
 
-impl Inquirer {
+impl RunningCheck {
     /// Completes when another node shows that this one's data is of the past.
-    pub async fn run(mut self, node: &Node) -> Finding {
+    pub async fn run(mut self, node: &Node) -> DataProblem {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
         let (mut callers, mut status) = (self.book.callers(), node.watch_status());
         let (mut leader, mut unasked, began) = (None, BTreeSet::new(), clock.now());
@@ -261,7 +261,7 @@ impl Inquirer {
         node: &Node,
         (who, has_called): (NodeId, bool),
         across: &mut Across,
-    ) -> Option<Finding> {
+    ) -> Option<DataProblem> {
         let known = self.book.known(who);
         let place = known.place.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
         let mut splits = self.book.splits.all(node.env().clock.now()).into_iter();
@@ -271,11 +271,11 @@ impl Inquirer {
         self.refresh(node);
         self.refresh_past(node);
         let follow =
-            |cause, reply| Some(Finding::Restored(standpoint::restored(cause, who, reply)));
+            |cause, reply| Some(DataProblem::Restored(standpoint::restored(cause, who, reply)));
         let is_stranded = across.served + QUORUM_PATIENCE <= node.env().clock.now();
         match self.side(node, &place, &reply) {
             Side::Same if has_called => {
-                return self.compare(node, who, reply).await.map(Finding::Outdated);
+                return self.compare(node, who, reply).await.map(DataProblem::Outdated);
             }
             // An old image whose id is retired: no member calls it under that id.
             Side::Same => {
@@ -308,7 +308,7 @@ impl Inquirer {
         node: &Node,
         caller: NodeId,
         reply: HelloReply,
-    ) -> Option<Outdated> {
+    ) -> Option<OutdatedData> {
         let said = wire::said(&reply, None);
         let mut forgot = self.own.forgot_while_running(&said);
         if forgot.is_some() {
@@ -319,27 +319,27 @@ impl Inquirer {
         }
         if let Some(what) = forgot {
             let membership = reply.membership.unwrap_or_default();
-            return Some(Outdated { what, who: caller, membership });
+            return Some(OutdatedData { what, who: caller, membership });
         }
         let name = node.status().name_of(self.own.node);
         if let Some(Successor { member, membership }) = Successor::of(self.own.node, &name, &reply)
             && self.hello(&member).await.is_none()
         {
-            return Some(Outdated {
-                what: Forgotten::Member { known: member.id },
+            return Some(OutdatedData {
+                what: LostState::Member { known: member.id },
                 who: caller,
                 membership,
             });
         }
         let met = |node| self.own.has_met(node);
         match history::read(self.own.node, &self.own.voters, &said.voters, &met) {
-            Shown::Continues => {
+            MembershipEvidence::Continues => {
                 tracing::info!("node {caller} became a member while this server was away");
                 self.book.meet(said.voters.members);
             }
             // It was told of them when it joined.
-            Shown::Known => self.book.meet(said.voters.members),
-            Shown::Forgotten | Shown::Without => {}
+            MembershipEvidence::Known => self.book.meet(said.voters.members),
+            MembershipEvidence::Forgotten | MembershipEvidence::Without => {}
         }
         None
     }

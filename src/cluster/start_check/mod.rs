@@ -39,12 +39,12 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use answer::Answerer;
-pub use ask::{Asked, Hello};
-pub use book::{HelloBook, LackOfRoom};
+pub use answer::CheckResponder;
+pub use ask::{StartupCheck, StartupCheckParts};
+pub use book::{LackOfSpace, PeerRecords};
 pub use find::Finder;
 pub use history::Voters;
-pub use inquire::{Finding, Inquirer, Outdated};
-pub use verdict::{Forgotten, Own, Restored, Verdict};
+pub use inquire::{DataProblem, OutdatedData, RunningCheck};
+pub use verdict::{LocalState, LostState, Restored, StartupDecision};
 pub use wire::{log_id, members, others, wire_log_id};
-pub use witness::Witness;
+pub use witness::RecordingTransport;

@@ -7,7 +7,7 @@ use k3s_server_settings::config::{PEER_PORT, ServerUrl};
 
 /// What a member that looks for another one says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seeker {
+pub struct DiscoveryRequest {
     /// Its cluster.
     pub cluster: ClusterId,
     /// Where it answers other servers.
@@ -16,14 +16,14 @@ pub struct Seeker {
 
 /// A member of a cluster that looks for this server, and has proved that it knows the token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Former {
+pub struct PreviousMember {
     /// Where it called from.
     pub address: IpAddr,
     /// What it said.
-    pub seeker: Seeker,
+    pub seeker: DiscoveryRequest,
 }
 
-impl Former {
+impl PreviousMember {
     /// Where to join it: at the address that it called from, if it answers there, because the way
     /// back is known to work. `None` if nothing makes a URL.
     pub fn server(&self) -> Option<ServerUrl> {
@@ -51,8 +51,8 @@ mod tests {
             ("fd00::2", &[], "[fd00::2]:2380"),
         ] {
             let urls = urls.iter().map(|url| (*url).to_owned()).collect();
-            let seeker = Seeker { cluster: ClusterId::new(1), urls };
-            let former = Former { address: address.parse().unwrap(), seeker };
+            let seeker = DiscoveryRequest { cluster: ClusterId::new(1), urls };
+            let former = PreviousMember { address: address.parse().unwrap(), seeker };
             assert_eq!(former.server().unwrap().to_string(), format!("https://{expected}"));
         }
     }

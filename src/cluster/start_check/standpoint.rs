@@ -1,9 +1,9 @@
 //! Puts the answer of another node beside what this one has, for `sides` to decide.
 
-use super::book::HelloBook;
+use super::book::PeerRecords;
 use super::sides::{self, Cause, Here, Side, There};
 use super::splits::Split;
-use super::verdict::{Own, Restored};
+use super::verdict::{LocalState, Restored};
 use super::wire::{member, members};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, OtherSide};
@@ -12,10 +12,10 @@ use k3s_server_raft::Member;
 
 /// A node that compares itself with others.
 pub(super) struct Standpoint<'a> {
-    pub(super) own: &'a Own,
+    pub(super) own: &'a LocalState,
     /// It is no member yet.
     pub(super) joining: bool,
-    pub(super) book: &'a HelloBook,
+    pub(super) book: &'a PeerRecords,
     pub(super) clock: &'a dyn Clock,
 }
 

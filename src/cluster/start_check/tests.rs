@@ -9,10 +9,10 @@ use bytes::Bytes;
 use prost::Message;
 use tempfile::TempDir;
 
-use super::ask::{Asked, Hello};
-use super::book::{HelloBook, Incarnation};
-use super::{Answerer, Forgotten, Verdict, Witness, answer};
-use crate::identity::{Identity, Phase};
+use super::ask::{StartupCheck, StartupCheckParts};
+use super::book::{Incarnation, PeerRecords};
+use super::{CheckResponder, LostState, RecordingTransport, StartupDecision, answer};
+use crate::identity::{Identity, MembershipPhase};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node::cluster_change::Change;
@@ -25,14 +25,14 @@ use k3s_server_raft::{self as raft, Member};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{self, DrainOn, Store};
-use k3s_server_store::wal::{self, Record, Urgency, Wal};
+use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const NODES: [u64; 3] = [1, 2, 3];
 
 /// The nodes that can be reached, and their addresses; the sender is in the connection.
 #[derive(Default)]
-struct Wires(Mutex<BTreeMap<String, Arc<Answerer>>>);
+struct Wires(Mutex<BTreeMap<String, Arc<CheckResponder>>>);
 
 /// One node's way to the others.
 struct Connected {
@@ -85,7 +85,7 @@ struct Card {
     wal: Wal,
     store: Store,
     /// What it learns while it asks.
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
     _dir: TempDir,
 }
 
@@ -132,11 +132,11 @@ impl Card {
     async fn new(id: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (env, path) = (host::env(), dir.path());
-        let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let store = Store::open(&env, &path.join("state.redb"), &options).unwrap();
-        let identity = wal::Identity { cluster: CLUSTER, node: NodeId::new(id) };
+        let identity = wal::LogIdentity { cluster: CLUSTER, node: NodeId::new(id) };
         let options =
-            wal::Options { segment_bytes: 1 << 20, slots_min: 1, ..wal::Options::default() };
+            wal::WalOptions { segment_bytes: 1 << 20, slots_min: 1, ..wal::WalOptions::default() };
         let opened = Wal::open(&env, &path.join("wal"), identity, options).await;
         let (wal, _, writer) = opened.unwrap();
         writer.spawn_thread().unwrap();
@@ -145,15 +145,15 @@ impl Card {
         for id in NODES {
             card.change(Change::Boot(Boot { node: id, epoch: 4, ..Boot::default() }));
         }
-        card.append(vec![Record::Vote(vote(1, 1))]);
+        card.append(vec![LogRecord::Vote(vote(1, 1))]);
         for index in 4..10 {
             let payload = Bytes::from_static(&[0]);
-            card.append(vec![Record::Entry { id: log_id(1, 1, index), payload }]);
+            card.append(vec![LogRecord::Entry { id: log_id(1, 1, index), payload }]);
         }
         card
     }
 
-    fn append(&self, records: Vec<Record>) {
+    fn append(&self, records: Vec<LogRecord>) {
         self.wal.append(records, Urgency::Urgent, |_| {}).unwrap();
     }
 
@@ -168,9 +168,9 @@ impl Card {
     }
 
     /// Starts to answer at an address.
-    fn answer(&self, wires: &Arc<Wires>, url: &str, incarnation: u64) -> Arc<HelloBook> {
+    fn answer(&self, wires: &Arc<Wires>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
         let book = Arc::clone(&self.book);
-        let parts = answer::Parts {
+        let parts = answer::ResponderParts {
             cluster: CLUSTER,
             node: NodeId::new(self.id),
             incarnation,
@@ -184,7 +184,7 @@ impl Card {
                 limits::ELECTION_MIN,
             )),
         };
-        let answerer = Arc::new(Answerer::new(parts).unwrap());
+        let answerer = Arc::new(CheckResponder::new(parts).unwrap());
         wires.0.lock().unwrap().insert(url.to_owned(), answerer);
         book
     }
@@ -193,8 +193,8 @@ impl Card {
         Arc::new(Connected { from: NodeId::new(self.id), wires: Arc::clone(wires) })
     }
 
-    fn hello(&self, wires: &Arc<Wires>, url: &str, epoch: u64, incarnation: u64) -> Hello {
-        self.hello_as(wires, url, epoch, incarnation, Phase::Member, None)
+    fn hello(&self, wires: &Arc<Wires>, url: &str, epoch: u64, incarnation: u64) -> StartupCheck {
+        self.hello_as(wires, url, epoch, incarnation, MembershipPhase::Member, None)
     }
 
     fn hello_as(
@@ -203,11 +203,11 @@ impl Card {
         url: &str,
         epoch: u64,
         incarnation: u64,
-        phase: Phase,
+        phase: MembershipPhase,
         contacts: Option<StoredMembership>,
-    ) -> Hello {
+    ) -> StartupCheck {
         let node = NodeId::new(self.id);
-        let asked = Asked {
+        let asked = StartupCheckParts {
             env: &self.env,
             transport: self.transport(wires),
             book: Arc::clone(&self.book),
@@ -222,7 +222,7 @@ impl Card {
                 (flags != b"ours").then(|| "service-cidr differs".to_owned())
             }),
         };
-        Hello::new(asked).unwrap()
+        StartupCheck::new(asked).unwrap()
     }
 }
 
@@ -243,7 +243,7 @@ async fn whole_cluster_that_lost_power_comes_back_whatever_the_order() {
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
         for start in starting {
-            assert_eq!(start.await.unwrap(), Verdict::Welcome, "{order:?}");
+            assert_eq!(start.await.unwrap(), StartupDecision::Welcome, "{order:?}");
         }
     }
 }
@@ -255,7 +255,7 @@ async fn one_of_three_waits_and_two_are_enough() {
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert!(!waiting.is_finished(), "welcome alone");
     b.answer(&wires, &url(2), 0x102);
-    assert_eq!(waiting.await.unwrap(), Verdict::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
 /// Two of three were put back from old images and have become others, before this one has asked any
@@ -270,11 +270,11 @@ async fn majority_that_forgot_is_not_waited_for_in_silence() {
     third.answer(&wires, &url(13), 0x10d);
     let place = Member { id: NodeId::new(13), ..member(3, url(13)) };
     a.book.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
-    assert_eq!(hello.round().await, Verdict::Welcome);
+    assert_eq!(hello.round().await, StartupDecision::Welcome);
     assert_eq!(hello.stranded(), None, "two of three are there");
 
     wires.0.lock().unwrap().remove(&url(2));
-    assert!(matches!(hello.round().await, Verdict::Wait { .. }));
+    assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("without what it had promised: pi-3; switched off"), "{text}");
     // Only its answer has its name.
@@ -282,7 +282,7 @@ async fn majority_that_forgot_is_not_waited_for_in_silence() {
     second.book.note_own(&place);
     second.answer(&wires, &url(12), 0x10c);
     a.book.note_place(Member { name: String::new(), ..place });
-    assert!(matches!(hello.round().await, Verdict::Wait { .. }));
+    assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("promised: pi-2, pi-3; there as it was: pi-1"), "{text}");
 }
@@ -309,7 +309,7 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "somebody else's word was taken");
     answerer.hears(NodeId::new(2), Method::Following, &request.into()).unwrap();
-    assert_eq!(waiting.await.unwrap(), Verdict::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
 /// Simulated seed 68. The leader can be reached by the others only; it remembers an entry that this
@@ -317,7 +317,7 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
 #[tokio::test(start_paused = true)]
 async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
-    let leads = |id| Record::Vote(Vote { committed: true, ..vote(1, id) });
+    let leads = |id| LogRecord::Vote(Vote { committed: true, ..vote(1, id) });
     for card in [&a, &b, &c] {
         card.append(vec![leads(3)]);
     }
@@ -339,7 +339,7 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
     let verdict = waiting.await.unwrap();
     assert!(
-        matches!(verdict, Verdict::Amnesia { what: Forgotten::Entry { .. }, .. }),
+        matches!(verdict, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }),
         "{verdict:?}"
     );
 
@@ -348,7 +348,7 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "welcome without its leader");
     leader_speaks.abort();
-    assert_eq!(waiting.await.unwrap(), Verdict::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
 /// Simulated seed 412: the only one that answers has named its leader, and then says nothing for a
@@ -357,7 +357,7 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
 async fn answer_of_an_earlier_round_welcomes_nobody() {
     let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
     for card in [&a, &b, &c] {
-        card.append(vec![Record::Vote(Vote { committed: true, ..vote(1, 3) })]);
+        card.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(1, 3) })]);
     }
     b.answer(&wires, &url(2), 0x102);
     let follower = wires.0.lock().unwrap()[&url(2)].clone();
@@ -369,7 +369,7 @@ async fn answer_of_an_earlier_round_welcomes_nobody() {
     assert!(!waiting.is_finished(), "welcome without its leader");
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
     let verdict = waiting.await.unwrap();
-    assert!(matches!(verdict, Verdict::Amnesia { .. }), "{verdict:?}");
+    assert!(matches!(verdict, StartupDecision::Amnesia { .. }), "{verdict:?}");
 }
 
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
@@ -393,7 +393,7 @@ async fn members_are_found_that_came_while_this_node_was_away() {
     let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
     fifth.answer(&wires, &url(5), 0x105);
     fourth.answer(&wires, &url(4), 0x104);
-    assert_eq!(waiting.await.unwrap(), Verdict::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
 /// The card of a week ago.
@@ -404,9 +404,9 @@ async fn old_image_is_noticed_by_its_epoch() {
         card.answer(&wires, &url(card.id), 0x100);
     }
     let verdict = a.hello(&wires, &url(1), 3, 0x101).run().await;
-    let what = Forgotten::Epoch { here: 3, known: 4 };
+    let what = LostState::Epoch { here: 3, known: 4 };
     assert!(
-        matches!(verdict, Verdict::Amnesia { what: found, .. } if found == what),
+        matches!(verdict, StartupDecision::Amnesia { what: found, .. } if found == what),
         "{verdict:?}"
     );
 }
@@ -418,12 +418,12 @@ async fn start_that_only_the_log_knows_is_remembered() {
     let change =
         ClusterChange { change: Some(Change::Boot(Boot { node: 1, epoch: 9, ..Boot::default() })) };
     let payload = Command::Cluster(change).encode().bytes().clone();
-    b.append(vec![Record::Entry { id: log_id(1, 1, 10), payload }]);
+    b.append(vec![LogRecord::Entry { id: log_id(1, 1, 10), payload }]);
     b.answer(&wires, &url(2), 0x102);
     let verdict = a.hello(&wires, &url(1), 7, 0x101).run().await;
-    let what = Forgotten::Epoch { here: 7, known: 9 };
+    let what = LostState::Epoch { here: 7, known: 9 };
     assert!(
-        matches!(verdict, Verdict::Amnesia { what: found, .. } if found == what),
+        matches!(verdict, StartupDecision::Amnesia { what: found, .. } if found == what),
         "{verdict:?}"
     );
 }
@@ -434,7 +434,7 @@ async fn lost_promises_are_noticed_by_those_who_got_them() {
     for (kept, granted) in [(Some(log_id(1, 1, 20)), None), (None, Some(vote(4, 2)))] {
         let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
         let book = b.answer(&wires, &url(2), 0x102);
-        let witness = Witness::new(b.transport(&wires), Arc::clone(&book));
+        let witness = RecordingTransport::new(b.transport(&wires), Arc::clone(&book));
         drop(witness);
         if let Some(kept) = kept {
             book.note_kept(NodeId::new(1), kept);
@@ -443,7 +443,7 @@ async fn lost_promises_are_noticed_by_those_who_got_them() {
             book.note_vote(NodeId::new(1), granted);
         }
         let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
-        assert!(matches!(verdict, Verdict::Amnesia { .. }), "{verdict:?}");
+        assert!(matches!(verdict, StartupDecision::Amnesia { .. }), "{verdict:?}");
     }
 }
 
@@ -451,11 +451,11 @@ async fn lost_promises_are_noticed_by_those_who_got_them() {
 #[tokio::test(start_paused = true)]
 async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-    b.append(vec![Record::Vote(Vote { committed: true, ..vote(6, 1) })]);
+    b.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(6, 1) })]);
     b.answer(&wires, &url(2), 0x102);
     let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
     assert!(
-        matches!(verdict, Verdict::Amnesia { what: Forgotten::Vote { .. }, .. }),
+        matches!(verdict, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }),
         "{verdict:?}"
     );
 }
@@ -466,19 +466,22 @@ async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     b.answer(&wires, &url(2), 0x102);
     a.answer(&wires, &url(1), 0x101);
-    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, Verdict::Welcome);
+    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
 
     let copy = a.hello(&wires, "https://10.0.0.77:2380", 6, 0x777).run().await;
-    let Verdict::Duplicate { found, .. } = copy else { panic!("{copy:?}") };
+    let StartupDecision::Duplicate { found, .. } = copy else { panic!("{copy:?}") };
     assert!(found.contains("pi-1") && found.contains("10.0.0.1"), "{found}");
 
     // The original restarts, at its old address and at a new one: its old incarnation is silent, or
     // answers as the new one.
     a.answer(&wires, &url(1), 0x105);
-    assert_eq!(a.hello(&wires, &url(1), 7, 0x105).run().await, Verdict::Welcome);
+    assert_eq!(a.hello(&wires, &url(1), 7, 0x105).run().await, StartupDecision::Welcome);
     wires.0.lock().unwrap().remove(&url(1));
     a.answer(&wires, "https://10.0.0.9:2380", 0x106);
-    assert_eq!(a.hello(&wires, "https://10.0.0.9:2380", 8, 0x106).run().await, Verdict::Welcome);
+    assert_eq!(
+        a.hello(&wires, "https://10.0.0.9:2380", 8, 0x106).run().await,
+        StartupDecision::Welcome
+    );
 }
 
 /// A server that has restarted since knows the starts of the original, but not where it runs.
@@ -488,14 +491,14 @@ async fn copy_is_known_even_if_only_one_server_has_heard_the_original() {
     c.answer(&wires, &url(3), 0x103);
     a.answer(&wires, &url(1), 0x101);
     b.answer(&wires, &url(2), 0x102);
-    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, Verdict::Welcome);
+    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
     for card in [&b, &c] {
         card.change(Change::Boot(Boot { node: 1, epoch: 5, ..Boot::default() }));
     }
 
     b.book.forget(NodeId::new(1));
     let copy = a.hello(&wires, "https://10.0.0.77:2380", 5, 0x777).run().await;
-    let Verdict::Duplicate { who, .. } = copy else { panic!("{copy:?}") };
+    let StartupDecision::Duplicate { who, .. } = copy else { panic!("{copy:?}") };
     assert_eq!(who, NodeId::new(3));
 }
 
@@ -506,7 +509,7 @@ async fn removed_node_is_told_who_removed_it() {
     b.answer(&wires, &url(2), 0x102);
     let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
     let reason = "removed by an operator".to_owned();
-    assert_eq!(verdict, Verdict::Retired { reason, who: NodeId::new(2) });
+    assert_eq!(verdict, StartupDecision::Retired { reason, who: NodeId::new(2) });
 }
 
 #[tokio::test(start_paused = true)]
@@ -515,7 +518,7 @@ async fn flags_that_differ_are_told() {
     b.change(Change::RecordFlags(wire::RecordFlags { flags: Bytes::from_static(b"theirs") }));
     b.answer(&wires, &url(2), 0x102);
     let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
-    assert!(matches!(verdict, Verdict::FlagsDiffer { .. }), "{verdict:?}");
+    assert!(matches!(verdict, StartupDecision::FlagsDiffer { .. }), "{verdict:?}");
 }
 
 /// A joiner has no state; it finds the members by what it was told.
@@ -525,12 +528,12 @@ async fn joiner_finds_the_members_by_its_contacts() {
     cards[1].answer(&wires, &url(2), 0x102);
     let mut joiner = Card::new(9).await;
     let dir = tempfile::tempdir().unwrap();
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     joiner.store = Store::open(&joiner.env, &dir.path().join("state.redb"), &options).unwrap();
-    let phase = Phase::Joining { replaces: None };
+    let phase = MembershipPhase::Joining { replaces: None };
     let contacts = Some(membership(&NODES));
     let hello = joiner.hello_as(&wires, &url(9), 1, 0x109, phase, contacts);
-    assert_eq!(hello.run().await, Verdict::Welcome);
+    assert_eq!(hello.run().await, StartupDecision::Welcome);
 }
 
 #[tokio::test]
@@ -603,8 +606,8 @@ async fn witness_notes_promises_and_nothing_else() {
         (None, kept, (Some(log_id(3, 1, 7)), None)),
         (Some(Method::Append), Bytes::from_static(&[0xff]), (None, None)),
     ] {
-        let book = Arc::new(HelloBook::default());
-        let witness = Witness::new(Arc::new(Says(reply.clone())), Arc::clone(&book));
+        let book = Arc::new(PeerRecords::default());
+        let witness = RecordingTransport::new(Arc::new(Says(reply.clone())), Arc::clone(&book));
         let to = member(2, url(2));
         match method {
             Some(method) => {
@@ -625,7 +628,7 @@ async fn witness_notes_promises_and_nothing_else() {
 
 #[test]
 fn book_keeps_the_highest() {
-    let (book, node) = (HelloBook::default(), NodeId::new(2));
+    let (book, node) = (PeerRecords::default(), NodeId::new(2));
     for index in [5, 9, 7] {
         book.note_kept(node, log_id(1, 1, index));
     }
@@ -635,7 +638,7 @@ fn book_keeps_the_highest() {
     let known = book.known(node);
     assert_eq!((known.kept, known.vote), (Some(log_id(1, 1, 9)), Some(vote(4, 1))));
     book.forget(node);
-    assert_eq!(book.known(node), super::book::Known::default());
+    assert_eq!(book.known(node), super::book::PeerRecord::default());
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@
 //!
 //! # Shape
 //!
-//! Pure: what this node has, and what the others say of it, in; a [`Verdict`] out.
+//! Pure: what this node has, and what the others say of it, in; a [`StartupDecision`] out.
 //!
 //! # Invariants
 //!
@@ -32,7 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::SystemTime;
 
-use super::history::{self, Shown, Voters};
+use super::history::{self, MembershipEvidence, Voters};
 use super::sides::{Cause, Past};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
@@ -43,7 +43,7 @@ use k3s_server_raft::Leaving;
 
 /// What this node has.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Own {
+pub struct LocalState {
     /// Itself.
     pub node: NodeId,
     /// Of this start.
@@ -70,7 +70,7 @@ pub struct Own {
 
 /// What another node says.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Said {
+pub struct PeerResponse {
     /// The highest epoch it knows of us; 0 if none.
     pub epoch: u64,
     /// The highest vote it knows of us.
@@ -121,7 +121,7 @@ pub struct Restored {
 
 /// What a node has forgotten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forgotten {
+pub enum LostState {
     /// A start.
     Epoch {
         /// Of this start.
@@ -150,7 +150,7 @@ pub enum Forgotten {
     },
 }
 
-impl std::fmt::Display for Forgotten {
+impl std::fmt::Display for LostState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         fn or_none<T: std::fmt::Display>(value: Option<T>) -> String {
             value.map_or_else(|| "none".to_owned(), |value| value.to_string())
@@ -180,7 +180,7 @@ impl std::fmt::Display for Forgotten {
 
 /// What becomes of a node that starts.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub enum StartupDecision {
     /// It takes part.
     Welcome,
     /// Too few have answered yet.
@@ -191,7 +191,7 @@ pub enum Verdict {
     /// It has forgotten something it had promised.
     Amnesia {
         /// What.
-        what: Forgotten,
+        what: LostState,
         /// The member that remembers.
         who: NodeId,
     },
@@ -227,7 +227,7 @@ pub enum Verdict {
     },
 }
 
-impl Verdict {
+impl StartupDecision {
     /// Whether another answer may change it, so that it is no reason to end a round.
     pub fn may_change(&self) -> bool {
         match self {
@@ -278,18 +278,18 @@ impl Verdict {
 }
 
 /// Decides, given all that was said so far.
-pub fn decide(own: &Own, said: &BTreeMap<NodeId, Said>) -> Verdict {
+pub fn decide(own: &LocalState, said: &BTreeMap<NodeId, PeerResponse>) -> StartupDecision {
     for (who, said) in said {
         if let Some(reason) = said.retired.clone().filter(|reason| !Leaving::was_reset(reason)) {
-            return Verdict::Retired { reason, who: *who };
+            return StartupDecision::Retired { reason, who: *who };
         }
     }
     if let Some(restored) = said.values().find_map(|said| said.restored.clone()) {
-        return Verdict::Restored(restored);
+        return StartupDecision::Restored(restored);
     }
     for (who, said) in said {
         if let Some(found) = said.duplicate.clone() {
-            return Verdict::Duplicate { found, who: *who };
+            return StartupDecision::Duplicate { found, who: *who };
         }
     }
     // What one has written all have to read: its word is enough. Before what this node may have
@@ -302,103 +302,107 @@ pub fn decide(own: &Own, said: &BTreeMap<NodeId, Said>) -> Verdict {
                 versions::own().name,
                 own.format
             );
-            return Verdict::Incompatible { found, who: *who };
+            return StartupDecision::Incompatible { found, who: *who };
         }
     }
     for (who, said) in said {
         if let Some(what) = forgotten(own, said) {
-            return Verdict::Amnesia { what, who: *who };
+            return StartupDecision::Amnesia { what, who: *who };
         }
     }
-    let counts = |(who, said): &(&NodeId, &Said)| {
+    let counts = |(who, said): &(&NodeId, &PeerResponse)| {
         speaks(own, said) && !is_outdated(own, **who, said) && said.retired.is_none()
     };
-    let usable: BTreeMap<NodeId, &Said> =
+    let usable: BTreeMap<NodeId, &PeerResponse> =
         said.iter().filter(counts).map(|(who, said)| (*who, said)).collect();
     if let Some(verdict) = removed(own, &usable) {
         return verdict;
     }
     if let Some((who, found)) = flags(&usable) {
-        return Verdict::FlagsDiffer { found, who };
+        return StartupDecision::FlagsDiffer { found, who };
     }
     let verdict = gather(own, said, &usable);
     // A reset elsewhere takes no quorum's word away. Without one, this node was left behind.
     let reset = said.iter().find_map(|(who, said)| Some((*who, said.retired.clone()?)));
     match (verdict, reset) {
-        (Verdict::Wait { .. }, Some((who, reason))) => Verdict::Retired { reason, who },
+        (StartupDecision::Wait { .. }, Some((who, reason))) => {
+            StartupDecision::Retired { reason, who }
+        }
         (verdict, _) => verdict,
     }
 }
 
 /// What this node has forgotten, by what one other remembers.
-fn forgotten(own: &Own, said: &Said) -> Option<Forgotten> {
+fn forgotten(own: &LocalState, said: &PeerResponse) -> Option<LostState> {
     if own.epoch <= said.epoch {
-        return Some(Forgotten::Epoch { here: own.epoch, known: said.epoch });
+        return Some(LostState::Epoch { here: own.epoch, known: said.epoch });
     }
     let promise = |vote: Vote| (vote.term, vote.node);
     let voted = own.vote.map(promise);
     if let Some(known) = said.vote
         && voted < Some(promise(known))
     {
-        return Some(Forgotten::Vote { here: own.vote, known });
+        return Some(LostState::Vote { here: own.vote, known });
     }
     if let Some(known) = said.kept
         && own.last < Some(known)
         && voted <= Some((known.term, known.leader))
     {
-        return Some(Forgotten::Entry { here: own.last, known });
+        return Some(LostState::Entry { here: own.last, known });
     }
     own.forgot_member(&said.voters)
 }
 
-impl Own {
+impl LocalState {
     /// Whether a node is or was a member, as far as this one's data tells.
     pub fn has_met(&self, node: NodeId) -> bool {
         self.voters.members.contains(&node) || self.known.contains_key(&node)
     }
 
     /// A node in this membership that this node had agreed to and does not know any more.
-    fn forgot_member(&self, shown: &Voters) -> Option<Forgotten> {
+    fn forgot_member(&self, shown: &Voters) -> Option<LostState> {
         let met = |node| self.has_met(node);
-        if self.joining || history::read(self.node, &self.voters, shown, &met) != Shown::Forgotten {
+        if self.joining
+            || history::read(self.node, &self.voters, shown, &met) != MembershipEvidence::Forgotten
+        {
             return None;
         }
         let known = shown.members.iter().copied().find(|node| !self.has_met(*node))?;
-        Some(Forgotten::Member { known })
+        Some(LostState::Member { known })
     }
 
     /// What a node that runs has forgotten, by what one other remembers. Its own start is known by
     /// now, and its votes and log go on.
-    pub fn forgot_while_running(&self, said: &Said) -> Option<Forgotten> {
+    pub fn forgot_while_running(&self, said: &PeerResponse) -> Option<LostState> {
         if self.epoch < said.epoch {
-            return Some(Forgotten::Epoch { here: self.epoch, known: said.epoch });
+            return Some(LostState::Epoch { here: self.epoch, known: said.epoch });
         }
         self.forgot_member(&said.voters)
     }
 }
 
 /// Whether the other has heard of this node.
-fn have_met(own: &Own, said: &Said) -> bool {
+fn have_met(own: &LocalState, said: &PeerResponse) -> bool {
     said.has_met || 0 < said.epoch || said.voters.members.contains(&own.node)
 }
 
 /// Whether another node's data is an old image, as far as this node can tell: then it counts as
 /// absent, and what it says of members, leaders and flags is of the past.
-fn is_outdated(own: &Own, who: NodeId, said: &Said) -> bool {
+fn is_outdated(own: &LocalState, who: NodeId, said: &PeerResponse) -> bool {
     let recorded = own.known.get(&who).copied().unwrap_or_default();
     let forgot_a_start = said.own_epoch.is_some_and(|epoch| epoch < recorded);
     let before_us = !own.joining && !have_met(own, said) && !said.voters.members.is_empty();
     forgot_a_start || before_us && !history::could_change_without(who, &said.voters)
 }
 
-fn speaks(own: &Own, said: &Said) -> bool {
+fn speaks(own: &LocalState, said: &PeerResponse) -> bool {
     let ours = &own.wire_versions;
     said.wire_versions.as_ref().is_some_and(|theirs| versions::common(ours, theirs).is_some())
 }
 
 /// The newest membership among the answers of those that have heard of this node: others may only
 /// be behind.
-fn newest<'a>(own: &'a Own, usable: &BTreeMap<NodeId, &'a Said>) -> &'a Voters {
+fn newest<'a>(own: &'a LocalState, usable: &BTreeMap<NodeId, &'a PeerResponse>) -> &'a Voters {
     let have_met = usable.values().filter(|said| own.joining || have_met(own, said));
     let known = have_met.map(|said| &said.voters);
     known.fold(
@@ -409,27 +413,31 @@ fn newest<'a>(own: &'a Own, usable: &BTreeMap<NodeId, &'a Said>) -> &'a Voters {
 
 /// Members pass on committed memberships only: a node that is missing in one newer than its own was
 /// removed.
-fn removed(own: &Own, usable: &BTreeMap<NodeId, &Said>) -> Option<Verdict> {
+fn removed(own: &LocalState, usable: &BTreeMap<NodeId, &PeerResponse>) -> Option<StartupDecision> {
     if own.joining {
         return None;
     }
     let have_met = usable.iter().filter(|(_, said)| have_met(own, said));
     let (who, said) = have_met.max_by_key(|(_, said)| said.voters.log_id)?;
     let newer = own.voters.log_id < said.voters.log_id;
-    (newer && !said.voters.members.contains(&own.node)).then(|| Verdict::Retired {
+    (newer && !said.voters.members.contains(&own.node)).then(|| StartupDecision::Retired {
         reason: "it is no longer among the members".to_owned(),
         who: *who,
     })
 }
 
 /// By the member that is furthest ahead: the others may not have a change yet.
-fn flags(usable: &BTreeMap<NodeId, &Said>) -> Option<(NodeId, String)> {
+fn flags(usable: &BTreeMap<NodeId, &PeerResponse>) -> Option<(NodeId, String)> {
     let (who, said) = usable.iter().max_by_key(|(_, said)| said.last)?;
     said.flags_differ.clone().map(|found| (*who, found))
 }
 
 /// Whether enough have answered.
-fn gather(own: &Own, said: &BTreeMap<NodeId, Said>, usable: &BTreeMap<NodeId, &Said>) -> Verdict {
+fn gather(
+    own: &LocalState,
+    said: &BTreeMap<NodeId, PeerResponse>,
+    usable: &BTreeMap<NodeId, &PeerResponse>,
+) -> StartupDecision {
     let voters = newest(own, usable);
     let mut answered: BTreeSet<NodeId> =
         usable.iter().filter(|(_, said)| !said.earlier).map(|(who, _)| *who).collect();
@@ -442,9 +450,9 @@ fn gather(own: &Own, said: &BTreeMap<NodeId, Said>, usable: &BTreeMap<NodeId, &S
     if enough {
         let silent = leaders_without_answer(own, said);
         return if silent.is_empty() {
-            Verdict::Welcome
+            StartupDecision::Welcome
         } else {
-            Verdict::Wait { missing: silent }
+            StartupDecision::Wait { missing: silent }
         };
     }
     // Would it be enough if all answers that cannot be read could be?
@@ -459,13 +467,16 @@ fn gather(own: &Own, said: &BTreeMap<NodeId, Said>, usable: &BTreeMap<NodeId, &S
         && (!waiting_helps || own.joining)
         && let Some(said) = said.get(&who)
     {
-        return Verdict::Incompatible { found: in_words(own, said), who };
+        return StartupDecision::Incompatible { found: in_words(own, said), who };
     }
-    Verdict::Wait { missing }
+    StartupDecision::Wait { missing }
 }
 
 /// A joiner has promised nothing.
-fn leaders_without_answer(own: &Own, said: &BTreeMap<NodeId, Said>) -> BTreeSet<NodeId> {
+fn leaders_without_answer(
+    own: &LocalState,
+    said: &BTreeMap<NodeId, PeerResponse>,
+) -> BTreeSet<NodeId> {
     let present = said.iter().filter(|(_, said)| !said.earlier && !own.joining);
     let leaders = present
         .filter(|(who, said)| !is_outdated(own, **who, said))
@@ -473,7 +484,7 @@ fn leaders_without_answer(own: &Own, said: &BTreeMap<NodeId, Said>) -> BTreeSet<
     leaders.filter(|leader| *leader != own.node && !said.contains_key(leader)).collect()
 }
 
-fn in_words(own: &Own, said: &Said) -> String {
+fn in_words(own: &LocalState, said: &PeerResponse) -> String {
     match &said.wire_versions {
         Some(theirs) => format!(
             "release {} speaks {}, this one {}",

@@ -21,8 +21,8 @@ fn voters(at: u64, ids: &[NodeId]) -> Voters {
 }
 
 /// Start 5, voted for B in term 3, log to index 100, three voters.
-fn own() -> Own {
-    Own {
+fn own() -> LocalState {
+    LocalState {
         node: ME,
         epoch: 5,
         vote: Some(vote(3, 2)),
@@ -38,8 +38,8 @@ fn own() -> Own {
 }
 
 /// A member that remembers exactly what we have.
-fn said() -> Said {
-    Said {
+fn said() -> PeerResponse {
+    PeerResponse {
         epoch: 4,
         vote: Some(vote(3, 2)),
         kept: Some(id(3, 2, 100)),
@@ -48,53 +48,54 @@ fn said() -> Said {
         wire_versions: Some(1..=1),
         format: 1,
         release: "0.2.0".to_owned(),
-        ..Said::default()
+        ..PeerResponse::default()
     }
 }
 
-fn by(said: impl IntoIterator<Item = (NodeId, Said)>) -> BTreeMap<NodeId, Said> {
+fn by(said: impl IntoIterator<Item = (NodeId, PeerResponse)>) -> BTreeMap<NodeId, PeerResponse> {
     said.into_iter().collect()
 }
 
-fn one(said: Said) -> Verdict {
+fn one(said: PeerResponse) -> StartupDecision {
     decide(&own(), &by([(B, said)]))
 }
 
 #[test]
 fn node_that_is_what_the_others_remember_is_welcome() {
-    assert_eq!(one(said()), Verdict::Welcome);
-    assert_eq!(decide(&own(), &by([(B, said()), (C, said())])), Verdict::Welcome);
+    assert_eq!(one(said()), StartupDecision::Welcome);
+    assert_eq!(decide(&own(), &by([(B, said()), (C, said())])), StartupDecision::Welcome);
 }
 
 #[test]
 fn nobody_is_welcome_without_a_majority() {
     let missing = BTreeSet::from([B, C]);
-    assert_eq!(decide(&own(), &by([])), Verdict::Wait { missing });
-    let five = Own { voters: voters(1, &[ME, B, C, NodeId::new(4), NodeId::new(5)]), ..own() };
+    assert_eq!(decide(&own(), &by([])), StartupDecision::Wait { missing });
+    let five =
+        LocalState { voters: voters(1, &[ME, B, C, NodeId::new(4), NodeId::new(5)]), ..own() };
     let missing = BTreeSet::from([C, NodeId::new(4), NodeId::new(5)]);
-    assert_eq!(decide(&five, &by([(B, said())])), Verdict::Wait { missing });
+    assert_eq!(decide(&five, &by([(B, said())])), StartupDecision::Wait { missing });
 }
 
 /// Simulated seed 68: only the leader remembered what an old card image had acknowledged, and it
 /// was slow to answer.
 #[test]
 fn nobody_is_welcome_before_the_leader_has_answered() {
-    let led = |leader| Said { leader: Some(leader), ..said() };
-    assert_eq!(one(led(C)), Verdict::Wait { missing: BTreeSet::from([C]) });
-    assert_eq!(decide(&own(), &by([(B, led(C)), (C, said())])), Verdict::Welcome);
+    let led = |leader| PeerResponse { leader: Some(leader), ..said() };
+    assert_eq!(one(led(C)), StartupDecision::Wait { missing: BTreeSet::from([C]) });
+    assert_eq!(decide(&own(), &by([(B, led(C)), (C, said())])), StartupDecision::Welcome);
     // The others still call this node their leader.
-    assert_eq!(one(led(ME)), Verdict::Welcome);
-    let joiner = Own { joining: true, ..own() };
-    assert_eq!(decide(&joiner, &by([(B, led(C))])), Verdict::Welcome);
+    assert_eq!(one(led(ME)), StartupDecision::Welcome);
+    let joiner = LocalState { joining: true, ..own() };
+    assert_eq!(decide(&joiner, &by([(B, led(C))])), StartupDecision::Welcome);
     // What is refused is refused at once.
-    let what = Forgotten::Epoch { here: 5, known: 9 };
-    assert_eq!(one(Said { epoch: 9, ..led(C) }), Verdict::Amnesia { what, who: B });
+    let what = LostState::Epoch { here: 5, known: 9 };
+    assert_eq!(one(PeerResponse { epoch: 9, ..led(C) }), StartupDecision::Amnesia { what, who: B });
 }
 
 #[test]
 fn single_voter_needs_nobody() {
-    let alone = Own { voters: voters(1, &[ME]), ..own() };
-    assert_eq!(decide(&alone, &by([])), Verdict::Welcome);
+    let alone = LocalState { voters: voters(1, &[ME]), ..own() };
+    assert_eq!(decide(&alone, &by([])), StartupDecision::Welcome);
 }
 
 #[test]
@@ -102,18 +103,21 @@ fn while_members_change_both_majorities_are_needed() {
     let mut changing = voters(9, &[ME, B, C]);
     let new = [B, C, NodeId::new(4)];
     changing.configs.push(new.into());
-    let own = Own { voters: changing, ..own() };
+    let own = LocalState { voters: changing, ..own() };
     let missing = BTreeSet::from([C, NodeId::new(4)]);
-    assert_eq!(decide(&own, &by([(B, said())])), Verdict::Wait { missing });
-    assert_eq!(decide(&own, &by([(B, said()), (C, said())])), Verdict::Welcome);
+    assert_eq!(decide(&own, &by([(B, said())])), StartupDecision::Wait { missing });
+    assert_eq!(decide(&own, &by([(B, said()), (C, said())])), StartupDecision::Welcome);
 }
 
 /// A card of a week ago, and a copied card that is started after the original.
 #[test]
 fn start_that_is_known_already_is_amnesia() {
     for known in [5, 6, 100] {
-        let what = Forgotten::Epoch { here: 5, known };
-        assert_eq!(one(Said { epoch: known, ..said() }), Verdict::Amnesia { what, who: B });
+        let what = LostState::Epoch { here: 5, known };
+        assert_eq!(
+            one(PeerResponse { epoch: known, ..said() }),
+            StartupDecision::Amnesia { what, who: B }
+        );
     }
 }
 
@@ -121,47 +125,50 @@ fn start_that_is_known_already_is_amnesia() {
 #[test]
 fn forgotten_vote_is_amnesia() {
     for known in [vote(4, 1), vote(3, 3)] {
-        let what = Forgotten::Vote { here: own().vote, known };
-        let verdict = one(Said { vote: Some(known), ..said() });
-        assert_eq!(verdict, Verdict::Amnesia { what, who: B });
+        let what = LostState::Vote { here: own().vote, known };
+        let verdict = one(PeerResponse { vote: Some(known), ..said() });
+        assert_eq!(verdict, StartupDecision::Amnesia { what, who: B });
     }
-    let none = Own { vote: None, last: None, ..own() };
+    let none = LocalState { vote: None, last: None, ..own() };
     let verdict = decide(&none, &by([(B, said())]));
-    assert!(matches!(verdict, Verdict::Amnesia { what: Forgotten::Vote { .. }, .. }));
+    assert!(matches!(verdict, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }));
 }
 
 #[test]
 fn committed_is_no_promise() {
     let known = Vote { committed: true, ..vote(3, 2) };
-    assert_eq!(one(Said { vote: Some(known), ..said() }), Verdict::Welcome);
+    assert_eq!(one(PeerResponse { vote: Some(known), ..said() }), StartupDecision::Welcome);
 }
 
 /// Acknowledged, and not on the card.
 #[test]
 fn forgotten_entry_is_amnesia() {
     let known = id(3, 2, 101);
-    let what = Forgotten::Entry { here: own().last, known };
-    assert_eq!(one(Said { kept: Some(known), ..said() }), Verdict::Amnesia { what, who: B });
-    let empty = Own { last: None, ..own() };
+    let what = LostState::Entry { here: own().last, known };
+    assert_eq!(
+        one(PeerResponse { kept: Some(known), ..said() }),
+        StartupDecision::Amnesia { what, who: B }
+    );
+    let empty = LocalState { last: None, ..own() };
     let verdict = decide(&empty, &by([(B, said())]));
-    assert!(matches!(verdict, Verdict::Amnesia { what: Forgotten::Entry { .. }, .. }));
+    assert!(matches!(verdict, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }));
 }
 
 /// The leader of term 3 cut off what the leader of term 2 had sent and never committed.
 #[test]
 fn entry_that_a_later_leader_cut_off_is_not_forgotten() {
-    let replaced = Said { kept: Some(id(2, 3, 140)), ..said() };
-    assert_eq!(one(replaced.clone()), Verdict::Welcome);
+    let replaced = PeerResponse { kept: Some(id(2, 3, 140)), ..said() };
+    assert_eq!(one(replaced.clone()), StartupDecision::Welcome);
     // The same, when power went between the cut and the first new entry.
-    let cut = Own { last: Some(id(2, 3, 90)), ..own() };
-    assert_eq!(decide(&cut, &by([(B, replaced)])), Verdict::Welcome);
+    let cut = LocalState { last: Some(id(2, 3, 90)), ..own() };
+    assert_eq!(decide(&cut, &by([(B, replaced)])), StartupDecision::Welcome);
 }
 
 #[test]
 fn one_memory_is_enough_whatever_the_others_say() {
-    let remembers = Said { epoch: 9, ..said() };
+    let remembers = PeerResponse { epoch: 9, ..said() };
     for said in [[(B, remembers.clone()), (C, said())], [(B, said()), (C, remembers)]] {
-        assert!(matches!(decide(&own(), &by(said)), Verdict::Amnesia { .. }));
+        assert!(matches!(decide(&own(), &by(said)), StartupDecision::Amnesia { .. }));
     }
 }
 
@@ -169,65 +176,68 @@ fn one_memory_is_enough_whatever_the_others_say() {
 #[test]
 fn retired_node_is_told_so_first() {
     let reason = "removed by an operator".to_owned();
-    let retired = Said { retired: Some(reason.clone()), epoch: 9, ..said() };
-    assert_eq!(one(retired), Verdict::Retired { reason, who: B });
-    let others = Said { voters: voters(50, &[B, C]), ..said() };
-    assert!(matches!(one(others.clone()), Verdict::Retired { .. }));
+    let retired = PeerResponse { retired: Some(reason.clone()), epoch: 9, ..said() };
+    assert_eq!(one(retired), StartupDecision::Retired { reason, who: B });
+    let others = PeerResponse { voters: voters(50, &[B, C]), ..said() };
+    assert!(matches!(one(others.clone()), StartupDecision::Retired { .. }));
     // An older membership than ours, from before we were added, says nothing.
-    let newer = Own { voters: voters(60, &[ME, B, C]), ..own() };
-    assert_eq!(decide(&newer, &by([(B, others)])), Verdict::Welcome);
+    let newer = LocalState { voters: voters(60, &[ME, B, C]), ..own() };
+    assert_eq!(decide(&newer, &by([(B, others)])), StartupDecision::Welcome);
 }
 
 /// The original is alive; its own starts are known too, but it is the copy that is refused.
 #[test]
 fn copy_of_a_living_node_is_a_duplicate_not_an_amnesiac() {
     let found = "pi-1 at https://192.168.1.10:2380".to_owned();
-    let alive = Said { duplicate: Some(found.clone()), epoch: 9, ..said() };
-    assert_eq!(one(alive), Verdict::Duplicate { found, who: B });
+    let alive = PeerResponse { duplicate: Some(found.clone()), epoch: 9, ..said() };
+    assert_eq!(one(alive), StartupDecision::Duplicate { found, who: B });
 }
 
 #[test]
 fn release_that_a_majority_does_not_understand_is_refused_by_name() {
-    let newer = Said { wire_versions: Some(3..=4), release: "9.0".to_owned(), ..said() };
+    let newer = PeerResponse { wire_versions: Some(3..=4), release: "9.0".to_owned(), ..said() };
     let verdict = decide(&own(), &by([(B, newer.clone()), (C, newer.clone())]));
-    let Verdict::Incompatible { found, .. } = verdict else { panic!("{verdict:?}") };
+    let StartupDecision::Incompatible { found, .. } = verdict else { panic!("{verdict:?}") };
     assert!(
         found.contains("9.0") && found.contains("3 to 4") && found.contains("version 1"),
         "{found}"
     );
     // One of three may have an incompatible release: the others are a quorum.
-    assert_eq!(decide(&own(), &by([(B, newer.clone()), (C, said())])), Verdict::Welcome);
-    assert!(matches!(one(newer.clone()), Verdict::Wait { .. }), "the third may be understood");
-    let two = Own { voters: voters(1, &[ME, B]), ..own() };
-    assert!(matches!(decide(&two, &by([(B, newer)])), Verdict::Incompatible { .. }));
+    assert_eq!(decide(&own(), &by([(B, newer.clone()), (C, said())])), StartupDecision::Welcome);
+    assert!(
+        matches!(one(newer.clone()), StartupDecision::Wait { .. }),
+        "the third may be understood"
+    );
+    let two = LocalState { voters: voters(1, &[ME, B]), ..own() };
+    assert!(matches!(decide(&two, &by([(B, newer)])), StartupDecision::Incompatible { .. }));
 }
 
 #[test]
 fn release_that_does_not_read_the_clusters_format_is_refused_by_one_word() {
-    let raised = Said { format: 2, ..said() };
+    let raised = PeerResponse { format: 2, ..said() };
     let verdict = decide(&own(), &by([(B, raised.clone()), (C, said())]));
-    let Verdict::Incompatible { found, who: B } = verdict else { panic!("{verdict:?}") };
+    let StartupDecision::Incompatible { found, who: B } = verdict else { panic!("{verdict:?}") };
     assert!(found.contains("in format 2") && found.contains("reads up to 1"), "{found}");
-    let newer = Own { format: 2, ..own() };
-    assert_eq!(decide(&newer, &by([(B, raised)])), Verdict::Welcome);
+    let newer = LocalState { format: 2, ..own() };
+    assert_eq!(decide(&newer, &by([(B, raised)])), StartupDecision::Welcome);
 }
 
 #[test]
 fn flags_are_compared_with_whoever_is_furthest_ahead() {
     let found = "service-cidr differs".to_owned();
     let differs = Some(found.clone());
-    let behind = Said { flags_differ: differs.clone(), last: Some(id(2, 2, 50)), ..said() };
-    let ahead = Said { last: Some(id(3, 2, 200)), ..said() };
-    assert_eq!(decide(&own(), &by([(B, behind), (C, ahead.clone())])), Verdict::Welcome);
-    let ahead = Said { flags_differ: differs, ..ahead };
+    let behind = PeerResponse { flags_differ: differs.clone(), last: Some(id(2, 2, 50)), ..said() };
+    let ahead = PeerResponse { last: Some(id(3, 2, 200)), ..said() };
+    assert_eq!(decide(&own(), &by([(B, behind), (C, ahead.clone())])), StartupDecision::Welcome);
+    let ahead = PeerResponse { flags_differ: differs, ..ahead };
     let verdict = decide(&own(), &by([(B, said()), (C, ahead)]));
-    assert_eq!(verdict, Verdict::FlagsDiffer { found, who: C });
+    assert_eq!(verdict, StartupDecision::FlagsDiffer { found, who: C });
 }
 
 /// No member remembers a joiner, and it is in no membership.
 #[test]
 fn joiner_needs_one_answer() {
-    let joiner = Own {
+    let joiner = LocalState {
         epoch: 1,
         vote: None,
         last: None,
@@ -235,33 +245,35 @@ fn joiner_needs_one_answer() {
         voters: voters(1, &[B, C]),
         ..own()
     };
-    let fresh = Said { epoch: 0, vote: None, kept: None, voters: voters(1, &[B, C]), ..said() };
-    assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), Verdict::Welcome);
-    assert!(matches!(decide(&joiner, &by([])), Verdict::Wait { .. }));
-    let retired = Said { retired: Some("stuck".to_owned()), ..fresh };
-    assert!(matches!(decide(&joiner, &by([(C, retired)])), Verdict::Retired { .. }));
+    let fresh =
+        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(1, &[B, C]), ..said() };
+    assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), StartupDecision::Welcome);
+    assert!(matches!(decide(&joiner, &by([])), StartupDecision::Wait { .. }));
+    let retired = PeerResponse { retired: Some("stuck".to_owned()), ..fresh };
+    assert!(matches!(decide(&joiner, &by([(C, retired)])), StartupDecision::Retired { .. }));
 }
 
 /// The first server alone, before its first membership is durable.
 #[test]
 fn founder_without_a_membership_is_welcome() {
-    let founder = Own { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
-    assert_eq!(decide(&founder, &by([])), Verdict::Welcome);
+    let founder =
+        LocalState { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
+    assert_eq!(decide(&founder, &by([])), StartupDecision::Welcome);
 }
 
 /// All three cards lose power and come back, in any order: each asks the others while they ask.
 #[test]
 fn whole_cluster_that_lost_power_comes_back() {
     // The others have restarted too and remember only what their own cards tell: the epoch.
-    let forgetful = Said { vote: None, kept: None, ..said() };
-    assert_eq!(one(forgetful), Verdict::Welcome);
+    let forgetful = PeerResponse { vote: None, kept: None, ..said() };
+    assert_eq!(one(forgetful), StartupDecision::Welcome);
 }
 
 /// A first server's card, imaged before the others joined and put back: it is alone in its
 /// membership, and serves.
 #[test]
 fn word_of_an_old_image_does_not_count() {
-    let before_us = Said {
+    let before_us = PeerResponse {
         epoch: 0,
         vote: None,
         kept: None,
@@ -273,51 +285,55 @@ fn word_of_an_old_image_does_not_count() {
         ..said()
     };
     let missing = BTreeSet::from([B, C]);
-    assert_eq!(one(before_us.clone()), Verdict::Wait { missing });
-    assert_eq!(decide(&own(), &by([(B, before_us), (C, said())])), Verdict::Welcome);
+    assert_eq!(one(before_us.clone()), StartupDecision::Wait { missing });
+    assert_eq!(decide(&own(), &by([(B, before_us), (C, said())])), StartupDecision::Welcome);
     // Its card has fewer starts than this node's data has recorded of it.
-    let older = Said { own_epoch: Some(6), ..said() };
-    assert!(matches!(one(older), Verdict::Wait { .. }));
-    assert_eq!(one(Said { own_epoch: Some(7), ..said() }), Verdict::Welcome);
+    let older = PeerResponse { own_epoch: Some(6), ..said() };
+    assert!(matches!(one(older), StartupDecision::Wait { .. }));
+    assert_eq!(one(PeerResponse { own_epoch: Some(7), ..said() }), StartupDecision::Welcome);
 }
 
 /// One of three was off while another was replaced: it does not know the new one, and is needed.
 #[test]
 fn node_that_is_only_behind_counts_as_there() {
-    let replaced = Own { voters: voters(50, &[ME, C]), ..own() };
-    let behind = Said { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..said() };
-    let behind = Said { vote: None, kept: None, ..behind };
-    assert_eq!(decide(&replaced, &by([(C, behind)])), Verdict::Welcome);
+    let replaced = LocalState { voters: voters(50, &[ME, C]), ..own() };
+    let behind = PeerResponse { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..said() };
+    let behind = PeerResponse { vote: None, kept: None, ..behind };
+    assert_eq!(decide(&replaced, &by([(C, behind)])), StartupDecision::Welcome);
 }
 
 #[test]
 fn image_from_before_a_member_came_is_amnesia() {
     let d = NodeId::new(4);
-    let own =
-        Own { voters: voters(1, &[ME, B]), known: BTreeMap::from([(ME, 4), (B, 7)]), ..own() };
-    let later = Said { epoch: 0, vote: None, kept: None, voters: voters(9, &[ME, B, d]), ..said() };
-    let what = Forgotten::Member { known: d };
-    assert_eq!(decide(&own, &by([(B, later.clone())])), Verdict::Amnesia { what, who: B });
+    let own = LocalState {
+        voters: voters(1, &[ME, B]),
+        known: BTreeMap::from([(ME, 4), (B, 7)]),
+        ..own()
+    };
+    let later =
+        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(9, &[ME, B, d]), ..said() };
+    let what = LostState::Member { known: d };
+    assert_eq!(decide(&own, &by([(B, later.clone())])), StartupDecision::Amnesia { what, who: B });
     assert_eq!(own.forgot_while_running(&later), Some(what));
     // A node that was removed since is on record.
     let known = BTreeMap::from([(ME, 4), (B, 7), (d, 2)]);
-    let own = Own { known, ..own };
+    let own = LocalState { known, ..own };
     assert_eq!(own.forgot_while_running(&later), None);
-    assert_eq!(own.forgot_while_running(&Said { epoch: 5, ..later.clone() }), None);
-    let what = Forgotten::Epoch { here: 5, known: 6 };
-    assert_eq!(own.forgot_while_running(&Said { epoch: 6, ..later }), Some(what));
+    assert_eq!(own.forgot_while_running(&PeerResponse { epoch: 5, ..later.clone() }), None);
+    let what = LostState::Epoch { here: 5, known: 6 };
+    assert_eq!(own.forgot_while_running(&PeerResponse { epoch: 6, ..later }), Some(what));
 }
 
 /// One of three was cut off, and its operator reset it: two clusters. Neither side ends the other.
 #[test]
 fn reset_elsewhere_ends_nobody_who_has_a_majority() {
     let reset = "the cluster was reset to pi-2 (2) alone";
-    let left = Said { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..said() };
-    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, said())])), Verdict::Welcome);
+    let left = PeerResponse { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..said() };
+    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, said())])), StartupDecision::Welcome);
     let alone = one(left);
     assert!(alone.may_change(), "the others may still answer");
-    assert_eq!(alone, Verdict::Retired { reason: reset.to_owned(), who: B });
-    let removed = Said { retired: Some("removed from the cluster".to_owned()), ..said() };
+    assert_eq!(alone, StartupDecision::Retired { reason: reset.to_owned(), who: B });
+    let removed = PeerResponse { retired: Some("removed from the cluster".to_owned()), ..said() };
     let verdict = decide(&own(), &by([(B, removed), (C, said())]));
-    assert!(matches!(&verdict, Verdict::Retired { .. }) && !verdict.may_change());
+    assert!(matches!(&verdict, StartupDecision::Retired { .. }) && !verdict.may_change());
 }

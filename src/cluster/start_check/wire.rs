@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::history::Voters;
-use super::verdict::Said;
+use super::verdict::PeerResponse;
 use k3s_server_base::proto::node::{self as wire, HelloReply, HelloRequest};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_base::versions;
@@ -98,8 +98,8 @@ pub(super) fn probe_request(cluster: ClusterId, node: NodeId, incarnation: u64) 
 }
 
 /// What a reply says. `flags_differ` tells how its flags differ from this server's, if they do.
-pub(super) fn said(reply: &HelloReply, flags_differ: Option<String>) -> Said {
-    Said {
+pub(super) fn said(reply: &HelloReply, flags_differ: Option<String>) -> PeerResponse {
+    PeerResponse {
         epoch: reply.epoch_known,
         vote: reply.vote_known.as_ref().map(vote),
         kept: reply.kept_known.as_ref().map(log_id),

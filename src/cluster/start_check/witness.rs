@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use prost::Message;
 
-use super::book::HelloBook;
+use super::book::PeerRecords;
 use super::wire;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::node::append_reply::Result as Appended;
@@ -28,20 +28,20 @@ use k3s_server_raft::transport::{
 use k3s_server_raft::{Leaving, Member};
 
 /// A transport that also remembers.
-pub struct Witness {
+pub struct RecordingTransport {
     transport: Arc<dyn Transport>,
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
 }
 
-impl Witness {
+impl RecordingTransport {
     /// Everything goes through `transport`; promises go into `book`.
-    pub const fn new(transport: Arc<dyn Transport>, book: Arc<HelloBook>) -> Self {
+    pub const fn new(transport: Arc<dyn Transport>, book: Arc<PeerRecords>) -> Self {
         Self { transport, book }
     }
 }
 
 /// A reply that cannot be read proves nothing; the caller reports it.
-fn note(book: &HelloBook, node: NodeId, method: Method, reply: &Bytes) {
+fn note(book: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
     match method {
         Method::Append => note_appended(book, node, reply),
         Method::Vote => {
@@ -85,7 +85,7 @@ const fn tells_of_us(method: Method) -> bool {
 
 /// Another node says that this one is out. A reset over there is not obeyed: asking shows what
 /// follows from it.
-fn note_out(book: &HelloBook, node: NodeId, reason: &str, tells_of_us: bool) {
+fn note_out(book: &PeerRecords, node: NodeId, reason: &str, tells_of_us: bool) {
     if Leaving::was_reset(reason) {
         book.note_caller(node);
     } else if tells_of_us {
@@ -93,7 +93,7 @@ fn note_out(book: &HelloBook, node: NodeId, reason: &str, tells_of_us: bool) {
     }
 }
 
-fn note_appended(book: &HelloBook, node: NodeId, reply: &Bytes) {
+fn note_appended(book: &PeerRecords, node: NodeId, reply: &Bytes) {
     if let Ok(AppendReply { result: Some(Appended::Appended(appended)) }) =
         AppendReply::decode(reply.clone())
         && let Some(upto) = appended.upto
@@ -102,7 +102,7 @@ fn note_appended(book: &HelloBook, node: NodeId, reply: &Bytes) {
     }
 }
 
-impl Witness {
+impl RecordingTransport {
     /// Takes note of what `node` answers in a stream.
     fn listen(&self, node: NodeId, method: StreamMethod, stream: Opening) -> Opening {
         let book = Arc::clone(&self.book);
@@ -136,7 +136,7 @@ impl Witness {
     }
 }
 
-impl Transport for Witness {
+impl Transport for RecordingTransport {
     fn call(
         &self,
         to: &Member,

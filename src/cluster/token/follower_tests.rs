@@ -5,48 +5,49 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{AuthorityHash, Token, rotation};
-use crate::pki::{Names, Owner, Pki};
+use crate::pki::{CertificateOwner, Names, Pki};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::testkit::{FaultDisk, SeededEntropy};
 use k3s_server_base::types::{ClusterId, NodeId};
-use k3s_server_raft::test_network::Network;
-use k3s_server_raft::{Member, Node, Options, Parts};
+use k3s_server_raft::test_network::TestNetwork;
+use k3s_server_raft::{Member, Node, NodeOptions, NodeParts};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{self, DrainOn, Store};
 use k3s_server_store::wal::{self, Wal};
 
 const DIR: &str = "/data";
 const SECOND: Duration = Duration::from_secs(1);
-const OWNER: Owner = Owner { cluster: ClusterId::new(0xc1), node: NodeId::new(1) };
+const OWNER: CertificateOwner =
+    CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(1) };
 
 async fn single_voter(env: &Env) -> Node {
-    let Owner { cluster, node } = OWNER;
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
+    let CertificateOwner { cluster, node } = OWNER;
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task };
     let store = Store::open(env, &Path::new(DIR).join("state.redb"), &options).unwrap();
-    let options = wal::Options {
+    let options = wal::WalOptions {
         segment_bytes: 256 << 10,
         slots_min: 2,
         slots_max: 4,
         fill_pause: Duration::ZERO,
-        ..wal::Options::default()
+        ..wal::WalOptions::default()
     };
-    let (identity, log) = (wal::Identity { cluster, node }, Path::new(DIR).join("wal"));
+    let (identity, log) = (wal::LogIdentity { cluster, node }, Path::new(DIR).join("wal"));
     let (wal, _, writer) = Wal::open(env, &log, identity, options).await.unwrap();
     tokio::spawn(writer.run());
     store.settled().await.unwrap();
     let member = Member { id: node, name: "pi-1".into(), ..Member::default() };
-    let parts = Parts {
+    let parts = NodeParts {
         env: env.clone(),
         cluster,
         member: member.clone(),
         wal,
         store,
         followers: vec![],
-        transport: Network::new(7).transport(node),
+        transport: TestNetwork::new(7).transport(node),
         led_to: None,
     };
-    let node = Node::start(parts, &Options::default()).await.unwrap();
+    let node = Node::start(parts, &NodeOptions::default()).await.unwrap();
     node.found(&member).await.unwrap();
     node.elect_if_alone().await.unwrap();
     node

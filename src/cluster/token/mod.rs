@@ -451,11 +451,11 @@ pub async fn establish(
     dir: &Path,
     configured: Option<&Token>,
     authority: AuthorityHash,
-) -> Result<Token, EstablishError> {
+) -> Result<Token, EstablishTokenError> {
     if let Some(kept) = load(env, dir)? {
         return match configured {
             Some(configured) if !is_or_was(env, dir, configured, &kept) => {
-                Err(EstablishError::Differs { path: dir.join(TOKEN) })
+                Err(EstablishTokenError::Differs { path: dir.join(TOKEN) })
             }
             Some(_) | None if kept.authority == Some(authority) => Ok(kept),
             Some(_) | None => {
@@ -501,7 +501,7 @@ pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> boo
 
 /// Why a node has no token to keep.
 #[derive(Debug, Error)]
-pub enum EstablishError {
+pub enum EstablishTokenError {
     /// It cannot be read or written.
     #[error(transparent)]
     Obtain(#[from] ObtainError),
@@ -518,7 +518,7 @@ pub enum EstablishError {
     },
 }
 
-impl EstablishError {
+impl EstablishTokenError {
     /// What the operator can do.
     pub fn remedy(&self) -> String {
         match self {

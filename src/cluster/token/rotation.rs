@@ -26,7 +26,7 @@ use k3s_server_base::layout::FORMER_TOKENS;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::LogIndex;
-use k3s_server_raft::storage::stored::{self, Content};
+use k3s_server_raft::storage::stored::{self, EntryContent};
 use k3s_server_raft::{Node, Status};
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
@@ -137,7 +137,9 @@ fn in_log(view: &ReadTxn, wal: &Wal) -> Option<Bytes> {
         let entries = wal.entries(next..end, LOG_BYTES).ok()?;
         next = entries.last()?.id.index.next();
         for entry in entries {
-            let Ok(Content::Command(command)) = stored::content(&entry.payload) else { continue };
+            let Ok(EntryContent::Command(command)) = stored::content(&entry.payload) else {
+                continue;
+            };
             let Ok(Command::Txn(txn)) = command.decode() else { continue };
             for request in txn.success.into_iter().filter_map(|one| one.request) {
                 if let Request::RequestPut(put) = request

@@ -106,7 +106,7 @@ fn founder_keeps_the_configured_password_and_refuses_another_later() {
 
     let other = Token::parse("another-password").unwrap();
     let error = testkit::wait(establish(&env, dir, Some(&other), authority)).unwrap_err();
-    assert!(matches!(error, EstablishError::Differs { .. }), "{error}");
+    assert!(matches!(error, EstablishTokenError::Differs { .. }), "{error}");
     assert!(!error.to_string().contains("another") && !error.to_string().contains("horse"));
 }
 
@@ -116,7 +116,7 @@ fn cluster_is_not_founded_with_the_token_of_another_one() {
     let foreign = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
     let ours = AuthorityHash::of(b"ca");
     let error = testkit::wait(establish(&env, Path::new("db"), Some(&foreign), ours)).unwrap_err();
-    assert!(matches!(error, EstablishError::Founding(_)), "{error}");
+    assert!(matches!(error, EstablishTokenError::Founding(_)), "{error}");
     assert_eq!(disk.files(), Vec::<PathBuf>::new());
     // The same start again, after a crash: by then the hash may be known and written into the
     // configuration.

@@ -12,7 +12,7 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::ClusterId;
 
 use super::name;
-use crate::etcd_file::label::Label;
+use crate::etcd_file::label::BackupLabel;
 use k3s_server_base::types::unix_seconds;
 
 /// A file or an object, as a listing shows it.
@@ -61,7 +61,7 @@ pub(super) struct Catalog {
 #[derive(Debug, Default)]
 struct Known {
     /// By place and name. `None`: it could not be read, and the journal says so.
-    labels: BTreeMap<(String, String), (Entry, Option<Label>)>,
+    labels: BTreeMap<(String, String), (Entry, Option<BackupLabel>)>,
     /// The highest serial of this cluster that was seen anywhere.
     serial: u64,
 }
@@ -102,11 +102,11 @@ impl Catalog {
         &self,
         place: &Place,
         entry: &Entry,
-        read: impl FnOnce() -> io::Result<Label>,
+        read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
         let file = place.file(entry);
         match self.label(place, entry, read)? {
-            Label::Cluster { cluster, serial, servers } if cluster == self.cluster => {
+            BackupLabel::Cluster { cluster, serial, servers } if cluster == self.cluster => {
                 let series = name::series(&entry.name, &servers);
                 // A number at the end of another name is no time.
                 let made = if series.is_some() { file.made } else { signed(entry.changed) };
@@ -117,8 +117,8 @@ impl Catalog {
                 let series = series.unwrap_or_default().to_owned();
                 Some(BackupFile { ours: Some(true), made, serial, series, original, ..file })
             }
-            Label::Cluster { .. } | Label::Snapshot => Some(file),
-            Label::NoBackup => None,
+            BackupLabel::Cluster { .. } | BackupLabel::Snapshot => Some(file),
+            BackupLabel::NoBackup => None,
         }
     }
 
@@ -126,8 +126,8 @@ impl Catalog {
         &self,
         place: &Place,
         entry: &Entry,
-        read: impl FnOnce() -> io::Result<Label>,
-    ) -> Option<Label> {
+        read: impl FnOnce() -> io::Result<BackupLabel>,
+    ) -> Option<BackupLabel> {
         let key = (place.url.clone(), entry.name.clone());
         let before = self.known().labels.get(&key).filter(|(was, _)| was == entry).cloned();
         if let Some((_, Some(label))) = before {

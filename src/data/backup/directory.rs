@@ -15,7 +15,7 @@ use super::catalog::{self, Catalog, Done, Entry, Place};
 use super::ledger::Ledger;
 use super::write::FREE_BYTES_MIN;
 use super::{name, retention};
-use crate::etcd_file::label::{self, Label};
+use crate::etcd_file::label::{self, BackupLabel};
 use crate::etcd_file::snapshot::Part;
 
 /// Where a server with this configuration has its backups.
@@ -96,7 +96,7 @@ impl Directory {
         Ok(paths.iter().filter_map(entry).collect())
     }
 
-    fn label(&self, name: &str) -> io::Result<Label> {
+    fn label(&self, name: &str) -> io::Result<BackupLabel> {
         let file = self.env.disk.open(&self.path.join(name), Open::Read)?;
         let bytes = file.len()?;
         label::read(bytes, &|from| Ok(Box::new(Part::new(Arc::clone(&file), from..bytes))))
@@ -122,7 +122,7 @@ impl Directory {
     pub(super) fn read(&self, name: &str, from: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let path = self.path.join(name);
         let is_file = name::is_plain(name) && self.env.disk.changed(&path)?.is_some();
-        if !is_file || (from == 0 && self.label(name)? == Label::NoBackup) {
+        if !is_file || (from == 0 && self.label(name)? == BackupLabel::NoBackup) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "that is no name of a backup"));
         }
         let file = self.env.disk.open(&path, Open::Read)?;

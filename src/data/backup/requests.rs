@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use k3s_server_api::etcd::Backups;
+use k3s_server_api::etcd::BackupManagement;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
@@ -25,7 +25,7 @@ const CATCH_UP: Duration = Duration::from_secs(10);
 
 const DELETE: &str = "`etcd-snapshot delete` names it";
 
-impl Backups for BackupService {
+impl BackupManagement for BackupService {
     fn carry_out(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
         Box::pin(async move {
             let done = carry_out(self, &request).await;

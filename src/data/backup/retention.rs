@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::proto::node::BackupFile;
-use k3s_server_settings::config::Schedule;
+use k3s_server_settings::config::CronSchedule;
 
 use super::name;
 
@@ -70,7 +70,7 @@ pub(super) fn reason(series: &str, retention: usize) -> String {
 /// For how long a backup has been missing: since the first time of the schedule after the newest
 /// one. `None`: it is not due yet. Without any backup the first one is due at once.
 pub(super) fn overdue(
-    schedule: &Schedule,
+    schedule: &CronSchedule,
     newest: Option<SystemTime>,
     now: SystemTime,
 ) -> Option<Duration> {
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_backup_is_due_when_a_time_of_the_schedule_has_passed_since_the_last_one() {
-        let schedule = Schedule::parse("CRON_TZ=UTC 0 * * * *").unwrap();
+        let schedule = CronSchedule::parse("CRON_TZ=UTC 0 * * * *").unwrap();
         let overdue = |newest: Option<u64>, now| {
             overdue(&schedule, newest.map(at), at(now)).map(|since| since.as_secs())
         };

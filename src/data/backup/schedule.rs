@@ -17,7 +17,7 @@ use k3s_server_base::proto::node::{BackupFile, SaveBackup};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Role;
-use k3s_server_settings::config::Schedule;
+use k3s_server_settings::config::CronSchedule;
 
 use super::copies::{self, Inventory};
 use super::service::{BackupService, Job, Named, Step};
@@ -75,7 +75,7 @@ pub async fn run(service: BackupService) {
 /// A server that watches over the schedule.
 struct Scheduler {
     service: BackupService,
-    schedule: Schedule,
+    schedule: CronSchedule,
     settle: Duration,
     /// When all servers were asked what they have.
     compared: Option<Instant>,

@@ -11,15 +11,15 @@ use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::metrics::backups::{self, Newest};
 use k3s_server_base::proto::node::BackupFile;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{self, Config, is_file_name};
 
 use super::catalog::{Catalog, Entry};
 use super::directory::Directory;
-use super::source::Source;
+use super::source::BackupProducer;
 use super::{name, write};
-use crate::etcd_file::label::Stamp;
+use crate::etcd_file::label::BackupStamp;
 
 /// Makes, lists and removes this server's backups. Cheap to clone.
 #[derive(Clone)]
@@ -27,14 +27,14 @@ pub struct BackupService(Arc<Inner>);
 
 struct Inner {
     env: Env,
-    source: Source,
+    source: BackupProducer,
     /// This server's name.
     server: String,
     catalog: Arc<Catalog>,
     directory: Directory,
-    options: config::Backups,
+    options: config::BackupSettings,
     /// To the other servers.
-    connection: Connection,
+    connection: ClientTarget,
     /// One backup at a time.
     busy: Arc<tokio::sync::Mutex<()>>,
     troubles: Mutex<BTreeMap<Step, String>>,
@@ -68,7 +68,7 @@ pub(super) struct Job {
 
 impl BackupService {
     /// Of the server that has this configuration.
-    pub fn new(config: &Config, env: &Env, source: Source) -> Self {
+    pub fn new(config: &Config, env: &Env, source: BackupProducer) -> Self {
         let catalog = Arc::new(Catalog::new(source.node().status().cluster));
         Self(Arc::new(Inner {
             env: env.clone(),
@@ -77,7 +77,7 @@ impl BackupService {
             directory: Directory::of(config, env, Arc::clone(&catalog)),
             catalog,
             options: config.backups.clone(),
-            connection: Connection::of(config),
+            connection: ClientTarget::of(config),
             busy: Arc::default(),
             troubles: Mutex::default(),
         }))
@@ -89,7 +89,7 @@ impl BackupService {
     }
 
     /// What lays the store out as a file.
-    pub fn source(&self) -> &Source {
+    pub fn source(&self) -> &BackupProducer {
         &self.0.source
     }
 
@@ -98,7 +98,7 @@ impl BackupService {
         &self.0.server
     }
 
-    pub(super) fn options(&self) -> &config::Backups {
+    pub(super) fn options(&self) -> &config::BackupSettings {
         &self.0.options
     }
 
@@ -111,7 +111,7 @@ impl BackupService {
         &self.0.directory
     }
 
-    pub(super) fn connection(&self) -> &Connection {
+    pub(super) fn connection(&self) -> &ClientTarget {
         &self.0.connection
     }
 
@@ -194,7 +194,8 @@ impl BackupService {
         directory.list()?;
         let (name, made) = self.free_name(job).map_err(|error| directory.error("", &error))?;
         let serial = catalog.next_serial(made);
-        let stamp = Stamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
+        let stamp =
+            BackupStamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
         let backup = self.source().stream(Some(&stamp))?;
         let path = directory.path().join(&name);
         let target = write::Target { path: &path, is_private: directory.is_private() };

@@ -9,10 +9,10 @@ use tokio::sync::watch;
 
 use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
-use crate::etcd_file::label::Stamp;
-use crate::etcd_file::origin::{self, Origin};
+use crate::etcd_file::label::BackupStamp;
+use crate::etcd_file::origin::{self, BackupOrigin};
 use crate::recovery::ending::stopped;
-use k3s_server_api::etcd::{self, Backup, BackupSource};
+use k3s_server_api::etcd::{self, BackupSource, BackupStream};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::node::Credentials;
@@ -32,14 +32,14 @@ struct Moment {
     applied: LogId,
     members: Arc<[Member]>,
     /// What the file says of this cluster.
-    origin: Vec<origin::Row>,
+    origin: Vec<origin::OriginRow>,
     /// The store cannot be closed while a moment of it is read.
     stopping: watch::Receiver<bool>,
 }
 
 /// Makes backups of a node's store. Cheap to clone.
 #[derive(Clone)]
-pub struct Source(Arc<Inner>);
+pub struct BackupProducer(Arc<Inner>);
 
 struct Inner {
     node: Node,
@@ -93,20 +93,20 @@ fn io_error(error: StoreError) -> WriteError {
 }
 
 impl Moment {
-    fn of(source: &Inner, stamp: Option<&Stamp>) -> Result<Self, StoreError> {
+    fn of(source: &Inner, stamp: Option<&BackupStamp>) -> Result<Self, StoreError> {
         let node = &source.node;
         let view = node.store().read()?;
         let applied = view.applied().unwrap_or_default();
         let cluster = node.status().cluster;
         let rotated = rotation::recorded(&view, &source.pki)?;
         let password = rotated.unwrap_or_else(|| source.password.password());
-        let origin = Origin {
+        let origin = BackupOrigin {
             cluster,
             authority: source.authority(cluster, password),
             records: view.records("")?,
         };
         let (members, stopping) = (node.status().members, source.stopping.clone());
-        let origin = origin.rows().into_iter().chain(stamp.into_iter().flat_map(Stamp::rows));
+        let origin = origin.rows().into_iter().chain(stamp.into_iter().flat_map(BackupStamp::rows));
         Ok(Self { view, applied, members, origin: origin.collect(), stopping })
     }
 
@@ -131,7 +131,7 @@ impl Moment {
 
     /// Measures, then streams from a thread of its own: the file is never in memory or on this
     /// node's card.
-    fn stream(self) -> io::Result<Backup> {
+    fn stream(self) -> io::Result<BackupStream> {
         let plan = self.with_file(|file| file.plan()).map_err(io::Error::other)?;
         let bytes = plan.bytes();
         let (reader, mut writer) = io::pipe()?;
@@ -143,7 +143,7 @@ impl Moment {
                 tracing::debug!(%error, "backup ended early");
             }
         })?;
-        Ok(Backup { bytes, reader: Box::new(reader) })
+        Ok(BackupStream { bytes, reader: Box::new(reader) })
     }
 }
 
@@ -151,7 +151,7 @@ impl Moment {
 pub(crate) fn write_stopped(
     view: ReadTxn,
     members: Vec<Member>,
-    origin: &Origin,
+    origin: &BackupOrigin,
     out: &mut dyn io::Write,
 ) -> Result<(), WriteError> {
     let (applied, stopping) = (view.applied().unwrap_or_default(), watch::channel(false).1);
@@ -193,7 +193,7 @@ impl Inner {
     }
 }
 
-impl Source {
+impl BackupProducer {
     /// Of this node. `password` is the token's.
     pub fn new(
         node: &Node,
@@ -215,7 +215,7 @@ impl Source {
     }
 
     /// The store as it is now. May block.
-    pub fn stream(&self, stamp: Option<&Stamp>) -> io::Result<Backup> {
+    pub fn stream(&self, stamp: Option<&BackupStamp>) -> io::Result<BackupStream> {
         Moment::of(&self.0, stamp).map_err(io::Error::other)?.stream()
     }
 

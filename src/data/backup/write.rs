@@ -15,14 +15,14 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use k3s_server_api::etcd::Backup;
+use k3s_server_api::etcd::BackupStream;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_raft::Node;
 use sha2::{Digest as _, Sha256};
 
 use super::archive::Archive;
 use super::name::{self, UNFINISHED};
-use crate::etcd_file::label::Stamp;
+use crate::etcd_file::label::BackupStamp;
 
 /// No server works on an unfinished file that has not changed for so long.
 const ABANDONED: Duration = Duration::from_hours(1);
@@ -132,9 +132,9 @@ fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Resu
 /// Durable when this returns its length. Blocks: for a thread of its own.
 pub(super) async fn write(
     node: &Node,
-    mut backup: Backup,
+    mut backup: BackupStream,
     target: Target<'_>,
-    packed: Option<&Stamp>,
+    packed: Option<&BackupStamp>,
 ) -> io::Result<u64> {
     let inner = target.path.file_stem().unwrap_or_default().to_string_lossy();
     let packing = match packed {
@@ -193,7 +193,11 @@ pub(super) async fn into_file(
 }
 
 /// The datastore's file, and its SHA-256 behind it, as etcd's tools expect it.
-async fn fill(out: &mut Out<'_>, backup: &mut Backup, mut packing: Packing) -> io::Result<()> {
+async fn fill(
+    out: &mut Out<'_>,
+    backup: &mut BackupStream,
+    mut packing: Packing,
+) -> io::Result<()> {
     let (mut piece, mut sum, mut left) = (vec![0; PIECE_BYTES], Sha256::new(), backup.bytes);
     loop {
         let length = backup.reader.read(&mut piece)?;

@@ -28,7 +28,7 @@ use k3s_server_store::wal::{self, HardState, inspect};
 
 /// How the parts of a data directory contradict each other.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Mismatch {
+pub enum Inconsistency {
     /// There is no log at all.
     #[error("there is no log, but the state has applied entry {applied}")]
     LogMissing {
@@ -61,7 +61,7 @@ pub enum Mismatch {
     },
 }
 
-impl Mismatch {
+impl Inconsistency {
     /// Whether a part of this node is missing, and not another one's in its place.
     pub(crate) const fn is_loss(&self) -> bool {
         match self {
@@ -81,7 +81,7 @@ pub(super) enum CheckError {
     Store(StoreError),
     /// The log's directory cannot be read.
     Log(io::Error),
-    Mismatch(Mismatch),
+    Mismatch(Inconsistency),
 }
 
 impl From<StoreError> for CheckError {
@@ -90,8 +90,8 @@ impl From<StoreError> for CheckError {
     }
 }
 
-impl From<Mismatch> for CheckError {
-    fn from(mismatch: Mismatch) -> Self {
+impl From<Inconsistency> for CheckError {
+    fn from(mismatch: Inconsistency) -> Self {
         Self::Mismatch(mismatch)
     }
 }
@@ -107,13 +107,13 @@ pub(super) fn check(
     let view = store.read()?;
     let (found, expected) = (view.cluster_id(), identity.cluster);
     if let Some(found) = found.filter(|found| *found != expected) {
-        return Err(Mismatch::Cluster { found, expected }.into());
+        return Err(Inconsistency::Cluster { found, expected }.into());
     }
     let applied = view.applied();
     if has_log(env, path)? {
         // What cannot be read, and what is another node's, is told in detail by the opening that
         // follows.
-        let owner = wal::Identity { cluster: identity.cluster, node: identity.node };
+        let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
         if let Ok(log) = inspect::verify(&*env.disk, &log_dir(path))
             && log.damage.is_none()
             && log.identity.is_none_or(|found| found == owner)
@@ -122,7 +122,7 @@ pub(super) fn check(
             return Err(found.into());
         }
     } else if let Some(applied) = applied {
-        return Err(Mismatch::LogMissing { applied }.into());
+        return Err(Inconsistency::LogMissing { applied }.into());
     }
     if found.is_none() {
         store.write(|txn| {
@@ -152,18 +152,18 @@ pub(super) fn is_alone(view: &ReadTxn, identity: Identity) -> bool {
 
 /// With other voters, a snapshot may have come from them and the log's own end with it got lost in
 /// a crash.
-fn contradiction(applied: Option<LogId>, log: &HardState, alone: bool) -> Option<Mismatch> {
+fn contradiction(applied: Option<LogId>, log: &HardState, alone: bool) -> Option<Inconsistency> {
     let index = |id: Option<LogId>| id.map(|id| id.index);
     if let Some(purged) = log.purged
         && index(applied) < Some(purged.index)
     {
-        return Some(Mismatch::StateTooOld { purged, applied });
+        return Some(Inconsistency::StateTooOld { purged, applied });
     }
     if let Some(applied) = applied
         && alone
         && index(log.last) < Some(applied.index)
     {
-        return Some(Mismatch::LogTooShort { last: log.last, applied });
+        return Some(Inconsistency::LogTooShort { last: log.last, applied });
     }
     None
 }
@@ -198,7 +198,7 @@ mod tests {
     fn a_log_that_ends_before_the_state_lost_something() {
         let (applied, last) = (id(6), Some(id(5)));
         let found = contradiction(Some(applied), &log(None, Some(5)), true);
-        assert_eq!(found, Some(Mismatch::LogTooShort { last, applied }));
+        assert_eq!(found, Some(Inconsistency::LogTooShort { last, applied }));
         let after_snapshot = contradiction(Some(applied), &log(None, Some(5)), false);
         assert_eq!(after_snapshot, None);
     }
@@ -208,7 +208,7 @@ mod tests {
         for applied in [None, Some(id(4))] {
             for alone in [false, true] {
                 let found = contradiction(applied, &log(Some(5), Some(9)), alone);
-                assert_eq!(found, Some(Mismatch::StateTooOld { purged: id(5), applied }));
+                assert_eq!(found, Some(Inconsistency::StateTooOld { purged: id(5), applied }));
             }
         }
     }

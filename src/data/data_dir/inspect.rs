@@ -20,18 +20,18 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_base::layout::{STATE, log_dir};
 use k3s_server_base::limits;
 use k3s_server_base::types::{LogId, Revision};
-use k3s_server_raft::storage::stored::{Content, content};
+use k3s_server_raft::storage::stored::{EntryContent, content};
 use k3s_server_store::apply;
 use k3s_server_store::command::Encoded;
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
-use k3s_server_store::wal::{OpenError, inspect};
+use k3s_server_store::wal::{WalOpenError, inspect};
 
 /// Why a log could not be shown.
 #[derive(Debug, Error)]
 pub enum ToolError {
     /// The log cannot be read, or is damaged.
     #[error(transparent)]
-    Log(#[from] OpenError),
+    Log(#[from] WalOpenError),
     /// The log is damaged: `wal verify` prints where, and this is its result.
     #[error("the log is damaged")]
     Damaged,
@@ -81,7 +81,7 @@ pub fn verify(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), T
     if report.damage.is_some() { Err(ToolError::Damaged) } else { Ok(()) }
 }
 
-fn verify_json(report: &inspect::Report) -> serde_json::Value {
+fn verify_json(report: &inspect::LogReport) -> serde_json::Value {
     let index = |id: Option<LogId>| id.map(|id| id.index.get());
     let segments: Vec<_> = report
         .segments
@@ -115,7 +115,7 @@ fn verify_json(report: &inspect::Report) -> serde_json::Value {
     })
 }
 
-fn verify_text(report: &inspect::Report, out: &mut dyn Write) -> io::Result<()> {
+fn verify_text(report: &inspect::LogReport, out: &mut dyn Write) -> io::Result<()> {
     if let Some(damage) = &report.damage {
         return writeln!(out, "DAMAGED: {damage}");
     }
@@ -154,7 +154,7 @@ pub fn dump(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), Too
         let entry = entry?;
         let content =
             content(&entry.payload).map_err(|what| ToolError::Entry { id: entry.id, what })?;
-        if let Content::Voters(ids) = &content {
+        if let EntryContent::Voters(ids) = &content {
             voters.clone_from(ids);
         }
         // The only voter commits what it has; with peers, only what the log says is certain.
@@ -162,7 +162,7 @@ pub fn dump(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), Too
         if !alone && committed.is_none_or(|committed| committed.index < entry.id.index) {
             break;
         }
-        if let Content::Command(encoded) = &content {
+        if let EntryContent::Command(encoded) = &content {
             let revision = replay.apply(entry.id, encoded)?;
             print(entry.id, encoded, revision, json, out)?;
         }
@@ -185,7 +185,7 @@ pub fn recorded_flags(directory: &Path) -> Result<Option<bytes::Bytes>, ToolErro
         }
         let content =
             content(&entry.payload).map_err(|what| ToolError::Entry { id: entry.id, what })?;
-        if let Content::Command(encoded) = &content {
+        if let EntryContent::Command(encoded) = &content {
             replay.apply(entry.id, encoded)?;
         }
     }
@@ -248,7 +248,7 @@ impl Replay {
             }
         }
         let options =
-            mvcc::Options { cache_bytes: limits::STATE_CACHE_BYTES, drain: DrainOn::Thread };
+            mvcc::StoreOptions { cache_bytes: limits::STATE_CACHE_BYTES, drain: DrainOn::Thread };
         let store = Store::open(env, &dir.join(STATE), &options)?;
         let view = store.read()?;
         let base = view.applied();
@@ -277,7 +277,7 @@ mod tests {
     use k3s_server_base::testkit::wait;
     use k3s_server_base::types::{LogIndex, NodeId, Term};
     use k3s_server_store::command::Command;
-    use k3s_server_store::wal::{self, Record, Urgency, Wal};
+    use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
     fn id(index: u64) -> LogId {
         LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
@@ -294,16 +294,16 @@ mod tests {
     }
 
     async fn write_log(dir: &Path, purged: u64, last: u64) {
-        let options = wal::Options { segment_bytes: 1 << 20, ..wal::Options::default() };
-        let owner = wal::Identity::default();
+        let options = wal::WalOptions { segment_bytes: 1 << 20, ..wal::WalOptions::default() };
+        let owner = wal::LogIdentity::default();
         let (wal, _, writer) = Wal::open(&host::env(), dir, owner, options).await.unwrap();
         writer.spawn_thread().unwrap();
-        let entry = |index| Record::Entry {
+        let entry = |index| LogRecord::Entry {
             id: id(index),
             payload: command(index).encode().bytes().clone(),
         };
         wal.append((1..=last).map(entry).collect(), Urgency::Urgent, |_| ()).unwrap();
-        let records = vec![Record::Committed(id(last)), Record::Purge(id(purged))];
+        let records = vec![LogRecord::Committed(id(last)), LogRecord::Purge(id(purged))];
         wal.append(records, Urgency::Urgent, |_| ()).unwrap();
         wal.close().await.unwrap();
     }
@@ -311,7 +311,7 @@ mod tests {
     /// Applies entries in batches of odd sizes, with a restart in the middle; returns the revision
     /// after each.
     async fn write_state(path: &Path, last: u64) -> Vec<i64> {
-        let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let mut revisions = Vec::new();
         let mut next = 1;
         while next <= last {

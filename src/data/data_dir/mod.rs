@@ -25,7 +25,7 @@ mod start_over;
 mod tuning;
 
 pub use inspect::{ToolError, dump, recorded_flags, verify};
-pub use open::{DataDir, DataDirError, Lock, Locked};
+pub use open::{DataDir, DataDirError, DataDirLock, LockedDataDir};
 pub use repair::{RepairError, repair};
 pub use start_over::NoStartOver;
-pub use tuning::{Medium, Tuning, medium_of, tuning};
+pub use tuning::{DetectedMedium, Tuning, medium_of, tuning};

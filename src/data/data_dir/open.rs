@@ -7,7 +7,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::OnceCell;
 
-use super::consistency::{self, CheckError, Mismatch};
+use super::consistency::{self, CheckError, Inconsistency};
 use super::start_over::{self, CarryOutError, NoStartOver};
 use super::tuning::Tuning;
 use k3s_server_base::announce;
@@ -22,8 +22,8 @@ use k3s_server_base::versions;
 use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_raft as raft;
 use k3s_server_raft::storage::stored;
-use k3s_server_store::mvcc::backend::OpenError;
-use k3s_server_store::mvcc::ballast::{Sizes, Space, SpaceGuard};
+use k3s_server_store::mvcc::backend::StateOpenError;
+use k3s_server_store::mvcc::ballast::{Sizes, SpaceGuard, SpaceState};
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
 use k3s_server_store::wal::{self, Old, Recovery, Wal};
 
@@ -66,7 +66,7 @@ pub enum DataDirError {
     Store(#[from] StoreError),
     /// The log cannot be opened.
     #[error(transparent)]
-    Wal(#[from] wal::OpenError),
+    Wal(#[from] wal::WalOpenError),
     /// The log is damaged, and this node cannot go on without what is missing in it.
     #[error("write-ahead log: {damage}; {why}")]
     Damaged {
@@ -104,7 +104,7 @@ pub enum DataDirError {
         /// The directory.
         path: String,
         /// What contradicts what.
-        mismatch: Mismatch,
+        mismatch: Inconsistency,
     },
 }
 
@@ -124,7 +124,7 @@ impl DataDirError {
             self,
             Self::Newer { .. }
                 | Self::Store(StoreError::Format { .. })
-                | Self::Wal(wal::OpenError::Version { .. })
+                | Self::Wal(wal::WalOpenError::Version { .. })
                 | Self::Identity(IdentityError::Format { .. })
         )
     }
@@ -145,13 +145,13 @@ impl DataDirError {
                 format!("set `db-dir` to a directory, or move the file {path} away")
             }
             Self::Identity(IdentityError::Io { .. })
-            | Self::Store(StoreError::Io(_) | StoreError::Open(OpenError::Io(_)))
-            | Self::Wal(wal::OpenError::Io { .. }) => {
+            | Self::Store(StoreError::Io(_) | StoreError::Open(StateOpenError::Io(_)))
+            | Self::Wal(wal::WalOpenError::Io { .. }) => {
                 "`k3s-server check`, run as root, names a file of the wrong owner and the command that helps; if it finds none, look whether the card is full or read-only, and at `journalctl -k -g mmc`"
                     .to_owned()
             }
             Self::Store(StoreError::Format { .. })
-            | Self::Wal(wal::OpenError::Version { .. })
+            | Self::Wal(wal::WalOpenError::Version { .. })
             | Self::Identity(IdentityError::Format { .. })
             | Self::Newer { .. } => {
                 "the data is untouched; install the release that the other servers run, or a later one"
@@ -165,11 +165,11 @@ impl DataDirError {
                 "with other servers running, remove this node from the cluster and join it again; alone, restore a backup"
                     .to_owned()
             }
-            Self::Wal(wal::OpenError::Identity { .. }) | Self::Mismatch { .. } => {
+            Self::Wal(wal::WalOpenError::Identity { .. }) | Self::Mismatch { .. } => {
                 "a part was lost, copied from another node or restored alone; put the whole directory back as it was at one time; with other servers running, remove this node and join it again"
                     .to_owned()
             }
-            Self::Wal(wal::OpenError::Corrupt(_))
+            Self::Wal(wal::WalOpenError::Corrupt(_))
             | Self::Damaged { why: NoStartOver::OtherVoters, .. } => {
                 "nothing was changed; `k3s-server wal verify` shows the damage; with other servers running, remove this node and join it again"
                     .to_owned()
@@ -203,7 +203,7 @@ pub struct DataDir {
     /// Set once the order to rejoin is on the card. Several tasks may find a reason at one moment.
     pub(crate) rejoining: Arc<OnceCell<()>>,
     /// To be dropped when everything above is closed.
-    pub lock: Lock,
+    pub lock: DataDirLock,
 }
 
 impl DataDir {
@@ -240,19 +240,19 @@ impl DataDir {
 }
 
 /// Keeps other processes off a data directory.
-pub struct Lock(#[allow(dead_code, reason = "held, not used")] Box<dyn Send + Sync>);
+pub struct DataDirLock(#[allow(dead_code, reason = "held, not used")] Box<dyn Send + Sync>);
 
 /// A data directory that is ours and is not open yet.
-pub struct Locked {
+pub struct LockedDataDir {
     /// Where it is.
     pub path: PathBuf,
-    lock: Lock,
+    lock: DataDirLock,
     /// Before anything is written: a card that is full gets the ballast back, and even counting a
     /// start needs a block.
     space: SpaceGuard,
 }
 
-impl Locked {
+impl LockedDataDir {
     /// Makes the directory if need be, and keeps other processes off it.
     pub fn take(env: &Env, path: &Path) -> Result<Self, DataDirError> {
         let lock = lock(env, path)?;
@@ -295,13 +295,14 @@ impl Locked {
             !env.disk.exists(&path.join(STATE)).map_err(|source| directory_error(&path, source))?;
         let memory = hardware::memory_bytes(Path::new("/")).unwrap_or_default();
         let cache_bytes = limits::state_cache_bytes(memory);
-        let options = mvcc::Options { cache_bytes, drain: DrainOn::Thread };
+        let options = mvcc::StoreOptions { cache_bytes, drain: DrainOn::Thread };
         let store = Store::open(env, &path.join(STATE), &options)?;
-        store.set_room_low(*space.space().borrow() == Space::Low);
+        store.set_room_low(*space.space().borrow() == SpaceState::Low);
         consistency::check(env, &path, &store, identity).map_err(|error| unfit(&path, error))?;
         let Tuning { linger, fill_pause, .. } = *tuning;
         let slots_min = Timings::of_process().wal_slots_min;
-        let options = wal::Options { linger, slots_min, fill_pause, ..wal::Options::default() };
+        let options =
+            wal::WalOptions { linger, slots_min, fill_pause, ..wal::WalOptions::default() };
         let (wal, recovery, writer) = open_log(env, &path, &store, identity, options).await?;
         refuse_newer(&path, &store, &wal)?;
         raft::reconcile(&wal, store.read()?.applied())?;
@@ -334,11 +335,11 @@ async fn open_log(
     path: &Path,
     store: &Store,
     identity: Identity,
-    options: wal::Options,
+    options: wal::WalOptions,
 ) -> Result<(Wal, Recovery, wal::Writer), DataDirError> {
     let (dir, owner) = (log_dir(path), start_over::owner(identity));
     let damage = match Wal::open(env, &dir, owner, options).await {
-        Err(wal::OpenError::Corrupt(damage)) => damage,
+        Err(wal::WalOpenError::Corrupt(damage)) => damage,
         other => return Ok(other?),
     };
     let plan =
@@ -378,13 +379,13 @@ fn directory_error(path: &Path, source: io::Error) -> DataDirError {
     DataDirError::Directory { path, source }
 }
 
-fn lock(env: &Env, path: &Path) -> Result<Lock, DataDirError> {
+fn lock(env: &Env, path: &Path) -> Result<DataDirLock, DataDirError> {
     env.disk.create_dir_all(path).map_err(|source| directory_error(path, source))?;
     let owner = env.disk.other_owner(path).map_err(|source| directory_error(path, source))?;
     if let Some(owner) = owner {
         return Err(DataDirError::Foreign { path: path.display().to_string(), owner });
     }
-    env.disk.lock(&path.join(LOCK)).map(Lock).map_err(|source| {
+    env.disk.lock(&path.join(LOCK)).map(DataDirLock).map_err(|source| {
         if source.kind() == io::ErrorKind::WouldBlock {
             DataDirError::InUse { path: path.display().to_string() }
         } else {
@@ -412,7 +413,7 @@ mod tests {
         disk.set_capacity(1 << 20);
         wait(identity.next_epoch(&env, dir)).unwrap_err();
 
-        let locked = Locked::take(&env, dir).unwrap();
+        let locked = LockedDataDir::take(&env, dir).unwrap();
 
         let counted = wait(identity.next_epoch(&env, &locked.path)).unwrap();
         assert_eq!(locked.identity(&env).unwrap(), Some(counted));

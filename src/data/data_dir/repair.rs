@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::start_over::{self, CarryOutError, NoStartOver, Plan};
+use super::start_over::{self, CarryOutError, NoStartOver, StartOverPlan};
 use k3s_server_base::env::{Env, host};
 use k3s_server_base::layout::{DAMAGED_LOG, LOCK, STATE, log_dir};
 use k3s_server_base::limits;
@@ -44,7 +44,7 @@ pub enum RepairError {
     Identity(#[from] IdentityError),
     /// The log cannot be read at all.
     #[error(transparent)]
-    Log(#[from] wal::OpenError),
+    Log(#[from] wal::WalOpenError),
     /// The state cannot be opened.
     #[error("{STATE}: {0}")]
     Store(#[from] StoreError),
@@ -111,7 +111,8 @@ async fn repair_in(
         writeln!(out, "the log is whole; nothing was changed")?;
         return Ok(());
     }
-    let options = mvcc::Options { cache_bytes: limits::STATE_CACHE_BYTES, drain: DrainOn::Thread };
+    let options =
+        mvcc::StoreOptions { cache_bytes: limits::STATE_CACHE_BYTES, drain: DrainOn::Thread };
     let store = Store::open(env, &path.join(STATE), &options)?;
     let repaired = repair_with(env, path, &store, identity, accept_data_loss, out).await;
     let closed = store.close().await;
@@ -138,7 +139,7 @@ async fn repair_with(
     Ok(())
 }
 
-fn print(plan: &Plan, out: &mut dyn Write) -> io::Result<()> {
+fn print(plan: &StartOverPlan, out: &mut dyn Write) -> io::Result<()> {
     for damage in &plan.salvage.damage {
         writeln!(out, "damage: {damage}")?;
     }

@@ -42,7 +42,7 @@ use k3s_server_base::metrics::Page;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
-use k3s_server_store::wal::{OpenError, Wal};
+use k3s_server_store::wal::{Wal, WalOpenError};
 
 /// Longest sleep: the wall clock may be set meanwhile.
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
@@ -96,7 +96,7 @@ impl Schedule {
 
 /// What the metrics page shows of it.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct ScrubProgress {
     running: AtomicU64,
     completed: AtomicU64,
     read_bytes: AtomicU64,
@@ -105,7 +105,7 @@ pub struct Progress {
     last: AtomicU64,
 }
 
-impl Progress {
+impl ScrubProgress {
     /// Damaged places that the last check has found.
     pub fn damaged(&self) -> u64 {
         self.damaged.load(Ordering::Relaxed)
@@ -114,7 +114,7 @@ impl Progress {
 
 /// For the metrics page.
 #[derive(Clone, Debug)]
-pub struct ScrubMetrics(pub Arc<Progress>);
+pub struct ScrubMetrics(pub Arc<ScrubProgress>);
 
 impl Collector for ScrubMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -163,7 +163,7 @@ pub struct Scrubber {
     /// The data directory.
     pub path: PathBuf,
     /// Where the metrics page reads how far the check is.
-    pub progress: Arc<Progress>,
+    pub progress: Arc<ScrubProgress>,
     /// How often, and how long to wait.
     pub timings: Timings,
     /// Damaged places that the last scrub found; `recovery::resync` acts on them.
@@ -269,7 +269,7 @@ impl Scrubber {
         }
     }
 
-    fn announce_log(&self, error: &OpenError) {
+    fn announce_log(&self, error: &WalOpenError) {
         announce!(
             EventId::LogCorrupt,
             { fields::PATH } = %self.wal.dir().display(),
@@ -336,7 +336,7 @@ mod tests {
     use k3s_server_base::testkit::{FaultDisk, Random};
     use k3s_server_base::types::{LogId, LogIndex, NodeId, Term};
     use k3s_server_store::mvcc::{self, DrainOn};
-    use k3s_server_store::wal::{self, Record, Urgency};
+    use k3s_server_store::wal::{self, LogRecord, Urgency};
 
     const WEEK: Duration = limits::SCRUB_INTERVAL;
     const SETTLE: Duration = limits::SCRUB_SETTLE;
@@ -373,15 +373,15 @@ mod tests {
     async fn scrubber(disk: &FaultDisk) -> Scrubber {
         let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
         let path = PathBuf::from("/db");
-        let options = mvcc::Options { cache_bytes: 64 << 10, drain: DrainOn::Task };
+        let options = mvcc::StoreOptions { cache_bytes: 64 << 10, drain: DrainOn::Task };
         let store = Store::open(&env, &path.join("state.redb"), &options).unwrap();
-        let options = wal::Options {
+        let options = wal::WalOptions {
             segment_bytes: 64 << 10,
             slots_min: 1,
             cache_bytes: 0,
-            ..wal::Options::default()
+            ..wal::WalOptions::default()
         };
-        let owner = wal::Identity::default();
+        let owner = wal::LogIdentity::default();
         let (wal, _, writer) = Wal::open(&env, &path.join("wal"), owner, options).await.unwrap();
         tokio::spawn(writer.run());
         let (timings, damaged) = (Timings::usual(), watch::Sender::default());
@@ -397,7 +397,7 @@ mod tests {
         for index in 1..=40 {
             let id =
                 LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) };
-            let entry = Record::Entry { id, payload: vec![7; 900].into() };
+            let entry = LogRecord::Entry { id, payload: vec![7; 900].into() };
             scrubber.wal.append(vec![entry], Urgency::Urgent, |_| ()).unwrap();
             scrubber.wal.flush().await.map(|_durable| ()).unwrap();
         }
@@ -447,7 +447,7 @@ mod tests {
             assert!(page.contains(&line), "no `{line}` in\n{page}");
         }
 
-        let progress = Arc::<Progress>::default();
+        let progress = Arc::<ScrubProgress>::default();
         let restarted = run(Scrubber { progress: Arc::clone(&progress), ..scrubber });
         assert!(tokio::time::timeout(Duration::from_secs(1), restarted).await.is_err());
         assert_eq!(progress.damaged(), 2, "a restart mends nothing");

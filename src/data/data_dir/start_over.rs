@@ -30,9 +30,9 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::types::{LogId, Term, Vote};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_raft::storage::stored::{Content, content};
+use k3s_server_raft::storage::stored::{EntryContent, content};
 use k3s_server_store::mvcc::{Store, StoreError};
-use k3s_server_store::wal::{self, Beginning, Entry, Lost, Old, Salvage};
+use k3s_server_store::wal::{self, Beginning, LogEntry, Lost, Old, Salvage};
 
 /// Why a node cannot go on with a damaged log.
 #[derive(Debug, Error)]
@@ -65,7 +65,7 @@ fn lost(lost: &Lost) -> String {
 
 /// What can be done about a damaged log.
 #[derive(Debug)]
-pub struct Plan {
+pub struct StartOverPlan {
     /// The last entry that the state has.
     pub(crate) covered: LogId,
     pub(crate) salvage: Salvage,
@@ -77,7 +77,7 @@ pub fn plan(
     path: &Path,
     store: &Store,
     identity: Identity,
-) -> Result<Result<Plan, NoStartOver>, wal::OpenError> {
+) -> Result<Result<StartOverPlan, NoStartOver>, wal::WalOpenError> {
     let view = match store.read() {
         Ok(view) => view,
         Err(error) => return Ok(Err(NoStartOver::State(error))),
@@ -94,20 +94,20 @@ pub fn plan(
     if salvage.entries.iter().any(|entry| names_others(entry, identity)) {
         return Ok(Err(NoStartOver::OtherVoters));
     }
-    Ok(Ok(Plan { covered, salvage }))
+    Ok(Ok(StartOverPlan { covered, salvage }))
 }
 
 /// Whether another node votes from this entry on; also if that cannot be told.
-fn names_others(entry: &Entry, identity: Identity) -> bool {
+fn names_others(entry: &LogEntry, identity: Identity) -> bool {
     match content(&entry.payload) {
-        Ok(Content::Voters(voters)) => voters.iter().any(|voter| *voter != identity.node),
-        Ok(Content::Blank | Content::Command(_)) => false,
+        Ok(EntryContent::Voters(voters)) => voters.iter().any(|voter| *voter != identity.node),
+        Ok(EntryContent::Blank | EntryContent::Command(_)) => false,
         Err(_) => true,
     }
 }
 
-pub const fn owner(identity: Identity) -> wal::Identity {
-    wal::Identity { cluster: identity.cluster, node: identity.node }
+pub const fn owner(identity: Identity) -> wal::LogIdentity {
+    wal::LogIdentity { cluster: identity.cluster, node: identity.node }
 }
 
 /// Starts the log over as planned, whatever is lost by it.
@@ -116,7 +116,7 @@ pub async fn carry_out(
     path: &Path,
     store: &Store,
     identity: Identity,
-    plan: &Plan,
+    plan: &StartOverPlan,
     old: Old<'_>,
 ) -> Result<(), CarryOutError> {
     // What was read of the state may have been in the page cache only, left by a process that was
@@ -128,7 +128,7 @@ pub async fn carry_out(
         vote: Some(Vote { term, node: identity.node, committed: false }),
         entries: plan.salvage.entries.clone(),
     };
-    let options = wal::Options::default();
+    let options = wal::WalOptions::default();
     wal::start_over(env, &log_dir(path), owner(identity), &options, &beginning, old).await?;
     Ok(())
 }
@@ -141,11 +141,11 @@ pub enum CarryOutError {
     Store(#[from] StoreError),
     /// The new log could not be written.
     #[error(transparent)]
-    Wal(#[from] wal::OpenError),
+    Wal(#[from] wal::WalOpenError),
 }
 
 /// Says what was done.
-pub(crate) fn announce_started_over(path: &Path, plan: &Plan) {
+pub(crate) fn announce_started_over(path: &Path, plan: &StartOverPlan) {
     let (covered, kept) = (plan.covered.index, plan.salvage.entries.len());
     for damage in &plan.salvage.damage {
         announce!(

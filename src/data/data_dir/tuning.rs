@@ -17,12 +17,12 @@ use nix::sys::stat::{major, minor};
 
 use k3s_server_base::limits;
 use k3s_server_base::types::ByteCount;
-use k3s_server_raft::storage::checkpoint::Policy;
+use k3s_server_raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server_settings::config::StorageMedium;
 
 /// What a block device is made of, as far as that can be known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Medium {
+pub enum DetectedMedium {
     /// SD card, eMMC, or a USB stick: few writes, and pauses.
     Card,
     /// An SSD or a disk.
@@ -39,26 +39,26 @@ pub struct Tuning {
     /// The filling of log segments, between two pieces, while clients write.
     pub fill_pause: Duration,
     /// Making the state durable.
-    pub checkpoint: Policy,
+    pub checkpoint: CheckpointPolicy,
 }
 
 /// What to run with: `said` and `linger` by the operator, `found` on the host.
-pub fn tuning(said: StorageMedium, found: Medium, linger: Option<Duration>) -> Tuning {
+pub fn tuning(said: StorageMedium, found: DetectedMedium, linger: Option<Duration>) -> Tuning {
     let medium = match said {
         StorageMedium::Auto => found,
-        StorageMedium::Sd => Medium::Card,
-        StorageMedium::Ssd => Medium::Drive,
+        StorageMedium::Sd => DetectedMedium::Card,
+        StorageMedium::Ssd => DetectedMedium::Drive,
     };
     let (linger_ms, fill_pause_ms) = match medium {
         // A renewal has ten seconds; a second of company saves two flushes of three.
-        Medium::Card => (1_000, 500),
-        Medium::Drive => (50, 5),
-        Medium::Unknown => (250, 500),
+        DetectedMedium::Card => (1_000, 500),
+        DetectedMedium::Drive => (50, 5),
+        DetectedMedium::Unknown => (250, 500),
     };
     Tuning {
         linger: linger.unwrap_or(Duration::from_millis(linger_ms)),
         fill_pause: Duration::from_millis(fill_pause_ms),
-        checkpoint: Policy {
+        checkpoint: CheckpointPolicy {
             interval: limits::CHECKPOINT_INTERVAL,
             log_bytes: ByteCount::new(limits::CHECKPOINT_LOG_BYTES),
         },
@@ -66,16 +66,16 @@ pub fn tuning(said: StorageMedium, found: Medium, linger: Option<Duration>) -> T
 }
 
 /// What holds `dir`, which exists.
-pub fn medium_of(dir: &Path) -> Medium {
-    let Ok(metadata) = fs::metadata(dir) else { return Medium::Unknown };
+pub fn medium_of(dir: &Path) -> DetectedMedium {
+    let Ok(metadata) = fs::metadata(dir) else { return DetectedMedium::Unknown };
     let device = metadata.dev();
     let number = format!("{}:{}", major(device), minor(device));
     device_at(Path::new("/sys"), &PathBuf::from("dev/block").join(number))
 }
 
 /// What the entry `path` below `sysfs` is. A layer, such as encryption, is what is under it.
-fn device_at(sysfs: &Path, path: &Path) -> Medium {
-    let Ok(entry) = fs::canonicalize(sysfs.join(path)) else { return Medium::Unknown };
+fn device_at(sysfs: &Path, path: &Path) -> DetectedMedium {
+    let Ok(entry) = fs::canonicalize(sysfs.join(path)) else { return DetectedMedium::Unknown };
     let device = match entry.parent() {
         Some(whole) if entry.join("partition").exists() => whole.to_owned(),
         _ => entry,
@@ -89,11 +89,11 @@ fn device_at(sysfs: &Path, path: &Path) -> Medium {
     let name = device.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let is_removable = fs::read_to_string(device.join("removable")).is_ok_and(|r| r.trim() == "1");
     if name.starts_with("mmcblk") || (name.starts_with("sd") && is_removable) {
-        Medium::Card
+        DetectedMedium::Card
     } else if name.starts_with("nvme") || name.starts_with("sd") {
-        Medium::Drive
+        DetectedMedium::Drive
     } else {
-        Medium::Unknown
+        DetectedMedium::Unknown
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
         root
     }
 
-    fn found(device: &str, partition: Option<&str>, attributes: &[(&str, &str)]) -> Medium {
+    fn found(device: &str, partition: Option<&str>, attributes: &[(&str, &str)]) -> DetectedMedium {
         let root = sysfs(device, partition, attributes);
         device_at(root.path(), Path::new("dev/block/8:1"))
     }
@@ -133,26 +133,29 @@ mod tests {
     fn what_the_operator_says_wins_over_what_is_found() {
         let linger = |said, found, set| tuning(said, found, set).linger.as_millis();
 
-        assert_eq!(linger(StorageMedium::Auto, Medium::Card, None), 1_000);
-        assert_eq!(linger(StorageMedium::Auto, Medium::Drive, None), 50);
-        assert_eq!(linger(StorageMedium::Auto, Medium::Unknown, None), 250);
-        assert_eq!(linger(StorageMedium::Ssd, Medium::Card, None), 50);
-        assert_eq!(linger(StorageMedium::Sd, Medium::Drive, None), 1_000);
+        assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Card, None), 1_000);
+        assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Drive, None), 50);
+        assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Unknown, None), 250);
+        assert_eq!(linger(StorageMedium::Ssd, DetectedMedium::Card, None), 50);
+        assert_eq!(linger(StorageMedium::Sd, DetectedMedium::Drive, None), 1_000);
         let set = Some(Duration::from_millis(5));
-        assert_eq!(linger(StorageMedium::Sd, Medium::Card, set), 5);
+        assert_eq!(linger(StorageMedium::Sd, DetectedMedium::Card, set), 5);
     }
 
     #[test]
     fn a_partition_of_a_card_is_a_card() {
-        assert_eq!(found("mmcblk0", Some("mmcblk0p2"), &[("removable", "0\n")]), Medium::Card);
-        assert_eq!(found("mmcblk0", None, &[]), Medium::Card);
+        assert_eq!(
+            found("mmcblk0", Some("mmcblk0p2"), &[("removable", "0\n")]),
+            DetectedMedium::Card
+        );
+        assert_eq!(found("mmcblk0", None, &[]), DetectedMedium::Card);
     }
 
     #[test]
     fn a_usb_stick_is_a_card_and_a_usb_disk_is_a_drive() {
-        assert_eq!(found("sda", Some("sda1"), &[("removable", "1\n")]), Medium::Card);
-        assert_eq!(found("sda", Some("sda1"), &[("removable", "0\n")]), Medium::Drive);
-        assert_eq!(found("nvme0n1", Some("nvme0n1p2"), &[]), Medium::Drive);
+        assert_eq!(found("sda", Some("sda1"), &[("removable", "1\n")]), DetectedMedium::Card);
+        assert_eq!(found("sda", Some("sda1"), &[("removable", "0\n")]), DetectedMedium::Drive);
+        assert_eq!(found("nvme0n1", Some("nvme0n1p2"), &[]), DetectedMedium::Drive);
     }
 
     #[test]
@@ -165,14 +168,14 @@ mod tests {
         symlink(root.path().join("devices/virtual/dm-0"), root.path().join("dev/block/253:0"))
             .unwrap();
 
-        assert_eq!(device_at(root.path(), Path::new("dev/block/253:0")), Medium::Card);
+        assert_eq!(device_at(root.path(), Path::new("dev/block/253:0")), DetectedMedium::Card);
     }
 
     #[test]
     fn what_hides_its_device_is_unknown() {
-        assert_eq!(found("vda", Some("vda1"), &[]), Medium::Unknown);
-        assert_eq!(found("loop0", None, &[]), Medium::Unknown);
+        assert_eq!(found("vda", Some("vda1"), &[]), DetectedMedium::Unknown);
+        assert_eq!(found("loop0", None, &[]), DetectedMedium::Unknown);
         let root = sysfs("mmcblk0", None, &[]);
-        assert_eq!(device_at(root.path(), Path::new("dev/block/0:42")), Medium::Unknown);
+        assert_eq!(device_at(root.path(), Path::new("dev/block/0:42")), DetectedMedium::Unknown);
     }
 }

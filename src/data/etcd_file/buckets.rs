@@ -21,7 +21,7 @@ use std::io::Write;
 
 use prost::Message;
 
-use super::bolt::{FileWriter, Plan, WriteError};
+use super::bolt::{FileWriter, PageLayout, WriteError};
 use super::origin;
 use k3s_server_base::proto::etcdserverpb::AlarmMember;
 use k3s_server_base::types::{LogIndex, NodeId, Revision, Term};
@@ -69,17 +69,17 @@ pub struct EtcdFile<'a> {
     /// The etcd version whose file this is, such as `3.6.0`; 3.5 and older ignore it.
     pub version: &'a str,
     /// Rows of our own bucket ([`origin`]); none: it is left out.
-    pub origin: &'a [origin::Row],
+    pub origin: &'a [origin::OriginRow],
 }
 
 impl EtcdFile<'_> {
     /// Walks the content once, for its size.
-    pub fn plan(&self) -> Result<Plan, WriteError> {
-        Plan::measure(|file| self.fill(file))
+    pub fn plan(&self) -> Result<PageLayout, WriteError> {
+        PageLayout::measure(|file| self.fill(file))
     }
 
     /// Walks the content again and writes the file.
-    pub fn write(&self, plan: &Plan, sink: &mut dyn Write) -> Result<(), WriteError> {
+    pub fn write(&self, plan: &PageLayout, sink: &mut dyn Write) -> Result<(), WriteError> {
         plan.write(sink, |file| self.fill(file))
     }
 

@@ -21,13 +21,13 @@ use thiserror::Error;
 
 use super::bolt::{self, Bucket, Cursor, Reader};
 use super::buckets::StoredLease;
-use super::origin::Origin;
+use super::origin::BackupOrigin;
 use k3s_server_base::env::DiskFile;
 use k3s_server_base::proto::etcdserverpb::AlarmMember;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Term};
 use k3s_server_raft::Member;
-use k3s_server_store::mvcc::{Change, LeaseRecord, Written};
+use k3s_server_store::mvcc::{KeyChange, LeaseRecord, WrittenValue};
 
 /// Changes are handed over in pages of about so many bytes, whatever the file's size.
 pub const PAGE_BYTES: usize = 1 << 20;
@@ -39,7 +39,7 @@ const EXPECTED: &str = "a database file or snapshot of etcd 3";
 
 /// Why a file of etcd's cannot be read. It was not changed.
 #[derive(Debug, Error)]
-pub enum ReadError {
+pub enum DatabaseReadError {
     /// The file system said no.
     #[error("{}: {source}", path.display())]
     Io {
@@ -54,7 +54,7 @@ pub enum ReadError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        source: bolt::ReadError,
+        source: bolt::BoltReadError,
     },
     /// It is a file of another kind, or damaged.
     #[error("{}: found {found}, expected {expected}", path.display())]
@@ -68,7 +68,7 @@ pub enum ReadError {
     },
 }
 
-impl ReadError {
+impl DatabaseReadError {
     /// Of a file that the file system does not give.
     pub fn io(path: &Path) -> impl Fn(io::Error) -> Self + use<> {
         let path = path.to_owned();
@@ -78,7 +78,7 @@ impl ReadError {
 
 /// What a datastore says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct DatabaseFacts {
     /// Its newest revision.
     pub revision: i64,
     /// The last compacted revision, if history was ever compacted.
@@ -102,26 +102,26 @@ pub struct Database {
     path: PathBuf,
     keys: Bucket,
     cursor: Cursor,
-    facts: Facts,
-    origin: Option<Origin>,
+    facts: DatabaseFacts,
+    origin: Option<BackupOrigin>,
     members: Vec<Member>,
 }
 
 impl Database {
     /// Opens a file. `path` is what errors call it.
-    pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, ReadError> {
-        let bolt = |source| ReadError::Bolt { path: path.to_owned(), source };
+    pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, DatabaseReadError> {
+        let bolt = |source| DatabaseReadError::Bolt { path: path.to_owned(), source };
         let reader = Reader::open(file).map_err(bolt)?;
         let bucket = |name: &str| reader.bucket(name).map_err(bolt);
         let needed = |name: &str| {
-            bucket(name)?.ok_or_else(|| ReadError::Foreign {
+            bucket(name)?.ok_or_else(|| DatabaseReadError::Foreign {
                 path: path.to_owned(),
                 found: format!("no bucket `{name}`"),
                 expected: EXPECTED,
             })
         };
         let (keys, meta) = (needed("key")?, needed("meta")?);
-        let number = |name: &str| -> Result<Option<u64>, ReadError> {
+        let number = |name: &str| -> Result<Option<u64>, DatabaseReadError> {
             let value = meta.find(name.as_bytes()).map_err(bolt)?;
             Ok(value.and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?))))
         };
@@ -131,7 +131,7 @@ impl Database {
         let last = last.and_then(|key| position(&key)).map_or(1, |(main, ..)| main);
         let applied = LogIndex::new(number("consistent_index")?.unwrap_or(0));
         let members = members(&reader).map_err(bolt)?;
-        let facts = Facts {
+        let facts = DatabaseFacts {
             revision: last.max(compacted.unwrap_or(1)),
             compacted,
             last,
@@ -144,17 +144,17 @@ impl Database {
             members: members.iter().map(|member| member.name.clone()).collect(),
         };
         let cursor = keys.cursor();
-        let origin = Origin::read(&reader).map_err(bolt)?;
+        let origin = BackupOrigin::read(&reader).map_err(bolt)?;
         Ok(Self { path: path.to_owned(), keys, cursor, facts, origin, members })
     }
 
     /// What it says of itself.
-    pub const fn facts(&self) -> &Facts {
+    pub const fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }
 
     /// Which cluster of ours it comes from, if one of ours has made it.
-    pub const fn origin(&self) -> Option<&Origin> {
+    pub const fn origin(&self) -> Option<&BackupOrigin> {
         self.origin.as_ref()
     }
 
@@ -164,12 +164,12 @@ impl Database {
     }
 
     /// The next changes; none at the end.
-    pub fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+    pub fn page(&mut self) -> Result<Vec<KeyChange>, DatabaseReadError> {
         let (mut page, mut bytes) = (Vec::new(), 0);
         while bytes < PAGE_BYTES && page.len() < PAGE_CHANGES {
             let next = self.cursor.next();
             let next =
-                next.map_err(|source| ReadError::Bolt { path: self.path.clone(), source })?;
+                next.map_err(|source| DatabaseReadError::Bolt { path: self.path.clone(), source })?;
             let Some((key, value)) = next else { break };
             let change = self.change(&key, value)?;
             bytes += change.bytes();
@@ -183,8 +183,8 @@ impl Database {
         self.cursor = self.keys.cursor();
     }
 
-    fn change(&self, key: &[u8], value: Bytes) -> Result<Change, ReadError> {
-        let foreign = |found: String| ReadError::Foreign {
+    fn change(&self, key: &[u8], value: Bytes) -> Result<KeyChange, DatabaseReadError> {
+        let foreign = |found: String| DatabaseReadError::Foreign {
             path: self.path.clone(),
             found,
             expected: EXPECTED,
@@ -193,13 +193,13 @@ impl Database {
             position(key).ok_or_else(|| foreign(format!("the revision {}", key.escape_ascii())))?;
         let found = KeyValue::decode(value)
             .map_err(|_| foreign(format!("a damaged record at revision {revision}.{sub}")))?;
-        let written = (!tombstone).then_some(Written {
+        let written = (!tombstone).then_some(WrittenValue {
             create: found.create_revision,
             version: found.version,
             lease: found.lease,
             value: found.value,
         });
-        Ok(Change { revision, sub, key: found.key, written })
+        Ok(KeyChange { revision, sub, key: found.key, written })
     }
 }
 
@@ -222,7 +222,7 @@ fn signed(number: u64) -> i64 {
 fn rows<T>(
     bucket: Option<Bucket>,
     read: impl Fn(Bytes, Bytes) -> Option<T>,
-) -> Result<Vec<T>, bolt::ReadError> {
+) -> Result<Vec<T>, bolt::BoltReadError> {
     let mut found = Vec::new();
     let Some(bucket) = bucket else { return Ok(found) };
     let mut cursor = bucket.cursor();
@@ -242,7 +242,7 @@ fn lease(value: &[u8]) -> Option<LeaseRecord> {
 }
 
 /// The rows of the bucket `members`.
-pub(super) fn members(file: &Reader) -> Result<Vec<Member>, bolt::ReadError> {
+pub(super) fn members(file: &Reader) -> Result<Vec<Member>, bolt::BoltReadError> {
     rows(file.bucket("members")?, |_, value| member(&value))
 }
 

@@ -20,7 +20,7 @@ use k3s_server_base::types::ClusterId;
 
 use super::bolt::{self, Reader, WrittenBy};
 use super::database::members;
-use super::origin::{self, Origin};
+use super::origin::{self, BackupOrigin};
 use super::snapshot::{DAMAGE, ZIP};
 
 const SERIAL: &[u8] = b"serial";
@@ -43,7 +43,7 @@ const ZIP_HEADER_BYTES: usize = 30;
 
 /// What a server writes into a backup about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct BackupStamp {
     /// Its cluster.
     pub cluster: ClusterId,
     /// Higher than that of each earlier backup, whatever the clock says.
@@ -52,9 +52,9 @@ pub struct Stamp {
     pub server: String,
 }
 
-impl Stamp {
-    /// To be written beside those of [`Origin::rows`].
-    pub fn rows(&self) -> [origin::Row; 2] {
+impl BackupStamp {
+    /// To be written beside those of [`BackupOrigin::rows`].
+    pub fn rows(&self) -> [origin::OriginRow; 2] {
         [
             (SERIAL.to_vec(), self.serial.to_be_bytes().to_vec()),
             (SERVER.to_vec(), self.server.clone().into_bytes()),
@@ -76,12 +76,12 @@ impl Stamp {
 
 /// What a file is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Label {
+pub enum BackupLabel {
     /// A backup of a cluster of k3s-server.
     Cluster {
         /// Which one.
         cluster: ClusterId,
-        /// That of its [`Stamp`], if it has one.
+        /// That of its [`BackupStamp`], if it has one.
         serial: Option<u64>,
         /// One of these has made it: the server of its stamp, or else the members of that time.
         servers: Vec<String>,
@@ -92,28 +92,28 @@ pub enum Label {
     NoBackup,
 }
 
-impl From<Stamp> for Label {
-    fn from(Stamp { cluster, serial, server }: Stamp) -> Self {
+impl From<BackupStamp> for BackupLabel {
+    fn from(BackupStamp { cluster, serial, server }: BackupStamp) -> Self {
         Self::Cluster { cluster, serial: Some(serial), servers: vec![server] }
     }
 }
 
 /// Opens a file's bytes from an offset on.
-pub type Content<'a> = dyn Fn(u64) -> io::Result<Box<dyn Read + 'a>> + 'a;
+pub type ContentReader<'a> = dyn Fn(u64) -> io::Result<Box<dyn Read + 'a>> + 'a;
 
 /// Reads the label of a file that has so many bytes. An error is one of `content`.
-pub fn read(bytes: u64, content: &Content<'_>) -> io::Result<Label> {
+pub fn read(bytes: u64, content: &ContentReader<'_>) -> io::Result<BackupLabel> {
     if bytes == 0 {
-        return Ok(Label::NoBackup);
+        return Ok(BackupLabel::NoBackup);
     }
     let end = |length: u64| first(content(bytes.saturating_sub(length))?, length);
     let head = first(content(0)?, HEAD_BYTES)?;
     if head.starts_with(ZIP) {
-        if let Some(stamp) = Stamp::of_comment(&end(COMMENT_BYTES)?) {
+        if let Some(stamp) = BackupStamp::of_comment(&end(COMMENT_BYTES)?) {
             return Ok(stamp.into());
         }
         return match unpack(content(0)?) {
-            Err(error) if DAMAGE.contains(&error.kind()) => Ok(Label::NoBackup),
+            Err(error) if DAMAGE.contains(&error.kind()) => Ok(BackupLabel::NoBackup),
             label => label,
         };
     }
@@ -125,7 +125,7 @@ pub fn read(bytes: u64, content: &Content<'_>) -> io::Result<Label> {
             return Ok(label);
         }
     }
-    Ok(Label::Snapshot)
+    Ok(BackupLabel::Snapshot)
 }
 
 fn first(from: impl Read, bytes: u64) -> io::Result<Vec<u8>> {
@@ -134,16 +134,16 @@ fn first(from: impl Read, bytes: u64) -> io::Result<Vec<u8>> {
 }
 
 /// The label of a file whose first page shows that we have not written it.
-fn of_head(head: &[u8]) -> Option<Label> {
+fn of_head(head: &[u8]) -> Option<BackupLabel> {
     match bolt::written_by(head) {
-        None => Some(Label::NoBackup),
-        Some(WrittenBy::Bbolt) => Some(Label::Snapshot),
+        None => Some(BackupLabel::NoBackup),
+        Some(WrittenBy::Bbolt) => Some(BackupLabel::Snapshot),
         Some(WrittenBy::Us) => None,
     }
 }
 
 /// Reads the first file of an archive. The `zip` crate would have to seek for its length.
-fn unpack(mut archive: impl Read) -> io::Result<Label> {
+fn unpack(mut archive: impl Read) -> io::Result<BackupLabel> {
     let mut header = [0; ZIP_HEADER_BYTES];
     archive.read_exact(&mut header)?;
     let [.., a, b, c, d] = header;
@@ -159,7 +159,7 @@ fn unpack(mut archive: impl Read) -> io::Result<Label> {
         ends.tail.drain(..ends.tail.len().saturating_sub(TAIL_BYTES_MAX));
         let length = (&mut file).take(1 << 20).read_to_end(&mut ends.tail)?;
         if length == 0 {
-            return Ok(ends.label().unwrap_or(Label::Snapshot));
+            return Ok(ends.label().unwrap_or(BackupLabel::Snapshot));
         }
         ends.bytes += length as u64;
     }
@@ -174,19 +174,19 @@ struct Ends {
 }
 
 impl Ends {
-    fn label(self) -> Result<Label, bolt::ReadError> {
+    fn label(self) -> Result<BackupLabel, bolt::BoltReadError> {
         let file = Reader::open(Arc::new(self))?;
-        let (Some(Origin { cluster, .. }), Some(rows)) =
-            (Origin::read(&file)?, file.bucket(origin::BUCKET)?)
+        let (Some(BackupOrigin { cluster, .. }), Some(rows)) =
+            (BackupOrigin::read(&file)?, file.bucket(origin::BUCKET)?)
         else {
-            return Ok(Label::Snapshot);
+            return Ok(BackupLabel::Snapshot);
         };
         let serial = rows.find(SERIAL)?.and_then(|row| row.first_chunk().copied());
         let servers = match rows.find(SERVER)? {
             Some(server) => vec![String::from_utf8_lossy(&server).into_owned()],
             None => members(&file)?.into_iter().map(|member| member.name).collect(),
         };
-        Ok(Label::Cluster { cluster, serial: serial.map(u64::from_be_bytes), servers })
+        Ok(BackupLabel::Cluster { cluster, serial: serial.map(u64::from_be_bytes), servers })
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
         }
     }
 
-    fn backup(writes: i64, leases: i64, origin: &[origin::Row]) -> Vec<u8> {
+    fn backup(writes: i64, leases: i64, origin: &[origin::OriginRow]) -> Vec<u8> {
         let lease = |id| LeaseRecord { id: LeaseId::new(id), ttl_secs: 60, remaining_secs: 0 };
         let member = Member {
             id: NodeId::new(1),
@@ -272,15 +272,15 @@ mod tests {
         with_sum(bytes)
     }
 
-    fn origin() -> Vec<origin::Row> {
-        Origin { cluster: CLUSTER, ..Origin::default() }.rows()
+    fn origin() -> Vec<origin::OriginRow> {
+        BackupOrigin { cluster: CLUSTER, ..BackupOrigin::default() }.rows()
     }
 
-    fn stamp() -> Stamp {
-        Stamp { cluster: CLUSTER, serial: 1_800_000_007, server: "attic".into() }
+    fn stamp() -> BackupStamp {
+        BackupStamp { cluster: CLUSTER, serial: 1_800_000_007, server: "attic".into() }
     }
 
-    fn label(file: &[u8]) -> Label {
+    fn label(file: &[u8]) -> BackupLabel {
         let from = |at| &file[usize::try_from(at).unwrap()..];
         read(file.len() as u64, &|at| Ok(Box::new(from(at)))).unwrap()
     }
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn a_backup_without_a_stamp_names_its_cluster_and_the_members_of_its_time() {
         let expected =
-            Label::Cluster { cluster: CLUSTER, serial: None, servers: vec!["cellar".into()] };
+            BackupLabel::Cluster { cluster: CLUSTER, serial: None, servers: vec!["cellar".into()] };
         for (writes, leases) in [(0, 0), (3, 5_000), (60, 1)] {
             let file = backup(writes, leases, &origin());
             assert_eq!(label(&file), expected, "{writes} writes");
@@ -310,18 +310,18 @@ mod tests {
         });
         assert_eq!(found.unwrap(), stamp().into());
         assert_eq!(earliest.get(), file.len() as u64 - TAIL_BYTES);
-        assert_eq!(Stamp::of_comment(stamp().comment().as_bytes()), Some(stamp()));
+        assert_eq!(BackupStamp::of_comment(stamp().comment().as_bytes()), Some(stamp()));
     }
 
     #[test]
     fn other_files_prove_no_cluster() {
         let whole = backup(3, 0, &origin());
-        assert_eq!(label(&whole[..whole.len() / 2]), Label::Snapshot, "cut short");
-        assert_eq!(label(&backup(3, 0, &[])), Label::Snapshot);
-        assert_eq!(label(&zipped(&backup(3, 0, &[]))), Label::Snapshot);
+        assert_eq!(label(&whole[..whole.len() / 2]), BackupLabel::Snapshot, "cut short");
+        assert_eq!(label(&backup(3, 0, &[])), BackupLabel::Snapshot);
+        assert_eq!(label(&zipped(&backup(3, 0, &[]))), BackupLabel::Snapshot);
         let comment = stamp().comment().into_bytes();
         for file in [&b""[..], b"PK\x03\x04", &[0; 20_000], &zipped(b"photos"), &comment] {
-            assert_eq!(label(file), Label::NoBackup);
+            assert_eq!(label(file), BackupLabel::NoBackup);
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use super::bolt::{ReadError, Reader};
+use super::bolt::{BoltReadError, Reader};
 use k3s_server_base::types::ClusterId;
 
 /// The bucket's name.
@@ -21,11 +21,11 @@ const FORMAT: &[u8] = b"1";
 const RECORD: &[u8] = b"record/";
 
 /// A row of the bucket.
-pub type Row = (Vec<u8>, Vec<u8>);
+pub type OriginRow = (Vec<u8>, Vec<u8>);
 
 /// The cluster that a backup was made of.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Origin {
+pub struct BackupOrigin {
     /// Its id.
     pub cluster: ClusterId,
     /// Its authority, sealed (`token::sealed`).
@@ -34,15 +34,15 @@ pub struct Origin {
     pub records: Vec<(String, Bytes)>,
 }
 
-impl Origin {
+impl BackupOrigin {
     /// A replicated record.
     pub fn record(&self, name: &str) -> Option<Bytes> {
         self.records.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
     /// As it is written.
-    pub fn rows(&self) -> Vec<Row> {
-        let mut rows: Vec<Row> = vec![
+    pub fn rows(&self) -> Vec<OriginRow> {
+        let mut rows: Vec<OriginRow> = vec![
             (b"format".to_vec(), FORMAT.to_vec()),
             (b"cluster".to_vec(), self.cluster.get().to_be_bytes().to_vec()),
         ];
@@ -54,7 +54,7 @@ impl Origin {
     }
 
     /// Reads it; `None` in a file of etcd's or K3s' own, and in one of a later format.
-    pub fn read(file: &Reader) -> Result<Option<Self>, ReadError> {
+    pub fn read(file: &Reader) -> Result<Option<Self>, BoltReadError> {
         let Some(bucket) = file.bucket(BUCKET)? else { return Ok(None) };
         let (mut origin, mut known) = (Self::default(), false);
         let mut cursor = bucket.cursor();

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use zip::ZipArchive;
 use zip::result::ZipError;
 
-use super::database::{Database, ReadError};
+use super::database::{Database, DatabaseReadError};
 use k3s_server_base::env::{DiskFile, Env, Open};
 
 /// A database file has whole pages; what stands behind them is its checksum.
@@ -42,22 +42,22 @@ pub fn open(
     path: &Path,
     file: Arc<dyn DiskFile>,
     unpacked: &Path,
-) -> Result<Database, ReadError> {
+) -> Result<Database, DatabaseReadError> {
     let mut start = [0; 4];
-    if SUM < file.len().map_err(ReadError::io(path))? {
-        file.read_at(&mut start, 0).map_err(ReadError::io(path))?;
+    if SUM < file.len().map_err(DatabaseReadError::io(path))? {
+        file.read_at(&mut start, 0).map_err(DatabaseReadError::io(path))?;
     }
     let file = if start == ZIP { unpack(env, path, file, unpacked)? } else { file };
     check_sum(path, &file)?;
     Database::open(path, file)
 }
 
-fn foreign(path: &Path, found: impl Into<String>) -> ReadError {
-    ReadError::Foreign { path: path.to_owned(), found: found.into(), expected: EXPECTED }
+fn foreign(path: &Path, found: impl Into<String>) -> DatabaseReadError {
+    DatabaseReadError::Foreign { path: path.to_owned(), found: found.into(), expected: EXPECTED }
 }
 
-fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), ReadError> {
-    let length = file.len().map_err(ReadError::io(path))?;
+fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadError> {
+    let length = file.len().map_err(DatabaseReadError::io(path))?;
     match length % PAGE_BYTES {
         // A database file as it is on disk, without a checksum: its pages are checked as they are
         // read.
@@ -68,14 +68,14 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), ReadError> {
     let mut from = Part::new(Arc::clone(file), 0..length - SUM);
     let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
     loop {
-        let count = from.read(&mut chunk).map_err(ReadError::io(path))?;
+        let count = from.read(&mut chunk).map_err(DatabaseReadError::io(path))?;
         if count == 0 {
             break;
         }
         sum.update(&chunk[..count]);
     }
     let mut expected = [0; SUM_BYTES];
-    file.read_at(&mut expected, length - SUM).map_err(ReadError::io(path))?;
+    file.read_at(&mut expected, length - SUM).map_err(DatabaseReadError::io(path))?;
     if sum.finalize().as_slice() != expected {
         return Err(foreign(path, "content that its own SHA-256 does not match: it is damaged"));
     }
@@ -87,18 +87,18 @@ fn unpack(
     path: &Path,
     file: Arc<dyn DiskFile>,
     unpacked: &Path,
-) -> Result<Arc<dyn DiskFile>, ReadError> {
-    let to_io = ReadError::io(unpacked);
+) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
+    let to_io = DatabaseReadError::io(unpacked);
     let damaged = |error: ZipError| {
         let found = format!("a damaged zip archive ({error})");
         if let ZipError::Io(error) = error
             && !DAMAGE.contains(&error.kind())
         {
-            return ReadError::io(path)(error);
+            return DatabaseReadError::io(path)(error);
         }
         foreign(path, found)
     };
-    let length = file.len().map_err(ReadError::io(path))?;
+    let length = file.len().map_err(DatabaseReadError::io(path))?;
     let mut archive = ZipArchive::new(Part::new(file, 0..length)).map_err(damaged)?;
     if archive.len() != 1 {
         return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
@@ -178,7 +178,7 @@ pub(crate) mod tests {
     use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
     use k3s_server_base::env::host;
     use k3s_server_base::types::{LogIndex, Revision, Term};
-    use k3s_server_store::mvcc::Change;
+    use k3s_server_store::mvcc::KeyChange;
 
     /// What `etcdctl snapshot save` puts behind the pages.
     pub(crate) fn with_sum(mut database: Vec<u8>) -> Vec<u8> {
@@ -236,7 +236,7 @@ pub(crate) mod tests {
         with_sum(bytes)
     }
 
-    fn opened(bytes: &[u8]) -> Result<Vec<Change>, ReadError> {
+    fn opened(bytes: &[u8]) -> Result<Vec<KeyChange>, DatabaseReadError> {
         let (dir, env) = (tempfile::tempdir().unwrap(), host::env());
         let path = dir.path().join("snapshot");
         std::fs::write(&path, bytes).unwrap();

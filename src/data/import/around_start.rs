@@ -21,16 +21,16 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_no_new_privs;
 
 use super::beside::{EMPTY, not_asked};
-use super::find::{self, Datastore, Found, Places};
+use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::hold;
-use super::offer::{Kind, Refusal, Word};
+use super::offer::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report;
-use super::root_side::{CommandError, import, with_taker};
-use super::stage::{self, Stage};
+use super::root_side::{ImportCommandError, import, with_taker};
+use super::stage::{self, ImportStage};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
-use k3s_server_cluster::join::{Plan, start_plan};
-use k3s_server_settings::config::{Config, Start};
+use k3s_server_cluster::join::{StartPlan, start_plan};
+use k3s_server_settings::config::{Config, StartMode};
 
 /// systemd runs this with all of root's rights and none of the unit's fences. It needs files only:
 /// no network, and no program that gives more rights. A kernel that refuses changes nothing for the
@@ -43,63 +43,65 @@ fn confine() {
 /// What precedes a start.
 pub(super) fn before(
     config: &Config,
-    objection: Option<Refusal>,
+    objection: Option<ImportRefusal>,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
+) -> Result<(), ImportCommandError> {
     confine();
     if config.db_dir.join(identity::FILE).exists() {
         return Ok(());
     }
-    let places = Places::of(&config.data_dir);
+    let places = ImportPaths::of(&config.data_dir);
     match start_plan(None, config) {
-        Ok(Plan::Found) => {}
-        Ok(Plan::Join(_)) => return before_join(&places),
+        Ok(StartPlan::Found) => {}
+        Ok(StartPlan::Join(_)) => return before_join(&places),
         // The start says it.
-        Ok(Plan::Continue { .. } | Plan::Reset { .. }) | Err(_) => return Ok(()),
+        Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) | Err(_) => return Ok(()),
     }
     places.forget_join(&host::env())?;
     // Also by an owner who has run the import, and has not written `cluster-init`.
-    let is_asked = config.start == Start::Found
-        || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(Stage::Converted(_))));
+    let is_asked = config.start == StartMode::Found
+        || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
     let word = match find::look(&config.data_dir)? {
-        _ if config.boolean(EMPTY) => Word::Nothing,
-        Found::Datastore(found) if is_asked => {
+        _ if config.boolean(EMPTY) => ReplyHeader::Nothing,
+        ImportCandidates::Datastore(found) if is_asked => {
             let imported = objection.map_or_else(
-                || import(config, &places, &found, Word::Import),
-                |refusal| Err(CommandError::Refused(refusal)),
+                || import(config, &places, &found, ReplyHeader::Import),
+                |refusal| Err(ImportCommandError::Refused(refusal)),
             );
             match imported {
                 Ok(taken) => return Ok(report::taken(&taken, None, out)?),
-                Err(CommandError::Refused(refusal)) => Word::Refused(refusal),
+                Err(ImportCommandError::Refused(refusal)) => ReplyHeader::Refused(refusal),
                 Err(error) => return Err(error),
             }
         }
-        Found::Datastore(found) => Word::Refused(not_asked(&found)),
-        Found::Nothing => Word::Nothing,
-        Found::SetAside(_) => Word::SetAside,
-        Found::Refused(refusal) => Word::Refused(refusal),
+        ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_asked(&found)),
+        ImportCandidates::Nothing => ReplyHeader::Nothing,
+        ImportCandidates::SetAside(_) => ReplyHeader::SetAside,
+        ImportCandidates::Refused(refusal) => ReplyHeader::Refused(refusal),
     };
     with_taker(config, &word, &mut [])?;
     Ok(())
 }
 
 /// An etcd that runs is not there to make room: its K3s is another one's.
-fn before_join(places: &Places) -> Result<(), CommandError> {
-    if places.has_etcd()? && !hold::is_open(&Datastore::new(Kind::Etcd, places.etcd()))? {
+fn before_join(places: &ImportPaths) -> Result<(), ImportCommandError> {
+    if places.has_etcd()?
+        && !hold::is_open(&SourceDatastore::new(DatastoreKind::Etcd, places.etcd()))?
+    {
         places.note_join(&host::env())?;
     }
     Ok(())
 }
 
 /// What follows a start that has succeeded.
-pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), CommandError> {
+pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     confine();
-    let (places, env) = (Places::of(&config.data_dir), host::env());
+    let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
     if !places.is_join_noted()? {
         return Ok(());
     }
     if places.has_etcd()? {
-        if hold::is_open(&Datastore::new(Kind::Etcd, places.etcd()))? {
+        if hold::is_open(&SourceDatastore::new(DatastoreKind::Etcd, places.etcd()))? {
             let etcd = places.etcd();
             writeln!(
                 out,

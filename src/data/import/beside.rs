@@ -8,18 +8,18 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::ImportError;
-use super::find::{self, Datastore, Found};
-use super::offer::Refusal;
-use super::stage::{self, Stage};
+use super::find::{self, ImportCandidates, SourceDatastore};
+use super::offer::ImportRefusal;
+use super::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
-use k3s_server_settings::config::{Config, Start};
+use k3s_server_settings::config::{Config, StartMode};
 
 /// The key by which an owner asks for an empty cluster beside a datastore of K3s.
 pub const EMPTY: &str = "cluster-init-empty";
 
 /// Why nothing is bootstrapped beside a datastore whose import was not asked for.
-pub(super) fn not_asked(found: &Datastore) -> Refusal {
-    Refusal {
+pub(super) fn not_asked(found: &SourceDatastore) -> ImportRefusal {
+    ImportRefusal {
         why: format!(
             "K3s has its {} in {}, and a new cluster beside it would be empty",
             found.kind.words(),
@@ -33,7 +33,7 @@ pub(super) fn not_asked(found: &Datastore) -> Refusal {
 }
 
 /// Looks at what was said before this start; if nothing was, at K3s' files.
-pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), Refusal> {
+pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(());
     }
@@ -43,27 +43,29 @@ pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), Refusal> 
 
 /// What the first start of the unit begins with, which imports before it bootstraps; `None`: with
 /// an empty datastore, as far as this user may see.
-pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, Refusal> {
+pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(None);
     }
     match stage::load(env, dir) {
-        Ok(Some(Stage::Nothing)) => return Ok(None),
-        Ok(Some(Stage::Converted(_))) => {
+        Ok(Some(ImportStage::Nothing)) => return Ok(None),
+        Ok(Some(ImportStage::Converted(_))) => {
             return Ok(Some(
                 "the first start goes on with K3s' data, which is imported".to_owned(),
             ));
         }
         // The next import goes on from there, or starts over.
-        Ok(Some(Stage::Refused(_) | Stage::Copied(..)) | None) | Err(_) => {}
+        Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
     match find::look(&config.data_dir) {
-        Ok(Found::Datastore(found)) if config.start == Start::Found => Ok(Some(format!(
-            "the first start imports the {} of K3s in {}",
-            found.kind.words(),
-            found.path.display()
-        ))),
-        Ok(Found::Datastore(found)) => Err(not_asked(&found)),
+        Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Found => {
+            Ok(Some(format!(
+                "the first start imports the {} of K3s in {}",
+                found.kind.words(),
+                found.path.display()
+            )))
+        }
+        Ok(ImportCandidates::Datastore(found)) => Err(not_asked(&found)),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
         found => decide(None, || found, &config.data_dir).map(|()| None),
     }
@@ -76,15 +78,19 @@ pub(super) fn give_back() -> String {
     )
 }
 
-fn refusal_of(error: ImportError) -> Refusal {
-    Refusal { why: error.to_string(), fix: error.remedy().to_owned(), again: error.may_pass() }
+fn refusal_of(error: ImportError) -> ImportRefusal {
+    ImportRefusal {
+        why: error.to_string(),
+        fix: error.remedy().to_owned(),
+        again: error.may_pass(),
+    }
 }
 
 fn decide(
-    said: Option<Stage>,
-    look: impl FnOnce() -> io::Result<Found>,
+    said: Option<ImportStage>,
+    look: impl FnOnce() -> io::Result<ImportCandidates>,
     data_dir: &Path,
-) -> Result<(), Refusal> {
+) -> Result<(), ImportRefusal> {
     let by_hand = || {
         format!(
             "run `k3s-server import` as root, which imports it or says that there is nothing; \
@@ -92,10 +98,12 @@ fn decide(
         )
     };
     match said {
-        Some(Stage::Nothing) => return Ok(()),
-        Some(Stage::Refused(refusal) | Stage::Copied(_, Some(refusal))) => return Err(refusal),
-        Some(Stage::Copied(_, None) | Stage::Converted(_)) => {
-            return Err(Refusal {
+        Some(ImportStage::Nothing) => return Ok(()),
+        Some(ImportStage::Refused(refusal) | ImportStage::Copied(_, Some(refusal))) => {
+            return Err(refusal);
+        }
+        Some(ImportStage::Copied(_, None) | ImportStage::Converted(_)) => {
+            return Err(ImportRefusal {
                 why: "an import of K3s' data was begun and is not finished".to_owned(),
                 fix: "start the unit again (`systemctl restart k3s-server`), or run `k3s-server import` as root: it goes on where it was".to_owned(),
                 again: true,
@@ -104,10 +112,12 @@ fn decide(
         None => {}
     }
     match look() {
-        Ok(Found::Nothing) => Ok(()),
-        Ok(Found::Refused(refusal)) => Err(refusal),
-        Ok(Found::Datastore(found)) => Err(Refusal { fix: by_hand(), ..not_asked(&found) }),
-        Ok(Found::SetAside(path)) => Err(Refusal {
+        Ok(ImportCandidates::Nothing) => Ok(()),
+        Ok(ImportCandidates::Refused(refusal)) => Err(refusal),
+        Ok(ImportCandidates::Datastore(found)) => {
+            Err(ImportRefusal { fix: by_hand(), ..not_asked(&found) })
+        }
+        Ok(ImportCandidates::SetAside(path)) => Err(ImportRefusal {
             why: format!(
                 "an import has set {} aside, and what it made of it is not here",
                 path.display()
@@ -115,7 +125,7 @@ fn decide(
             fix: give_back(),
             again: false,
         }),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(Refusal {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(ImportRefusal {
             why: format!(
                 "there is a K3s in {}, and this user may not see whether it has a datastore",
                 data_dir.display()
@@ -123,7 +133,7 @@ fn decide(
             fix: by_hand(),
             again: false,
         }),
-        Err(error) => Err(Refusal {
+        Err(error) => Err(ImportRefusal {
             why: format!("cannot look for a datastore of K3s in {}: {error}", data_dir.display()),
             fix: format!("make it readable, or write `{EMPTY}: true` for an empty cluster"),
             again: true,
@@ -134,25 +144,32 @@ fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::offer::Kind;
+    use crate::import::offer::DatastoreKind;
 
-    fn found(kind: Kind) -> io::Result<Found> {
-        Ok(Found::Datastore(Datastore::new(kind, "/k3s/db".into())))
+    fn found(kind: DatastoreKind) -> io::Result<ImportCandidates> {
+        Ok(ImportCandidates::Datastore(SourceDatastore::new(kind, "/k3s/db".into())))
     }
 
     #[test]
     fn nothing_is_founded_beside_a_datastore_that_is_not_ruled_out() {
-        let decide = |said, look: fn() -> io::Result<Found>| decide(said, look, Path::new("/k3s"));
-        let refusal = || Refusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };
-        assert_eq!(decide(None, || Ok(Found::Nothing)), Ok(()));
-        assert_eq!(decide(Some(Stage::Nothing), || found(Kind::Sqlite)), Ok(()));
-        assert_eq!(decide(Some(Stage::Refused(refusal())), || Ok(Found::Nothing)), Err(refusal()));
-        let refused = decide(None, || found(Kind::Etcd)).unwrap_err();
+        let decide = |said, look: fn() -> io::Result<ImportCandidates>| {
+            decide(said, look, Path::new("/k3s"))
+        };
+        let refusal =
+            || ImportRefusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };
+        assert_eq!(decide(None, || Ok(ImportCandidates::Nothing)), Ok(()));
+        assert_eq!(decide(Some(ImportStage::Nothing), || found(DatastoreKind::Sqlite)), Ok(()));
+        assert_eq!(
+            decide(Some(ImportStage::Refused(refusal())), || Ok(ImportCandidates::Nothing)),
+            Err(refusal())
+        );
+        let refused = decide(None, || found(DatastoreKind::Etcd)).unwrap_err();
         assert!(refused.why.contains("embedded etcd in /k3s/db"), "{}", refused.why);
         let hidden = decide(None, || Err(ErrorKind::PermissionDenied.into())).unwrap_err();
         assert!(hidden.why.contains("may not see") && hidden.fix.contains(EMPTY), "{hidden:?}");
         assert!(
-            decide(None, || Ok(Found::SetAside("/k3s/etcd.before-k3s-server".into()))).is_err()
+            decide(None, || Ok(ImportCandidates::SetAside("/k3s/etcd.before-k3s-server".into())))
+                .is_err()
         );
     }
 }

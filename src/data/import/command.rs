@@ -4,12 +4,12 @@ use std::io::Write;
 use std::path::Path;
 
 use super::beside::EMPTY;
-use super::find::{self, Datastore, Found, Places};
-use super::hold::{self, Held};
-use super::offer::{Kind, Refusal, Word};
+use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
+use super::hold::{self, LockedSource};
+use super::offer::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report::{self, DryRun};
-use super::root_side::{CommandError, import, refused, with_taker};
-use super::unprivileged_side::Taken;
+use super::root_side::{ImportCommandError, import, refused, with_taker};
+use super::unprivileged_side::ImportOutcome;
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::Config;
@@ -21,29 +21,31 @@ const LOOKS: u32 = 3;
 pub(super) fn by_hand(
     config: &Config,
     source: Option<&Path>,
-    objection: Option<Refusal>,
+    objection: Option<ImportRefusal>,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
-    let places = Places::of(&config.data_dir);
-    let word = if source.is_some() { Word::Named } else { Word::Import };
+) -> Result<(), ImportCommandError> {
+    let places = ImportPaths::of(&config.data_dir);
+    let word = if source.is_some() { ReplyHeader::Named } else { ReplyHeader::Import };
     let (taken, datastore) = match (wanted(config, source)?, objection) {
-        (Found::Datastore(found), Some(refusal)) if !found.chosen => {
-            return Err(CommandError::Refused(refusal));
+        (ImportCandidates::Datastore(found), Some(refusal)) if !found.chosen => {
+            return Err(ImportCommandError::Refused(refusal));
         }
         (found, _) => match found {
-            Found::Datastore(datastore) => {
+            ImportCandidates::Datastore(datastore) => {
                 (import(config, &places, &datastore, word)?, Some(datastore))
             }
-            Found::Nothing => {
-                with_taker(config, &Word::Nothing, &mut [])?;
+            ImportCandidates::Nothing => {
+                with_taker(config, &ReplyHeader::Nothing, &mut [])?;
                 return Ok(report::nothing(&places, out)?);
             }
-            Found::SetAside(_) => (with_taker(config, &Word::SetAside, &mut [])?, None),
-            Found::Refused(refusal) => return Err(CommandError::Refused(refusal)),
+            ImportCandidates::SetAside(_) => {
+                (with_taker(config, &ReplyHeader::SetAside, &mut [])?, None)
+            }
+            ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
         },
     };
-    if let Taken::Refused(refusal) = taken {
-        return Err(CommandError::Refused(refusal));
+    if let ImportOutcome::Refused(refusal) = taken {
+        return Err(ImportCommandError::Refused(refusal));
     }
     report::taken(&taken, datastore.as_ref(), out)?;
     Ok(writeln!(out, "`systemctl start k3s-server` goes on with it")?)
@@ -53,20 +55,22 @@ pub(super) fn by_hand(
 pub(super) fn dry_run(
     config: &Config,
     source: Option<&Path>,
-    objection: Option<Refusal>,
+    objection: Option<ImportRefusal>,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
+) -> Result<(), ImportCommandError> {
     let datastore = match wanted(config, source)? {
-        Found::Datastore(datastore) => datastore,
-        Found::Nothing => return Ok(report::nothing(&Places::of(&config.data_dir), out)?),
-        Found::SetAside(path) => {
+        ImportCandidates::Datastore(datastore) => datastore,
+        ImportCandidates::Nothing => {
+            return Ok(report::nothing(&ImportPaths::of(&config.data_dir), out)?);
+        }
+        ImportCandidates::SetAside(path) => {
             return Err(refused(
                 format!("an import has set {} aside already", path.display()),
                 "`k3s-server import --back` gives it back to K3s",
                 false,
             ));
         }
-        Found::Refused(refusal) => return Err(CommandError::Refused(refusal)),
+        ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
     };
     let runs = hold::is_open(&datastore)?;
     let mut odd = datastore.odd.clone();
@@ -75,7 +79,7 @@ pub(super) fn dry_run(
         odd.push("K3s runs: stop it before the import (`systemctl stop k3s`)".to_owned());
     }
     // An etcd that runs rewrites its file all the time: no copy of it would be whole.
-    let seen = if runs && datastore.kind == Kind::Etcd {
+    let seen = if runs && datastore.kind == DatastoreKind::Etcd {
         None
     } else {
         measure(config, &datastore, runs)?
@@ -83,7 +87,7 @@ pub(super) fn dry_run(
     Ok(report::dry_run(&datastore, seen.as_ref(), &odd, out)?)
 }
 
-fn wanted(config: &Config, source: Option<&Path>) -> Result<Found, CommandError> {
+fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, ImportCommandError> {
     let dir = config.db_dir.display();
     if config.db_dir.join(identity::FILE).exists() {
         return Err(refused(
@@ -100,31 +104,36 @@ fn wanted(config: &Config, source: Option<&Path>) -> Result<Found, CommandError>
         ));
     }
     Ok(match source {
-        Some(path) => Found::Datastore(find::chosen(path, &Places::of(&config.data_dir))?),
+        Some(path) => {
+            ImportCandidates::Datastore(find::chosen(path, &ImportPaths::of(&config.data_dir))?)
+        }
         None => find::look(&config.data_dir)?,
     })
 }
 
 fn measure(
     config: &Config,
-    datastore: &Datastore,
+    datastore: &SourceDatastore,
     runs: bool,
-) -> Result<Option<DryRun>, CommandError> {
+) -> Result<Option<DryRun>, ImportCommandError> {
     let clock = host::env().clock;
     for attempt in 1..=LOOKS {
-        let Held { offer, mut files, lock } = hold::hold(datastore, &config.node_name, !runs)?;
+        let LockedSource { offer, mut files, lock } =
+            hold::hold(datastore, &config.node_name, !runs)?;
         let begin = clock.now();
-        let taken = with_taker(config, &Word::Look(offer.clone()), &mut files);
+        let taken = with_taker(config, &ReplyHeader::Look(offer.clone()), &mut files);
         let took = clock.now() - begin;
         drop(lock);
         // SQLite writes to its main file now and then only. Where that stood still, the copy is
         // whole.
         let stood_still = hold::stamp(&datastore.path)? == offer.files[0].stamp;
         match taken {
-            Ok(Taken::Seen(summary)) if !runs || stood_still => {
+            Ok(ImportOutcome::Seen(summary)) if !runs || stood_still => {
                 return Ok(Some(DryRun { summary, copied: offer.bytes(), took }));
             }
-            Ok(Taken::Refused(refusal)) => return Err(CommandError::Refused(refusal)),
+            Ok(ImportOutcome::Refused(refusal)) => {
+                return Err(ImportCommandError::Refused(refusal));
+            }
             Err(error) if !runs || (stood_still && attempt == LOOKS) => return Err(error),
             Ok(_) | Err(_) => {}
         }
@@ -133,8 +142,8 @@ fn measure(
 }
 
 /// Gives K3s its old datastore back.
-pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), CommandError> {
-    let (places, env) = (Places::of(&config.data_dir), host::env());
+pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
+    let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
     let lock = config.db_dir.join("lock");
     if lock.exists() && env.disk.lock(&lock).is_err() {
         let fix = "stop it first: `systemctl disable --now k3s-server`";

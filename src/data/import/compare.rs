@@ -7,10 +7,10 @@
 use sha2::{Digest, Sha256};
 
 use super::ImportError;
-use super::source::Source;
+use super::source::ImportSource;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::Revision;
-use k3s_server_store::mvcc::{Change, ReadTxn, Store, View, Written};
+use k3s_server_store::mvcc::{KeyChange, ReadTxn, Store, StoreView, WrittenValue};
 
 /// Read from the store at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -18,7 +18,7 @@ const READ_BYTES: usize = 1 << 20;
 /// Compares the imported store with its source. `at` hears the revision that was reached.
 pub(super) fn compare(
     store: &Store,
-    source: &mut dyn Source,
+    source: &mut dyn ImportSource,
     at: &mut dyn FnMut(i64),
 ) -> Result<(), ImportError> {
     let view = store.read()?;
@@ -51,12 +51,12 @@ pub(super) fn compare(
 }
 
 /// The store does not keep which change of a revision it was, but their order.
-fn is_same(here: &Change, there: &Change) -> bool {
+fn is_same(here: &KeyChange, there: &KeyChange) -> bool {
     (here.revision, &here.key, &here.written) == (there.revision, &there.key, &there.written)
 }
 
 /// Whether compaction forgets this change: the key had a later one by then, or did not exist.
-fn is_obsolete(view: &ReadTxn, change: &Change) -> Result<bool, ImportError> {
+fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ImportError> {
     let compacted = view.compacted_raw();
     if compacted < change.revision {
         return Ok(false);
@@ -65,16 +65,16 @@ fn is_obsolete(view: &ReadTxn, change: &Change) -> Result<bool, ImportError> {
     Ok(left.is_none_or(|left| change.revision < left.at.main))
 }
 
-fn different(change: &Change) -> ImportError {
+fn different(change: &KeyChange) -> ImportError {
     ImportError::Different { key: change.key.escape_ascii().to_string(), revision: change.revision }
 }
 
-fn digest(sum: &mut Sha256, change: Option<&Change>) {
-    let Some(Change { revision, key, written, .. }) = change else { return };
+fn digest(sum: &mut Sha256, change: Option<&KeyChange>) {
+    let Some(KeyChange { revision, key, written, .. }) = change else { return };
     sum.update(revision.to_le_bytes());
     sum.update((key.len() as u64).to_le_bytes());
     sum.update(key);
-    if let Some(Written { create, version, lease, value }) = written {
+    if let Some(WrittenValue { create, version, lease, value }) = written {
         for number in [create, version, lease] {
             sum.update(number.to_le_bytes());
         }
@@ -86,13 +86,13 @@ fn digest(sum: &mut Sha256, change: Option<&Change>) {
 /// The store's changes, one after the other.
 struct Stored<'a> {
     view: &'a ReadTxn,
-    changes: std::vec::IntoIter<Change>,
+    changes: std::vec::IntoIter<KeyChange>,
     /// Where to read on.
     from: Option<Revision>,
 }
 
 impl Stored<'_> {
-    fn next(&mut self) -> Result<Option<Change>, ImportError> {
+    fn next(&mut self) -> Result<Option<KeyChange>, ImportError> {
         loop {
             if let Some(change) = self.changes.next() {
                 return Ok(Some(change));
@@ -101,17 +101,17 @@ impl Stored<'_> {
             let (events, upto) = self.view.events(from, None, READ_BYTES)?;
             self.from = (upto < self.view.revision()).then(|| upto.next());
             let events = events.into_iter().flat_map(|revision| revision.events);
-            let changes: Vec<Change> = events
+            let changes: Vec<KeyChange> = events
                 .filter_map(|event| {
                     let deleted = event.r#type() == EventType::Delete;
                     let kv = event.kv?;
-                    let written = (!deleted).then_some(Written {
+                    let written = (!deleted).then_some(WrittenValue {
                         create: kv.create_revision,
                         version: kv.version,
                         lease: kv.lease,
                         value: kv.value,
                     });
-                    Some(Change { revision: kv.mod_revision, sub: 0, key: kv.key, written })
+                    Some(KeyChange { revision: kv.mod_revision, sub: 0, key: kv.key, written })
                 })
                 .collect();
             self.changes = changes.into_iter();

@@ -19,9 +19,9 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::compare;
-use super::source::{Logged, Source};
-use super::{ImportError, Progress};
-use crate::etcd_file::database::Facts;
+use super::source::{ImportSource, LoggedEntry};
+use super::{ImportError, ImportProgress};
+use crate::etcd_file::database::DatabaseFacts;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::{LeaseId, LogId, LogIndex, NodeId, Revision, Term};
@@ -29,7 +29,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{
-    Change, DrainOn, KeyRange, LeaseRecord, Options, Store, StoreError, Takeover, View,
+    DrainOn, KeyChange, KeyRange, LeaseRecord, Store, StoreError, StoreOptions, StoreView, Takeover,
 };
 
 /// Page cache of the file while it is filled: changes come in order, keys do not.
@@ -81,7 +81,7 @@ pub struct Succession {
 
 /// Whose the new state is.
 #[derive(Debug)]
-pub struct Heir<'a> {
+pub struct TargetNode<'a> {
     /// The server.
     pub identity: Identity,
     /// What the cluster shall call it until it says more itself.
@@ -99,11 +99,11 @@ pub async fn convert(
     env: &Env,
     path: &Path,
     drain: DrainOn,
-    source: &mut dyn Source,
-    heir: &Heir<'_>,
-    progress: &mut dyn FnMut(Progress),
+    source: &mut dyn ImportSource,
+    heir: &TargetNode<'_>,
+    progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<(LogId, Summary), ImportError> {
-    let store = Store::open(env, path, &Options { cache_bytes: CACHE_BYTES, drain })?;
+    let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let filled = fill(env, &store, source, heir, progress).await;
     let closed = store.close().await;
     let filled = filled?;
@@ -125,7 +125,7 @@ pub(super) async fn shrink(
     quota: u64,
     before: Summary,
 ) -> Result<Summary, ImportError> {
-    let store = Store::open(env, path, &Options { cache_bytes: CACHE_BYTES, drain })?;
+    let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let shrunk = async {
         forget(&store, Revision::new(before.revision))?;
         store.defragment().await?;
@@ -146,14 +146,14 @@ pub(super) async fn shrink(
 async fn fill(
     env: &Env,
     store: &Store,
-    source: &mut dyn Source,
-    heir: &Heir<'_>,
-    progress: &mut dyn FnMut(Progress),
+    source: &mut dyn ImportSource,
+    heir: &TargetNode<'_>,
+    progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<(LogId, Summary), ImportError> {
-    let Heir { identity, name, succession } = *heir;
+    let TargetNode { identity, name, succession } = *heir;
     let facts = source.facts().clone();
     let mut told = env.clock.now();
-    let mut tell = |progress_of: fn(u8) -> Progress, revision: i64| {
+    let mut tell = |progress_of: fn(u8) -> ImportProgress, revision: i64| {
         let now = env.clock.now();
         if told + TELL_EVERY <= now {
             told = now;
@@ -166,11 +166,11 @@ async fn fill(
         let Some(last) = page.last().map(|change| change.revision) else { break };
         store.eased().await?;
         take_over(store, &mut takeover, &page)?;
-        tell(Progress::Converting, last);
+        tell(ImportProgress::Converting, last);
     }
     store.write(|txn| takeover.settle(txn))?;
     compact(store, &facts)?;
-    compare::compare(store, source, &mut |revision| tell(Progress::Comparing, revision))?;
+    compare::compare(store, source, &mut |revision| tell(ImportProgress::Comparing, revision))?;
     keep_leases(store, &facts)?;
     let (mut applied, from_log) = replay(store, source, &facts, identity.node).await?;
     if let Some(succession) = succession {
@@ -188,7 +188,7 @@ async fn fill(
         Ok(())
     })?;
     store.checkpoint()?.durable().await?;
-    progress(Progress::Checking);
+    progress(ImportProgress::Checking);
     store.verify()?;
     Ok((applied, summary))
 }
@@ -198,7 +198,11 @@ fn percent(done: i64, all: i64) -> u8 {
     u8::try_from(percent.clamp(0, 100)).unwrap_or(100)
 }
 
-fn take_over(store: &Store, takeover: &mut Takeover, page: &[Change]) -> Result<(), ImportError> {
+fn take_over(
+    store: &Store,
+    takeover: &mut Takeover,
+    page: &[KeyChange],
+) -> Result<(), ImportError> {
     let refused = store.write(|txn| {
         for change in page {
             if !takeover.take(txn, change)? {
@@ -220,7 +224,7 @@ fn take_over(store: &Store, takeover: &mut Takeover, page: &[Change]) -> Result<
 }
 
 /// Forgets what the datastore had forgotten, or was about to.
-fn compact(store: &Store, facts: &Facts) -> Result<(), ImportError> {
+fn compact(store: &Store, facts: &DatabaseFacts) -> Result<(), ImportError> {
     store.write(|txn| {
         txn.reach(Revision::new(facts.revision));
         Ok(())
@@ -258,7 +262,7 @@ async fn go_ahead(
 }
 
 /// All leases that the datastore has; where it has none, those that its keys hang on.
-fn keep_leases(store: &Store, facts: &Facts) -> Result<(), StoreError> {
+fn keep_leases(store: &Store, facts: &DatabaseFacts) -> Result<(), StoreError> {
     let leases = match &facts.leases {
         Some(leases) => leases.clone(),
         None => used(store)?.into_keys().map(of_length).collect(),
@@ -289,8 +293,8 @@ fn used(store: &Store) -> Result<BTreeMap<i64, u64>, StoreError> {
 /// Applies what the datastore has in its log only. Returns the last entry, and how many there were.
 async fn replay(
     store: &Store,
-    source: &mut dyn Source,
-    facts: &Facts,
+    source: &mut dyn ImportSource,
+    facts: &DatabaseFacts,
     node: NodeId,
 ) -> Result<(LogId, u64), ImportError> {
     let (term, index) = facts.applied.unwrap_or_default();
@@ -301,7 +305,7 @@ async fn replay(
         alarms.try_for_each(|(member, kind)| txn.raise_alarm(NodeId::new(*member), *kind))
     })?;
     let mut count = 0;
-    while let Some(Logged { term, index, command }) = source.command()? {
+    while let Some(LoggedEntry { term, index, command }) = source.command()? {
         applied = LogId { term: term.max(applied.term), leader: node, index };
         let Some(command) = command else { continue };
         store.eased().await?;

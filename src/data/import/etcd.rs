@@ -11,12 +11,12 @@
 use prost::Message;
 
 use super::etcd_log::{Entry, LogFile, Tail};
-use super::source::{Logged, ReadError, Source};
-use crate::etcd_file::database::{Database, Facts};
+use super::source::{ImportSource, LoggedEntry, SourceReadError};
+use crate::etcd_file::database::{Database, DatabaseFacts};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::{LogIndex, Term};
 use k3s_server_store::command::Command;
-use k3s_server_store::mvcc::Change;
+use k3s_server_store::mvcc::KeyChange;
 
 /// Entries of kind 0 hold a request.
 const KIND_REQUEST: i32 = 0;
@@ -65,7 +65,7 @@ pub struct Etcd {
 
 impl Etcd {
     /// Of a database file and the log that belongs to it.
-    pub(super) fn new(database: Database, log: Vec<LogFile>) -> Result<Self, ReadError> {
+    pub(super) fn new(database: Database, log: Vec<LogFile>) -> Result<Self, SourceReadError> {
         let log = Tail::open(log, applied(&database))?;
         Ok(Self { database, log })
     }
@@ -76,12 +76,12 @@ pub(super) fn applied(database: &Database) -> u64 {
     database.facts().applied.map_or(0, |(_, index)| index.get())
 }
 
-impl Source for Etcd {
-    fn facts(&self) -> &Facts {
+impl ImportSource for Etcd {
+    fn facts(&self) -> &DatabaseFacts {
         self.database.facts()
     }
 
-    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+    fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError> {
         Ok(self.database.page()?)
     }
 
@@ -94,7 +94,7 @@ impl Source for Etcd {
         self.log.doubt()
     }
 
-    fn command(&mut self) -> Result<Option<Logged>, ReadError> {
+    fn command(&mut self) -> Result<Option<LoggedEntry>, SourceReadError> {
         let Some(Entry { kind, term, index, data }) = self.log.next_entry()? else {
             return Ok(None);
         };
@@ -102,6 +102,6 @@ impl Source for Etcd {
         let request =
             data.filter(|_| kind == KIND_REQUEST).and_then(|data| Request::decode(data).ok());
         let command = request.and_then(Request::command);
-        Ok(Some(Logged { term: Term::new(term), index: LogIndex::new(index), command }))
+        Ok(Some(LoggedEntry { term: Term::new(term), index: LogIndex::new(index), command }))
     }
 }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use super::source::ReadError;
+use super::source::SourceReadError;
 use super::sqlite_log::unfinished;
 use crate::etcd_file::database;
 use k3s_server_base::env::DiskFile;
@@ -123,7 +123,7 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Reads and checks the whole log from the first of these files on. There is at least one.
-    pub(super) fn open(files: Vec<LogFile>, after: u64) -> Result<Self, ReadError> {
+    pub(super) fn open(files: Vec<LogFile>, after: u64) -> Result<Self, SourceReadError> {
         let first = files[0].path.file_name().and_then(|name| LogFile::first_index(name.to_str()?));
         let reached = first.unwrap_or(0).saturating_sub(1);
         let mut tail =
@@ -157,7 +157,13 @@ impl Tail {
         Ok(tail)
     }
 
-    fn take(&mut self, kind: i64, data: Bytes, after: u64, place: Place) -> Result<(), ReadError> {
+    fn take(
+        &mut self,
+        kind: i64,
+        data: Bytes,
+        after: u64,
+        place: Place,
+    ) -> Result<(), SourceReadError> {
         let unreadable = |_| self.damaged(place, "a record that is none");
         match kind {
             KIND_ENTRY => self.note(&Entry::decode(data).map_err(unreadable)?, after, place)?,
@@ -170,7 +176,7 @@ impl Tail {
         Ok(())
     }
 
-    fn check_end(&mut self, end: Place, after: u64) -> Result<(), ReadError> {
+    fn check_end(&mut self, end: Place, after: u64) -> Result<(), SourceReadError> {
         let (reached, known) = (self.reached, after.max(self.committed));
         if reached < known {
             return Err(self.damaged(
@@ -195,7 +201,7 @@ impl Tail {
 
     /// A later entry under the same index takes the place of the earlier one and of what followed
     /// it.
-    fn note(&mut self, entry: &Entry, after: u64, place: Place) -> Result<(), ReadError> {
+    fn note(&mut self, entry: &Entry, after: u64, place: Place) -> Result<(), SourceReadError> {
         self.reached = entry.index;
         let Some(position) = entry.index.checked_sub(after + 1) else {
             self.places.clear();
@@ -213,7 +219,7 @@ impl Tail {
     }
 
     /// The next entry; none at the end.
-    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, ReadError> {
+    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, SourceReadError> {
         let Some(place) = self.places.get(self.next).copied() else { return Ok(None) };
         self.next += 1;
         let data = self.record(place)?.and_then(|found| found.record?.data).unwrap_or_default();
@@ -227,7 +233,7 @@ impl Tail {
     }
 
     /// The record at a place; none where the file's used part ends.
-    fn record(&self, place: Place) -> Result<Option<Found>, ReadError> {
+    fn record(&self, place: Place) -> Result<Option<Found>, SourceReadError> {
         let (length, start) = (self.length(place.file)?, place.offset + 8);
         if length < start {
             return Ok(None);
@@ -252,7 +258,7 @@ impl Tail {
     }
 
     /// Whether a file has only zeros from a place on.
-    fn is_empty_from(&self, mut place: Place) -> Result<bool, ReadError> {
+    fn is_empty_from(&self, mut place: Place) -> Result<bool, SourceReadError> {
         let length = self.length(place.file)?;
         let (mut chunk, zeros) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
         while place.offset < length {
@@ -267,19 +273,19 @@ impl Tail {
         Ok(true)
     }
 
-    fn length(&self, file: usize) -> Result<u64, ReadError> {
+    fn length(&self, file: usize) -> Result<u64, SourceReadError> {
         let LogFile { path, file } = &self.files[file];
-        Ok(file.len().map_err(database::ReadError::io(path))?)
+        Ok(file.len().map_err(database::DatabaseReadError::io(path))?)
     }
 
-    fn read(&self, place: Place, buffer: &mut [u8]) -> Result<(), ReadError> {
+    fn read(&self, place: Place, buffer: &mut [u8]) -> Result<(), SourceReadError> {
         let LogFile { path, file } = &self.files[place.file];
-        Ok(file.read_at(buffer, place.offset).map_err(database::ReadError::io(path))?)
+        Ok(file.read_at(buffer, place.offset).map_err(database::DatabaseReadError::io(path))?)
     }
 
-    fn damaged(&self, place: Place, found: &str) -> ReadError {
+    fn damaged(&self, place: Place, found: &str) -> SourceReadError {
         let found = format!("{found}, at byte {}", place.offset);
-        ReadError::Log { path: self.files[place.file].path.clone(), found }
+        SourceReadError::Log { path: self.files[place.file].path.clone(), found }
     }
 }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::offer::{Kind, Refusal};
+use super::offer::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_k3s as k3s;
 use k3s_server_k3s::existing::effective::Effective;
@@ -24,22 +24,22 @@ const SET_ASIDE: &str = "etcd.before-k3s-server";
 
 /// What there is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ImportCandidates {
     /// No datastore.
     Nothing,
     /// One to import.
-    Datastore(Datastore),
+    Datastore(SourceDatastore),
     /// An import has set an etcd aside, and nothing has taken its place.
     SetAside(PathBuf),
     /// One that cannot be imported.
-    Refused(Refusal),
+    Refused(ImportRefusal),
 }
 
 /// A datastore to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Datastore {
+pub struct SourceDatastore {
     /// Its kind.
-    pub kind: Kind,
+    pub kind: DatastoreKind,
     /// `state.db`, the directory `etcd`, or a snapshot.
     pub path: PathBuf,
     /// Whether its owner has chosen it: it is not the one that K3s would go on with.
@@ -48,20 +48,20 @@ pub struct Datastore {
     pub odd: Vec<String>,
 }
 
-impl Datastore {
+impl SourceDatastore {
     /// Of a K3s, with nothing odd about it.
-    pub(super) const fn new(kind: Kind, path: PathBuf) -> Self {
+    pub(super) const fn new(kind: DatastoreKind, path: PathBuf) -> Self {
         Self { kind, path, chosen: false, odd: Vec::new() }
     }
 }
 
 /// Where K3s keeps its datastore, and where an import puts the old one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Places {
+pub struct ImportPaths {
     db: PathBuf,
 }
 
-impl Places {
+impl ImportPaths {
     /// Below K3s' `data-dir`.
     pub fn of(data_dir: &Path) -> Self {
         Self { db: data_dir.join(DB) }
@@ -157,14 +157,14 @@ impl Places {
     }
 
     /// Looks. An error means that this user may not.
-    pub fn look(&self) -> io::Result<Found> {
+    pub fn look(&self) -> io::Result<ImportCandidates> {
         if let Some(refusal) = self.dangling_link() {
-            return Ok(Found::Refused(refusal));
+            return Ok(ImportCandidates::Refused(refusal));
         }
         let etcd = self.has_etcd()?;
         let (sqlite, dqlite) = (newest(&self.sqlite())?, newest(&self.dqlite())?);
         if !etcd && let Some(aside) = self.aside()? {
-            return Ok(Found::SetAside(aside));
+            return Ok(ImportCandidates::SetAside(aside));
         }
         let mut odd = Vec::new();
         if etcd {
@@ -175,16 +175,16 @@ impl Places {
                     self.sqlite().display()
                 ));
             }
-            return Ok(Found::Datastore(Datastore {
+            return Ok(ImportCandidates::Datastore(SourceDatastore {
                 odd,
-                ..Datastore::new(Kind::Etcd, self.etcd())
+                ..SourceDatastore::new(DatastoreKind::Etcd, self.etcd())
             }));
         }
         if dqlite.is_some() && sqlite <= dqlite {
-            return Ok(Found::Refused(self.refuse_dqlite(sqlite.is_some())));
+            return Ok(ImportCandidates::Refused(self.refuse_dqlite(sqlite.is_some())));
         }
         if sqlite.is_none() {
-            return Ok(Found::Nothing);
+            return Ok(ImportCandidates::Nothing);
         }
         if dqlite.is_some() {
             odd.push(format!(
@@ -201,16 +201,19 @@ impl Places {
                 stray.display()
             ));
         }
-        Ok(Found::Datastore(Datastore { odd, ..Datastore::new(Kind::Sqlite, self.sqlite()) }))
+        Ok(ImportCandidates::Datastore(SourceDatastore {
+            odd,
+            ..SourceDatastore::new(DatastoreKind::Sqlite, self.sqlite())
+        }))
     }
 
     /// A datastore on a disk that is not mounted looks like none at all.
-    fn dangling_link(&self) -> Option<Refusal> {
+    fn dangling_link(&self) -> Option<ImportRefusal> {
         let (sqlite, log) = (self.sqlite(), self.etcd().join("member/wal"));
         let mut paths = log.ancestors().chain([&*sqlite]);
         let link = paths.find(|path| path.is_symlink() && matches!(fs::exists(path), Ok(false)))?;
         let target = fs::read_link(link).ok()?;
-        Some(Refusal {
+        Some(ImportRefusal {
             why: format!(
                 "{} is a link to {}, which is not there",
                 link.display(),
@@ -221,7 +224,7 @@ impl Places {
         })
     }
 
-    fn refuse_dqlite(&self, beside: bool) -> Refusal {
+    fn refuse_dqlite(&self, beside: bool) -> ImportRefusal {
         let dqlite = self.dqlite();
         let stale = if beside {
             format!(
@@ -231,7 +234,7 @@ impl Places {
         } else {
             String::new()
         };
-        Refusal {
+        ImportRefusal {
             why: format!(
                 "{} is a dqlite datastore of K3s 1.18 or before: neither this program nor any release of K3s converts it{stale}; nothing was touched",
                 dqlite.display()
@@ -247,17 +250,17 @@ impl Places {
 
 /// Looks where K3s keeps its data as far as this host's configuration says, and where it may keep
 /// them otherwise.
-pub fn look(data_dir: &Path) -> io::Result<Found> {
+pub fn look(data_dir: &Path) -> io::Result<ImportCandidates> {
     let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTS_OWN)];
-    let places = k3s::Places::default();
+    let places = k3s::K3sPaths::default();
     let effective = Effective::read(&places);
     let found = look_among(data_dir, others.into_iter().chain(effective.data_dir()))?;
     // Other users cannot read K3s' files, so they would always be in doubt.
-    let is_open = found == Found::Nothing && nix::unistd::geteuid().is_root();
+    let is_open = found == ImportCandidates::Nothing && nix::unistd::geteuid().is_root();
     let Some(reason) = unseen(&effective, &places, data_dir).filter(|_| is_open) else {
         return Ok(found);
     };
-    Ok(Found::Refused(Refusal {
+    Ok(ImportCandidates::Refused(ImportRefusal {
         why: format!("there is no datastore in {}, but K3s may have one: {reason}", data_dir.display()),
         fix: "name K3s' directory in `data-dir`, with its disk mounted; for an empty cluster, write `cluster-init-empty: true`".to_owned(),
         again: false,
@@ -265,7 +268,7 @@ pub fn look(data_dir: &Path) -> io::Result<Found> {
 }
 
 /// Why K3s may have a datastore although none was found.
-fn unseen(effective: &Effective, places: &k3s::Places, data_dir: &Path) -> Option<String> {
+fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Option<String> {
     if effective.names_datastore().is_some() || places.is_handed_over() {
         return None;
     }
@@ -281,13 +284,18 @@ fn unseen(effective: &Effective, places: &k3s::Places, data_dir: &Path) -> Optio
     Some(format!("it has run before, and its {} is not there", missing.display()))
 }
 
-fn look_among(data_dir: &Path, others: impl Iterator<Item = PathBuf>) -> io::Result<Found> {
-    let mut found = Places::of(data_dir).look()?;
+fn look_among(
+    data_dir: &Path,
+    others: impl Iterator<Item = PathBuf>,
+) -> io::Result<ImportCandidates> {
+    let mut found = ImportPaths::of(data_dir).look()?;
     for other in others.filter(|other| other != data_dir) {
-        let Ok(Found::Datastore(elsewhere)) = Places::of(&other).look() else { continue };
+        let Ok(ImportCandidates::Datastore(elsewhere)) = ImportPaths::of(&other).look() else {
+            continue;
+        };
         match &mut found {
-            Found::Nothing => {
-                return Ok(Found::Refused(Refusal {
+            ImportCandidates::Nothing => {
+                return Ok(ImportCandidates::Refused(ImportRefusal {
                     why: format!(
                         "K3s has its {} in {}, not in {}",
                         elsewhere.kind.words(),
@@ -298,14 +306,16 @@ fn look_among(data_dir: &Path, others: impl Iterator<Item = PathBuf>) -> io::Res
                     again: false,
                 }));
             }
-            Found::Datastore(here) if newest(&here.path)? < newest(&elsewhere.path)? => {
+            ImportCandidates::Datastore(here) if newest(&here.path)? < newest(&elsewhere.path)? => {
                 here.odd.push(format!(
                     "{} is newer; if K3s runs with that one, set `data-dir: {}`",
                     elsewhere.path.display(),
                     other.display()
                 ));
             }
-            Found::Datastore(_) | Found::SetAside(_) | Found::Refused(_) => {}
+            ImportCandidates::Datastore(_)
+            | ImportCandidates::SetAside(_)
+            | ImportCandidates::Refused(_) => {}
         }
     }
     Ok(found)
@@ -319,18 +329,18 @@ pub(super) fn with_end(path: &Path, end: &str) -> PathBuf {
 }
 
 /// What a file is that its owner has chosen.
-pub fn chosen(path: &Path, places: &Places) -> io::Result<Datastore> {
+pub fn chosen(path: &Path, places: &ImportPaths) -> io::Result<SourceDatastore> {
     let path = &path.canonicalize()?;
     let kind = if fs::metadata(path)?.is_dir() {
-        Kind::Etcd
+        DatastoreKind::Etcd
     } else if is_sqlite(path)? {
-        Kind::Sqlite
+        DatastoreKind::Sqlite
     } else {
-        Kind::Snapshot
+        DatastoreKind::Snapshot
     };
     let own = [places.sqlite(), places.etcd()];
     let chosen = !own.iter().any(|own| own.canonicalize().is_ok_and(|own| own == *path));
-    Ok(Datastore { chosen, ..Datastore::new(kind, path.clone()) })
+    Ok(SourceDatastore { chosen, ..SourceDatastore::new(kind, path.clone()) })
 }
 
 fn is_sqlite(path: &Path) -> io::Result<bool> {
@@ -382,10 +392,12 @@ mod tests {
         dir
     }
 
-    fn kind(files: &[&str]) -> Option<(Kind, usize)> {
-        match Places::of(host(files).path()).look().unwrap() {
-            Found::Datastore(found) => Some((found.kind, found.odd.len())),
-            Found::Nothing | Found::SetAside(_) | Found::Refused(_) => None,
+    fn kind(files: &[&str]) -> Option<(DatastoreKind, usize)> {
+        match ImportPaths::of(host(files).path()).look().unwrap() {
+            ImportCandidates::Datastore(found) => Some((found.kind, found.odd.len())),
+            ImportCandidates::Nothing
+            | ImportCandidates::SetAside(_)
+            | ImportCandidates::Refused(_) => None,
         }
     }
 
@@ -393,17 +405,24 @@ mod tests {
 
     #[test]
     fn the_datastore_that_k3s_would_go_on_with_is_found() {
-        assert_eq!(Places::of(Path::new("/nowhere")).look().unwrap(), Found::Nothing);
-        assert_eq!(kind(&["state.db"]), Some((Kind::Sqlite, 0)));
-        assert_eq!(kind(&["state.db", WAL]), Some((Kind::Etcd, 0)));
-        assert_eq!(kind(&[WAL, "state.db"]), Some((Kind::Etcd, 1)), "the newer file is odd");
-        assert_eq!(kind(&["state.dqlite/snapshot", "state.db"]), Some((Kind::Sqlite, 1)));
+        assert_eq!(
+            ImportPaths::of(Path::new("/nowhere")).look().unwrap(),
+            ImportCandidates::Nothing
+        );
+        assert_eq!(kind(&["state.db"]), Some((DatastoreKind::Sqlite, 0)));
+        assert_eq!(kind(&["state.db", WAL]), Some((DatastoreKind::Etcd, 0)));
+        assert_eq!(
+            kind(&[WAL, "state.db"]),
+            Some((DatastoreKind::Etcd, 1)),
+            "the newer file is odd"
+        );
+        assert_eq!(kind(&["state.dqlite/snapshot", "state.db"]), Some((DatastoreKind::Sqlite, 1)));
         assert_eq!(kind(&["state.db.migrated"]), None);
         assert_eq!(kind(&["etcd.before-k3s-server/member/wal/0.wal", "state.db"]), None);
     }
 
-    fn refuses(dir: &Path, found: Found, why: Expect, fix: Expect) {
-        let Found::Refused(refusal) = found else { panic!("{found:?}") };
+    fn refuses(dir: &Path, found: ImportCandidates, why: Expect, fix: Expect) {
+        let ImportCandidates::Refused(refusal) = found else { panic!("{found:?}") };
         let shown = |text: &str| text.replace(&dir.display().to_string(), "DIR");
         why.assert_eq(&shown(&refusal.why));
         fix.assert_eq(&shown(&refusal.fix));
@@ -413,7 +432,7 @@ mod tests {
     #[test]
     fn dqlite_is_refused_and_the_way_out_is_named() {
         let dir = host(&["state.db", "state.dqlite/snapshot"]);
-        let found = Places::of(dir.path()).look().unwrap();
+        let found = ImportPaths::of(dir.path()).look().unwrap();
         refuses(
             dir.path(),
             found,
@@ -445,7 +464,7 @@ mod tests {
                 std::fs::write(at(name), text.replace("$D", dir.path().to_str().unwrap())).unwrap();
             }
             let (k3s_file, variables) = (at("k3s/config.yaml"), at("variables"));
-            let places = k3s_server_k3s::Places { k3s_file, units: vec![at("units")], variables };
+            let places = k3s_server_k3s::K3sPaths { k3s_file, units: vec![at("units")], variables };
             let reason = unseen(&Effective::read(&places), &places, Path::new(DEFAULT_DATA_DIR));
             assert_eq!(reason.is_some(), is_unseen, "{files:?}");
         }

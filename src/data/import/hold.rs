@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
 use nix::libc;
 
-use super::find::{Datastore, with_end};
-use super::offer::{ETCD_FILE, Kind, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
+use super::find::{SourceDatastore, with_end};
+use super::offer::{DatastoreKind, ETCD_FILE, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
 
 /// SQLite's lock bytes.
 const LOCK_START: i64 = 0x4000_0000;
@@ -36,40 +36,40 @@ const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
 
 /// A datastore that no K3s has open.
 #[derive(Debug)]
-pub struct Held {
+pub struct LockedSource {
     /// Its files, as they stay until this is dropped.
     pub offer: Offer,
     /// The same, open.
     pub files: Vec<File>,
     /// Keeps K3s waiting.
-    pub lock: Lock,
+    pub lock: SourceLock,
 }
 
 /// Keeps others from opening a datastore until it is dropped.
 #[derive(Debug)]
 #[allow(dead_code, missing_docs, reason = "held, not used")]
-pub enum Lock {
+pub enum SourceLock {
     Sqlite(File),
     Etcd(Flock<File>),
     None,
 }
 
 /// Takes the locks of a datastore. `WouldBlock`: a K3s has it open.
-fn lock(datastore: &Datastore) -> io::Result<Lock> {
+fn lock(datastore: &SourceDatastore) -> io::Result<SourceLock> {
     let path = &datastore.path;
     match datastore.kind {
-        Kind::Sqlite => Ok(Lock::Sqlite(lock_sqlite(path)?)),
-        Kind::Etcd => {
+        DatastoreKind::Sqlite => Ok(SourceLock::Sqlite(lock_sqlite(path)?)),
+        DatastoreKind::Etcd => {
             let file = open(&database_of(path), false)?;
             let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock);
-            Ok(Lock::Etcd(lock.map_err(|(_, errno)| io::Error::from(errno))?))
+            Ok(SourceLock::Etcd(lock.map_err(|(_, errno)| io::Error::from(errno))?))
         }
-        Kind::Snapshot => Ok(Lock::None),
+        DatastoreKind::Snapshot => Ok(SourceLock::None),
     }
 }
 
 /// Whether a K3s has a datastore open.
-pub fn is_open(datastore: &Datastore) -> io::Result<bool> {
+pub fn is_open(datastore: &SourceDatastore) -> io::Result<bool> {
     match lock(datastore) {
         Ok(_lock) => Ok(false),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(true),
@@ -78,15 +78,15 @@ pub fn is_open(datastore: &Datastore) -> io::Result<bool> {
 }
 
 /// Opens a datastore, and locks it unless it is only looked at.
-pub fn hold(datastore: &Datastore, name: &str, locked: bool) -> io::Result<Held> {
+pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result<LockedSource> {
     // SQLite keeps its log beside the file that a link leads to.
-    let is_link = datastore.kind == Kind::Sqlite && datastore.path.is_symlink();
+    let is_link = datastore.kind == DatastoreKind::Sqlite && datastore.path.is_symlink();
     let path = &if is_link { datastore.path.canonicalize()? } else { datastore.path.clone() };
-    let lock = if locked { lock(datastore)? } else { Lock::None };
+    let lock = if locked { lock(datastore)? } else { SourceLock::None };
     let paths = match datastore.kind {
-        Kind::Sqlite => sqlite_files(path, locked)?,
-        Kind::Etcd => etcd_files(path)?,
-        Kind::Snapshot => vec![("snapshot".to_owned(), path.clone())],
+        DatastoreKind::Sqlite => sqlite_files(path, locked)?,
+        DatastoreKind::Etcd => etcd_files(path)?,
+        DatastoreKind::Snapshot => vec![("snapshot".to_owned(), path.clone())],
     };
     let (mut offered, mut files) = (Vec::new(), Vec::new());
     for (name, path) in paths {
@@ -102,7 +102,7 @@ pub fn hold(datastore: &Datastore, name: &str, locked: bool) -> io::Result<Held>
         name: name.to_owned(),
         files: offered,
     };
-    Ok(Held { offer, files, lock })
+    Ok(LockedSource { offer, files, lock })
 }
 
 /// Another one after every write to a file.
@@ -115,7 +115,7 @@ fn stamp_of(data: &Metadata) -> String {
 }
 
 /// Whether an etcd has its main file, without which no K3s can use it.
-pub fn has_database(etcd: &Datastore) -> io::Result<bool> {
+pub fn has_database(etcd: &SourceDatastore) -> io::Result<bool> {
     fs::exists(database_of(&etcd.path))
 }
 
@@ -206,7 +206,7 @@ mod tests {
             k3s.execute_batch("CREATE TABLE IF NOT EXISTS kine (id INTEGER)").unwrap();
             look();
         };
-        let found = Datastore::new(Kind::Sqlite, path.clone());
+        let found = SourceDatastore::new(DatastoreKind::Sqlite, path.clone());
         with_k3s(&|| assert!(is_open(&found).unwrap()));
         with_k3s(&|| {
             let refused = hold(&found, "pi-1", true).unwrap_err();
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn etcd_that_runs_is_not_held() {
         let dir = tempfile::tempdir().unwrap();
-        let found = Datastore::new(Kind::Etcd, dir.path().to_owned());
+        let found = SourceDatastore::new(DatastoreKind::Etcd, dir.path().to_owned());
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         fs::create_dir_all(dir.path().join("member/wal")).unwrap();
         for name in ["snap/db", "wal/0000000000000000-0000000000000000.wal", "wal/0.tmp"] {
@@ -250,7 +250,7 @@ mod tests {
         }
         let link = dir.path().join("state.db");
         std::os::unix::fs::symlink("ssd.db", &link).unwrap();
-        let held = hold(&Datastore::new(Kind::Sqlite, link), "pi-1", true).unwrap();
+        let held = hold(&SourceDatastore::new(DatastoreKind::Sqlite, link), "pi-1", true).unwrap();
         assert_eq!(held.offer.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), [1, 3]);
     }
 }

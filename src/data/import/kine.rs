@@ -26,9 +26,9 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, Row};
 
-use super::source::{ReadError, Source};
-use crate::etcd_file::database::{Facts, PAGE_BYTES, PAGE_CHANGES};
-use k3s_server_store::mvcc::{Change, Written};
+use super::source::{ImportSource, SourceReadError};
+use crate::etcd_file::database::{DatabaseFacts, PAGE_BYTES, PAGE_CHANGES};
+use k3s_server_store::mvcc::{KeyChange, WrittenValue};
 
 const COMPACT_KEY: &[u8] = b"compact_rev_key";
 const COMPACT_KEY_OF_CLIENTS: &[u8] = b"compact_rev_key_apiserver";
@@ -41,7 +41,7 @@ const VERSION_UNKNOWN: i64 = 1;
 pub struct Kine {
     path: PathBuf,
     connection: Connection,
-    facts: Facts,
+    facts: DatabaseFacts,
     /// The last row that was read.
     after: i64,
     doubt: Option<String>,
@@ -50,8 +50,12 @@ pub struct Kine {
 impl Kine {
     /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead
     /// log. Errors name its `origin`. `doubt` is what the check of that log has left.
-    pub fn open(path: &Path, origin: &Path, doubt: Option<String>) -> Result<Self, ReadError> {
-        let failed = |source| ReadError::Sqlite { path: origin.to_owned(), source };
+    pub fn open(
+        path: &Path,
+        origin: &Path,
+        doubt: Option<String>,
+    ) -> Result<Self, SourceReadError> {
+        let failed = |source| SourceReadError::Sqlite { path: origin.to_owned(), source };
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags).map_err(failed)?;
         // What the log has is read from there. To move it into the main file first would only cost
@@ -67,9 +71,9 @@ impl Kine {
             )
             .map_err(failed)?;
         if !has_table {
-            return Err(ReadError::NotKine { path: origin.to_owned() });
+            return Err(SourceReadError::NotKine { path: origin.to_owned() });
         }
-        let number = |sql: &str| -> Result<i64, ReadError> {
+        let number = |sql: &str| -> Result<i64, SourceReadError> {
             let number: Option<i64> =
                 connection.query_row(sql, [], |row| row.get(0)).map_err(failed)?;
             Ok(number.unwrap_or(0))
@@ -77,16 +81,16 @@ impl Kine {
         let last = number("SELECT MAX(id) FROM kine")?;
         let compacted =
             number("SELECT MAX(prev_revision) FROM kine WHERE name = 'compact_rev_key'")?;
-        let facts = Facts {
+        let facts = DatabaseFacts {
             revision: last.max(compacted),
             compacted: (0 < compacted).then_some(compacted),
             last,
-            ..Facts::default()
+            ..DatabaseFacts::default()
         };
         Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN, doubt })
     }
 
-    fn read_page(&mut self) -> rusqlite::Result<Vec<Change>> {
+    fn read_page(&mut self) -> rusqlite::Result<Vec<KeyChange>> {
         let mut statement = self.connection.prepare(
             "SELECT id, name, created, deleted, create_revision, prev_revision, lease, value \
              FROM kine WHERE id > ?1 ORDER BY id",
@@ -106,13 +110,14 @@ impl Kine {
     }
 }
 
-impl Source for Kine {
-    fn facts(&self) -> &Facts {
+impl ImportSource for Kine {
+    fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }
 
-    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
-        self.read_page().map_err(|source| ReadError::Sqlite { path: self.path.clone(), source })
+    fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError> {
+        self.read_page()
+            .map_err(|source| SourceReadError::Sqlite { path: self.path.clone(), source })
     }
 
     fn rewind(&mut self) {
@@ -125,7 +130,7 @@ impl Source for Kine {
 }
 
 /// The change that a row stands for, if it stands for one.
-fn change(row: &Row<'_>) -> rusqlite::Result<Option<Change>> {
+fn change(row: &Row<'_>) -> rusqlite::Result<Option<KeyChange>> {
     let id: i64 = row.get(0)?;
     let number = |column| -> rusqlite::Result<i64> {
         Ok(row.get::<_, Option<i64>>(column)?.unwrap_or_default())
@@ -137,7 +142,7 @@ fn change(row: &Row<'_>) -> rusqlite::Result<Option<Change>> {
         return Ok(None);
     }
     if deleted {
-        return Ok(Some(Change { revision: id, sub: 0, key: of_clients(key), written: None }));
+        return Ok(Some(KeyChange { revision: id, sub: 0, key: of_clients(key), written: None }));
     }
     let value = bytes_of(row.get_ref(7)?);
     let (version, value) = if key == COMPACT_KEY_OF_CLIENTS {
@@ -146,8 +151,8 @@ fn change(row: &Row<'_>) -> rusqlite::Result<Option<Change>> {
         (VERSION_UNKNOWN, Bytes::copy_from_slice(value))
     };
     let create = if created || create <= 0 { id } else { create };
-    let written = Written { create, version, lease: lease.max(0), value };
-    Ok(Some(Change { revision: id, sub: 0, key: of_clients(key), written: Some(written) }))
+    let written = WrittenValue { create, version, lease: lease.max(0), value };
+    Ok(Some(KeyChange { revision: id, sub: 0, key: of_clients(key), written: Some(written) }))
 }
 
 /// Names are text, values are blobs; what was written by hand may be either.

@@ -61,7 +61,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 pub use child::take;
-pub use root_side::{CommandError, TAKE};
+pub use root_side::{ImportCommandError, TAKE};
 
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::AdoptError;
@@ -70,12 +70,12 @@ use k3s_server_cluster::token::ObtainError;
 use k3s_server_settings::config::Config;
 use k3s_server_store::mvcc::StoreError;
 use k3s_server_store::wal;
-use offer::Refusal;
-use source::ReadError;
+use offer::ImportRefusal;
+use source::SourceReadError;
 
 /// What is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum ImportRequest {
     /// Import a datastore, K3s' own if none is named.
     Import(Option<PathBuf>),
     /// Only tell what that would bring.
@@ -92,22 +92,26 @@ pub enum Request {
 /// configuration.
 pub fn run(
     config: &Config,
-    request: &Request,
-    objection: Option<Refusal>,
+    request: &ImportRequest,
+    objection: Option<ImportRefusal>,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
+) -> Result<(), ImportCommandError> {
     match request {
-        Request::Import(source) => command::by_hand(config, source.as_deref(), objection, out),
-        Request::DryRun(source) => command::dry_run(config, source.as_deref(), objection, out),
-        Request::Back => command::back(config, out),
-        Request::BeforeStart => around_start::before(config, objection, out),
-        Request::AfterStart => around_start::after(config, out),
+        ImportRequest::Import(source) => {
+            command::by_hand(config, source.as_deref(), objection, out)
+        }
+        ImportRequest::DryRun(source) => {
+            command::dry_run(config, source.as_deref(), objection, out)
+        }
+        ImportRequest::Back => command::back(config, out),
+        ImportRequest::BeforeStart => around_start::before(config, objection, out),
+        ImportRequest::AfterStart => around_start::after(config, out),
     }
 }
 
 /// How an import goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum ImportProgress {
     /// The old datastore is copied; bytes of the file under way.
     Copying {
         /// Copied.
@@ -123,7 +127,7 @@ pub enum Progress {
     Checking,
 }
 
-impl fmt::Display for Progress {
+impl fmt::Display for ImportProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Copying { done, all } => {
@@ -141,7 +145,7 @@ impl fmt::Display for Progress {
 pub enum ImportError {
     /// The datastore cannot be read.
     #[error(transparent)]
-    Read(#[from] ReadError),
+    Read(#[from] SourceReadError),
     /// The data directory said no.
     #[error("{}: {source}", path.display())]
     Io {
@@ -158,7 +162,7 @@ pub enum ImportError {
     Store(#[from] StoreError),
     /// The new log cannot be written.
     #[error(transparent)]
-    Log(#[from] wal::OpenError),
+    Log(#[from] wal::WalOpenError),
     /// Who the new node is cannot be kept.
     #[error(transparent)]
     Identity(#[from] IdentityError),

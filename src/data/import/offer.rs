@@ -17,7 +17,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::Progress;
+use super::ImportProgress;
 
 /// Asks for a file.
 const SEND: &str = "send ";
@@ -37,7 +37,7 @@ pub(super) const SQLITE_INDEX: &str = "sqlite.index";
 /// Kinds of datastores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum DatastoreKind {
     /// kine's table in SQLite: a single server.
     Sqlite,
     /// K3s' embedded etcd.
@@ -46,7 +46,7 @@ pub enum Kind {
     Snapshot,
 }
 
-impl Kind {
+impl DatastoreKind {
     /// For people.
     pub const fn words(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// What it is.
-    pub kind: Kind,
+    pub kind: DatastoreKind,
     /// Where it is.
     pub origin: PathBuf,
     /// Whether its owner has chosen it, instead of the one that K3s would go on with.
@@ -92,7 +92,7 @@ impl Offer {
 
 /// Why nothing was imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct ImportRefusal {
     /// What is wrong.
     pub why: String,
     /// What to do.
@@ -104,11 +104,11 @@ pub struct Refusal {
 /// The first line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Word {
+pub enum ReplyHeader {
     /// There is no datastore to import, or the owner wants none.
     Nothing,
     /// There is one that is not imported.
-    Refused(Refusal),
+    Refused(ImportRefusal),
     /// An import has set the old datastore aside: what it has made of it counts.
     SetAside,
     /// This one, to import, unless its owner has chosen another one before.
@@ -121,7 +121,7 @@ pub enum Word {
 
 /// Sends files as they are asked for, until the other side says something else, which is returned.
 pub(super) fn give(
-    word: &Word,
+    word: &ReplyHeader,
     files: &mut [impl Read],
     to: &mut dyn Write,
     from: &mut dyn BufRead,
@@ -131,8 +131,10 @@ pub(super) fn give(
     first.push(b'\n');
     unless_gone(to.write_all(&first).and_then(|()| to.flush()))?;
     let offered: &[Offered] = match word {
-        Word::Import(offer) | Word::Named(offer) | Word::Look(offer) => &offer.files,
-        Word::Nothing | Word::Refused(_) | Word::SetAside => &[],
+        ReplyHeader::Import(offer) | ReplyHeader::Named(offer) | ReplyHeader::Look(offer) => {
+            &offer.files
+        }
+        ReplyHeader::Nothing | ReplyHeader::Refused(_) | ReplyHeader::SetAside => &[],
     };
     let mut line = String::new();
     loop {
@@ -166,7 +168,7 @@ fn send(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         done += part;
-        tell(&Progress::Copying { done, all: bytes }.to_string());
+        tell(&ImportProgress::Copying { done, all: bytes }.to_string());
     }
     to.flush()
 }
@@ -195,7 +197,7 @@ pub struct RootSide<'a> {
 
 impl RootSide<'_> {
     /// Reads the first line.
-    pub(super) fn word(&mut self) -> io::Result<Word> {
+    pub(super) fn word(&mut self) -> io::Result<ReplyHeader> {
         let mut line = String::new();
         self.words.read_line(&mut line)?;
         Ok(serde_json::from_str(&line)?)

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use super::convert::Summary;
-use super::find::{Datastore, Places};
-use super::unprivileged_side::Taken;
+use super::find::{ImportPaths, SourceDatastore};
+use super::unprivileged_side::ImportOutcome;
 
 /// What a trial has shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,18 +17,18 @@ pub(super) struct DryRun {
 }
 
 /// There is no datastore.
-pub(super) fn nothing(places: &Places, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn nothing(places: &ImportPaths, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "there is no datastore of K3s in {}: nothing to import", places.db().display())
 }
 
 /// What came of an import.
 pub(super) fn taken(
-    taken: &Taken,
-    datastore: Option<&Datastore>,
+    taken: &ImportOutcome,
+    datastore: Option<&SourceDatastore>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     match taken {
-        Taken::Ready(summary) | Taken::Seen(summary) => {
+        ImportOutcome::Ready(summary) | ImportOutcome::Seen(summary) => {
             let from = datastore.map_or_else(String::new, |datastore| {
                 format!(" from the {} in {}", datastore.kind.words(), datastore.path.display())
             });
@@ -36,9 +36,9 @@ pub(super) fn taken(
             writeln!(out, "imported{verified}{from}: {}", short(summary))?;
             odd_data(summary, out)
         }
-        Taken::Member => writeln!(out, "there is a node already"),
-        Taken::Nothing => writeln!(out, "nothing to import"),
-        Taken::Refused(refusal) => writeln!(out, "{}\n  fix: {}", refusal.why, refusal.fix),
+        ImportOutcome::Member => writeln!(out, "there is a node already"),
+        ImportOutcome::Nothing => writeln!(out, "nothing to import"),
+        ImportOutcome::Refused(refusal) => writeln!(out, "{}\n  fix: {}", refusal.why, refusal.fix),
     }
 }
 
@@ -71,7 +71,7 @@ fn short(summary: &Summary) -> String {
 
 /// What an import would bring.
 pub(super) fn dry_run(
-    datastore: &Datastore,
+    datastore: &SourceDatastore,
     seen: Option<&DryRun>,
     odd: &[String],
     out: &mut dyn Write,

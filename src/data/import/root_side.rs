@@ -16,10 +16,10 @@ use nix::unistd::{Uid, User, chown};
 use thiserror::Error;
 
 use super::ImportError;
-use super::find::{Datastore, Places};
-use super::hold::{self, Held};
-use super::offer::{self, Kind, Offer, Refusal, Word};
-use super::unprivileged_side::{Answer, Taken};
+use super::find::{ImportPaths, SourceDatastore};
+use super::hold::{self, LockedSource};
+use super::offer::{self, DatastoreKind, ImportRefusal, Offer, ReplyHeader};
+use super::unprivileged_side::{Answer, ImportOutcome};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_settings::config::{Config, Quota};
@@ -38,16 +38,16 @@ const MORE_TIME: Duration = Duration::from_secs(120);
 
 /// Why a command did not do what it should.
 #[derive(Debug, Error)]
-pub enum CommandError {
+pub enum ImportCommandError {
     /// The output, or a file of K3s.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// There is nothing to do it with, or it must not be done.
     #[error("{}", .0.why)]
-    Refused(Refusal),
+    Refused(ImportRefusal),
 }
 
-impl CommandError {
+impl ImportCommandError {
     /// What the owner can do.
     pub fn remedy(&self) -> Option<String> {
         match self {
@@ -61,49 +61,53 @@ impl CommandError {
 }
 
 /// Nothing is imported, for this reason.
-pub(super) fn refused(why: impl Into<String>, fix: impl Into<String>, again: bool) -> CommandError {
-    CommandError::Refused(Refusal { why: why.into(), fix: fix.into(), again })
+pub(super) fn refused(
+    why: impl Into<String>,
+    fix: impl Into<String>,
+    again: bool,
+) -> ImportCommandError {
+    ImportCommandError::Refused(ImportRefusal { why: why.into(), fix: fix.into(), again })
 }
 
 /// Imports a datastore that no K3s has open. `word` says whose wish that is.
 pub(super) fn import(
     config: &Config,
-    places: &Places,
-    datastore: &Datastore,
-    word: fn(Offer) -> Word,
-) -> Result<Taken, CommandError> {
-    let held = |datastore: &Datastore| {
+    places: &ImportPaths,
+    datastore: &SourceDatastore,
+    word: fn(Offer) -> ReplyHeader,
+) -> Result<ImportOutcome, ImportCommandError> {
+    let held = |datastore: &SourceDatastore| {
         hold::hold(datastore, &config.node_name, true).map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
                 in_use(datastore)
-            } else if error.kind() == ErrorKind::NotFound && datastore.kind == Kind::Etcd {
+            } else if error.kind() == ErrorKind::NotFound && datastore.kind == DatastoreKind::Etcd {
                 without_database(datastore)
             } else {
                 error.into()
             }
         })
     };
-    let Held { offer, mut files, lock } = held(datastore)?;
+    let LockedSource { offer, mut files, lock } = held(datastore)?;
     // K3s would go on with an etcd of its own, whatever was imported.
-    let etcd = Datastore::new(Kind::Etcd, places.etcd());
+    let etcd = SourceDatastore::new(DatastoreKind::Etcd, places.etcd());
     let is_other =
         places.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
     let is_beside = is_other && hold::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = with_taker(config, &word(offer), &mut files)?;
-    if matches!(taken, Taken::Ready(_)) && places.has_etcd()? {
+    if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
         places.set_aside(&host::env())?;
     }
     drop((lock, beside));
     Ok(taken)
 }
 
-fn without_database(datastore: &Datastore) -> CommandError {
+fn without_database(datastore: &SourceDatastore) -> ImportCommandError {
     let error = ImportError::NoDatabase;
     refused(format!("{}: {error}", datastore.path.display()), error.remedy(), false)
 }
 
-fn in_use(datastore: &Datastore) -> CommandError {
+fn in_use(datastore: &SourceDatastore) -> ImportCommandError {
     refused(
         format!(
             "K3s runs and has {} open: what it writes now would be missing",
@@ -117,9 +121,9 @@ fn in_use(datastore: &Datastore) -> CommandError {
 /// Has the data directory's owner do its part.
 pub(super) fn with_taker(
     config: &Config,
-    word: &Word,
+    word: &ReplyHeader,
     files: &mut [File],
-) -> Result<Taken, CommandError> {
+) -> Result<ImportOutcome, ImportCommandError> {
     let dir = &config.db_dir;
     make_directory(dir)?;
     let mut command = Command::new(std::env::current_exe()?);
@@ -142,7 +146,7 @@ pub(super) fn with_taker(
     let ended = child.wait()?;
     match given.map(|line| serde_json::from_str(&line)) {
         Ok(Ok(Answer::Done(taken))) => Ok(taken),
-        Ok(Ok(Answer::Failed(refusal))) => Err(CommandError::Refused(refusal)),
+        Ok(Ok(Answer::Failed(refusal))) => Err(ImportCommandError::Refused(refusal)),
         Ok(Err(_)) | Err(_) => Err(refused(
             format!(
                 "the part of the import that writes to {} has ended early ({ended})",

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-use crate::etcd_file::database::{self, Facts};
+use crate::etcd_file::database::{self, DatabaseFacts};
 use k3s_server_base::types::{LogIndex, Term};
 use k3s_server_store::command::Command;
-use k3s_server_store::mvcc::Change;
+use k3s_server_store::mvcc::KeyChange;
 
 /// An entry of a datastore's log, behind its last change.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Logged {
+pub struct LoggedEntry {
     /// Its term.
     pub term: Term,
     /// Its index.
@@ -22,15 +22,15 @@ pub struct Logged {
 }
 
 /// A datastore of K3s, open for reading.
-pub trait Source {
+pub trait ImportSource {
     /// What it says of itself.
-    fn facts(&self) -> &Facts;
+    fn facts(&self) -> &DatabaseFacts;
 
     /// The next changes, in the order of their revisions; none at the end.
-    fn page(&mut self) -> Result<Vec<Change>, ReadError>;
+    fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError>;
 
     /// The next entry of its log, once there are no more changes; none at the end.
-    fn command(&mut self) -> Result<Option<Logged>, ReadError> {
+    fn command(&mut self) -> Result<Option<LoggedEntry>, SourceReadError> {
         Ok(None)
     }
 
@@ -44,12 +44,12 @@ pub trait Source {
 }
 
 /// A database file without a log: a snapshot.
-impl Source for database::Database {
-    fn facts(&self) -> &Facts {
+impl ImportSource for database::Database {
+    fn facts(&self) -> &DatabaseFacts {
         self.facts()
     }
 
-    fn page(&mut self) -> Result<Vec<Change>, ReadError> {
+    fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError> {
         Ok(self.page()?)
     }
 
@@ -60,10 +60,10 @@ impl Source for database::Database {
 
 /// Why a datastore cannot be read. Nothing was changed.
 #[derive(Debug, Error)]
-pub enum ReadError {
+pub enum SourceReadError {
     /// A file of an etcd.
     #[error(transparent)]
-    Etcd(#[from] database::ReadError),
+    Etcd(#[from] database::DatabaseReadError),
     /// SQLite said no.
     #[error("{}: {source}", path.display())]
     Sqlite {
@@ -91,11 +91,11 @@ pub enum ReadError {
     },
 }
 
-impl ReadError {
+impl SourceReadError {
     /// What the owner can do.
     pub const fn remedy(&self) -> &'static str {
         match self {
-            Self::Etcd(database::ReadError::Io { .. }) => {
+            Self::Etcd(database::DatabaseReadError::Io { .. }) => {
                 "check that the card is neither full nor read-only, and `journalctl -k -g mmc`"
             }
             Self::Log { .. } => {

@@ -9,7 +9,7 @@
 use std::io;
 use std::path::Path;
 
-use super::source::ReadError;
+use super::source::SourceReadError;
 use crate::etcd_file::database;
 use k3s_server_base::env::DiskFile;
 
@@ -48,13 +48,13 @@ pub(super) fn check(
     path: &Path,
     log: Option<&dyn DiskFile>,
     index: Option<&dyn DiskFile>,
-) -> Result<Option<String>, ReadError> {
-    let io = database::ReadError::io(path);
+) -> Result<Option<String>, SourceReadError> {
+    let io = database::DatabaseReadError::io(path);
     let frames = log.map(frames).transpose().map_err(&io)?.unwrap_or_default();
     let index = index.map(read_index).transpose().map_err(&io)?.flatten();
     // After a power cut the index may be that of an earlier log.
     let index = index.filter(|index| frames.salts.is_none_or(|salts| salts == index.salts));
-    let lost = |found: String| Err(ReadError::Log { path: path.to_owned(), found });
+    let lost = |found: String| Err(SourceReadError::Log { path: path.to_owned(), found });
     match (index, frames.damaged) {
         // K3s has gone on from this very frame: what follows is left from a crash before that.
         (Some(index), _) if frames.salts.is_some() && index.committed == frames.committed => {

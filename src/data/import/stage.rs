@@ -21,13 +21,13 @@ use serde::{Deserialize, Serialize};
 use super::ImportError;
 use super::convert::Summary;
 use super::etcd_log::LogFile;
-use super::offer::{ETCD_FILE, Offer, Refusal, SQLITE_INDEX};
+use super::offer::{ETCD_FILE, ImportRefusal, Offer, SQLITE_INDEX};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
-use k3s_server_cluster::identity::{Identity, Phase};
+use k3s_server_cluster::identity::{Identity, MembershipPhase};
 use k3s_server_cluster::pki::Pki;
 use k3s_server_cluster::token::{self, ObtainError};
 use k3s_server_cluster::token::{AuthorityHash, Password, Token};
@@ -41,14 +41,14 @@ const STATE: &str = "import-state.redb";
 /// How far an import is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Stage {
+pub enum ImportStage {
     /// The process that may read K3s' files has found no datastore, or the owner wants none of it:
     /// a cluster may be bootstrapped.
     Nothing,
     /// Nothing was imported, and nothing may be bootstrapped.
-    Refused(Refusal),
+    Refused(ImportRefusal),
     /// The old datastore is copied; and why it went no further, if that may pass.
-    Copied(Offer, Option<Refusal>),
+    Copied(Offer, Option<ImportRefusal>),
     /// The new state is verified.
     Converted(Box<Converted>),
 }
@@ -130,7 +130,7 @@ impl Converted {
 
     const fn identity(&self) -> Identity {
         let (cluster, node) = (ClusterId::new(self.cluster), NodeId::new(self.node));
-        Identity { cluster, node, epoch: self.epoch, phase: Phase::Founding }
+        Identity { cluster, node, epoch: self.epoch, phase: MembershipPhase::Founding }
     }
 
     const fn applied(&self) -> LogId {
@@ -143,18 +143,18 @@ impl Converted {
 #[derive(Serialize, Deserialize)]
 struct Document {
     format: u32,
-    stage: Stage,
+    stage: ImportStage,
     check: u32,
 }
 
 const FORMAT: u32 = 1;
 
-fn check(stage: &Stage) -> u32 {
+fn check(stage: &ImportStage) -> u32 {
     crc32c::crc32c(&serde_json::to_vec(stage).unwrap_or_default())
 }
 
 /// How far the import in a data directory is; `None` if there is none.
-pub fn load(env: &Env, dir: &Path) -> Result<Option<Stage>, ImportError> {
+pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ImportError> {
     let path = dir.join(MANIFEST);
     let bytes = small_file::read(&*env.disk, &path).map_err(ImportError::io(&path))?;
     let document = bytes.and_then(|bytes| serde_json::from_slice::<Document>(&bytes).ok());
@@ -165,7 +165,7 @@ pub fn load(env: &Env, dir: &Path) -> Result<Option<Stage>, ImportError> {
 }
 
 /// Writes down how far it is. What it speaks of is durable already.
-pub(super) async fn store(env: &Env, dir: &Path, stage: Stage) -> Result<(), ImportError> {
+pub(super) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(), ImportError> {
     let path = dir.join(MANIFEST);
     let document = Document { format: FORMAT, check: check(&stage), stage };
     let mut text = serde_json::to_vec_pretty(&document)
@@ -254,8 +254,10 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
         None => return tidy(env, dir).map(|()| None),
         // The node exists already: drop the import's record, report nothing.
         Some(_) if Identity::load(env, dir)?.is_some() => return clear(env, dir).map(|()| None),
-        Some(Stage::Converted(converted)) => converted,
-        Some(Stage::Nothing | Stage::Refused(_) | Stage::Copied(..)) => return Ok(None),
+        Some(ImportStage::Converted(converted)) => converted,
+        Some(ImportStage::Nothing | ImportStage::Refused(_) | ImportStage::Copied(..)) => {
+            return Ok(None);
+        }
     };
     let (from, to) = (dir.join(STATE), dir.join(layout::STATE));
     // Not there: a start before this one has come further.
@@ -264,11 +266,11 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
     }
     let (identity, applied) = (converted.identity(), converted.applied());
-    let owner = wal::Identity { cluster: identity.cluster, node: identity.node };
+    let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
     let term = Term::new(applied.term.get() + 1);
     let vote = Some(Vote { term, node: identity.node, committed: false });
     let beginning = Beginning { after: Some(applied), vote, entries: Vec::new() };
-    let options = wal::Options::default();
+    let options = wal::WalOptions::default();
     let log = dir.join(layout::LOG);
     wal::start_over(env, &log, owner, &options, &beginning, Old::Remove).await?;
     if let Some(credentials) = &converted.credentials {
@@ -282,7 +284,7 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
 /// Forgets an import, because this directory becomes a node's in another way. The datastore that it
 /// came from is where it was, or has the name that the import gave it.
 pub fn abandon(env: &Env, dir: &Path) -> Result<(), ImportError> {
-    if let Some(Stage::Converted(_)) = load(env, dir)? {
+    if let Some(ImportStage::Converted(_)) = load(env, dir)? {
         // An installation may have been cut short.
         let log = dir.join(layout::LOG);
         let mut files = vec![dir.join(layout::STATE)];

@@ -11,8 +11,8 @@ use expect_test::expect;
 use prost::Message;
 use rusqlite::Connection;
 
-use super::offer::{Kind, Offer, Offered, RootSide, Word, give};
-use super::unprivileged_side::{Taken, Taker};
+use super::offer::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, give};
+use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
@@ -20,18 +20,18 @@ use crate::etcd_file::snapshot::tests::{with_sum, zipped};
 use k3s_server_base::env::host::{self, HostDisk};
 use k3s_server_base::env::{Disk, Env, Open};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::testkit::disk::{Fate, Fault, Operation, changes, random};
-use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random, Watched};
+use k3s_server_base::testkit::disk::{DiskOperation, Fate, Fault, changes, random};
+use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random, WatchedDisk};
 use k3s_server_base::types::{LeaseId, LogId, LogIndex, Revision, Term};
-use k3s_server_cluster::identity::{Identity, Phase};
-use k3s_server_store::mvcc::{DrainOn, KeyRange, LeaseRecord, Options, Store, View};
+use k3s_server_cluster::identity::{Identity, MembershipPhase};
+use k3s_server_store::mvcc::{DrainOn, KeyRange, LeaseRecord, Store, StoreOptions, StoreView};
 use k3s_server_store::wal;
 
 mod losses;
 
 type Files = Vec<(&'static str, Vec<u8>)>;
 
-fn offer(kind: Kind, files: &Files) -> Offer {
+fn offer(kind: DatastoreKind, files: &Files) -> Offer {
     let offered = |(name, bytes): &(&str, Vec<u8>)| Offered {
         name: (*name).to_owned(),
         bytes: bytes.len() as u64,
@@ -47,7 +47,12 @@ fn offer(kind: Kind, files: &Files) -> Offer {
 }
 
 /// Both parts of an import, as one process and its child are.
-fn import(env: &Env, dir: &Path, kind: Kind, files: &Files) -> Result<Taken, ImportError> {
+fn import(
+    env: &Env,
+    dir: &Path,
+    kind: DatastoreKind,
+    files: &Files,
+) -> Result<ImportOutcome, ImportError> {
     import_within(None, env, dir, kind, files)
 }
 
@@ -55,10 +60,10 @@ fn import_within(
     quota: Option<u64>,
     env: &Env,
     dir: &Path,
-    kind: Kind,
+    kind: DatastoreKind,
     files: &Files,
-) -> Result<Taken, ImportError> {
-    let word = Word::Import(offer(kind, files));
+) -> Result<ImportOutcome, ImportError> {
+    let word = ReplyHeader::Import(offer(kind, files));
     let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
     let (words, mut to) = std::io::pipe().unwrap();
     let (asked, mut asks) = std::io::pipe().unwrap();
@@ -68,7 +73,7 @@ fn import_within(
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
-        let mut taker = Taker { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
+        let mut taker = Importer { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
         taker.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
     });
     drop((words, asks));
@@ -92,7 +97,7 @@ struct Seen {
 
 fn see(env: &Env, path: &Path) -> Seen {
     testkit::wait(async {
-        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let store = Store::open(env, path, &options).unwrap();
         store.verify().unwrap();
         let view = store.read().unwrap();
@@ -236,8 +241,9 @@ fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
         // Kubernetes' oldest keys, and others, are outside `/registry/`.
         model.put("/bootstrap/0917b13a9091", b"", 0);
         let dir = tempfile::tempdir().unwrap();
-        let taken = import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
-        assert!(matches!(taken, Taken::Ready(_)), "seed {seed}: {taken:?}");
+        let taken =
+            import(&host::env(), dir.path(), DatastoreKind::Sqlite, &model.files()).unwrap();
+        assert!(matches!(taken, ImportOutcome::Ready(_)), "seed {seed}: {taken:?}");
         install(&host::env(), dir.path()).unwrap().unwrap();
         let expected = model.expected();
         assert_eq!(see(&host::env(), &dir.path().join("state.redb")), expected, "seed {seed}");
@@ -251,7 +257,7 @@ fn the_api_servers_compaction_key_is_found_where_its_clients_look() {
         let mut model = KineModel::new();
         model.put("compact_rev_key_apiserver", stored.as_bytes(), 0);
         let dir = tempfile::tempdir().unwrap();
-        import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
+        import(&host::env(), dir.path(), DatastoreKind::Sqlite, &model.files()).unwrap();
         install(&host::env(), dir.path()).unwrap();
         let seen = see(&host::env(), &dir.path().join("state.redb"));
         let expected = (2, 2, version, 0, Bytes::copy_from_slice(value.as_bytes()));
@@ -267,10 +273,10 @@ fn a_watch_begun_before_the_import_goes_on_after_it() {
     }
     model.delete("/registry/pods/a");
     let dir = tempfile::tempdir().unwrap();
-    import(&host::env(), dir.path(), Kind::Sqlite, &model.files()).unwrap();
+    import(&host::env(), dir.path(), DatastoreKind::Sqlite, &model.files()).unwrap();
     install(&host::env(), dir.path()).unwrap();
     testkit::wait(async {
-        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let store = Store::open(&host::env(), &dir.path().join("state.redb"), &options).unwrap();
         let view = store.read().unwrap();
         let (events, _) = view.events(Revision::new(3), None, 1 << 20).unwrap();
@@ -399,7 +405,7 @@ fn expected_of_etcd() -> Seen {
 fn writes_that_etcd_has_in_its_log_only_come_over() {
     let dir = tempfile::tempdir().unwrap();
     let files = vec![("db", database(9)), (LOG, log())];
-    import(&host::env(), dir.path(), Kind::Etcd, &files).unwrap();
+    import(&host::env(), dir.path(), DatastoreKind::Etcd, &files).unwrap();
     install(&host::env(), dir.path()).unwrap();
     assert_eq!(see(&host::env(), &dir.path().join("state.redb")), expected_of_etcd());
 }
@@ -407,7 +413,7 @@ fn writes_that_etcd_has_in_its_log_only_come_over() {
 /// What is there after a power cut and one more start: a whole node with everything.
 fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
     let identity = Identity::load(env, dir).unwrap().expect(what);
-    assert_eq!(identity.phase, Phase::Founding, "{what}");
+    assert_eq!(identity.phase, MembershipPhase::Founding, "{what}");
     assert_eq!(see(env, &dir.join("state.redb")), expected_of_etcd(), "{what}");
     let log = wal::inspect::verify(&*env.disk, &dir.join("wal")).unwrap();
     let last = LogId { term: Term::new(4), leader: identity.node, index: LogIndex::new(11) };
@@ -421,7 +427,7 @@ fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
 fn power_cut_at_any_step_is_made_good_by_the_next_start() {
     let (dir, files) = (Path::new("db"), vec![("db", database(9)), (LOG, log())]);
     let start = |env: &Env| -> Result<(), ImportError> {
-        import(env, dir, Kind::Etcd, &files)?;
+        import(env, dir, DatastoreKind::Etcd, &files)?;
         install(env, dir)?;
         Ok(())
     };
@@ -455,8 +461,8 @@ fn power_cut_at_any_step_is_made_good_by_the_next_start() {
 }
 
 /// The host's disk, gone after so many steps; what was written before that is there.
-pub(crate) fn ending_after(steps: u64) -> Watched {
-    Watched::ending_after(HostDisk, steps, |step| step == Operation::Open || changes(step))
+pub(crate) fn ending_after(steps: u64) -> WatchedDisk {
+    WatchedDisk::ending_after(HostDisk, steps, |step| step == DiskOperation::Open || changes(step))
 }
 
 /// SQLite reads the copy from a real disk, so this one is real too.
@@ -469,7 +475,7 @@ fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
     model.delete("/registry/things/3");
     let (files, expected) = (model.files(), model.expected());
     let start = |env: &Env, dir: &Path| -> Result<(), ImportError> {
-        import(env, dir, Kind::Sqlite, &files)?;
+        import(env, dir, DatastoreKind::Sqlite, &files)?;
         install(env, dir)?;
         Ok(())
     };
@@ -491,7 +497,7 @@ fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
 
 // ---- Damaged and foreign files ----
 
-fn refused(kind: Kind, files: &Files) -> String {
+fn refused(kind: DatastoreKind, files: &Files) -> String {
     let dir = tempfile::tempdir().unwrap();
     let error = import(&host::env(), dir.path(), kind, files).unwrap_err();
     assert!(!dir.path().join("node.json").exists() && !dir.path().join("state.redb").exists());
@@ -503,21 +509,21 @@ fn refused(kind: Kind, files: &Files) -> String {
 fn damaged_and_foreign_files_are_named_with_what_was_found() {
     let mut flipped = log();
     flipped[120] ^= 1;
-    let said = refused(Kind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
+    let said = refused(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
     expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected a write-ahead log without damage"].assert_eq(&said);
-    let said = refused(Kind::Etcd, &vec![("db", database(5)), (LOG, log())]);
+    let said = refused(DatastoreKind::Etcd, &vec![("db", database(5)), (LOG, log())]);
     expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected a write-ahead log without damage"].assert_eq(&said);
-    let said = refused(Kind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
+    let said = refused(DatastoreKind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
     expect!["/k3s/member/snap/db: not a bbolt file: found no valid meta page in 9000 bytes"]
         .assert_eq(&said);
-    let said = refused(Kind::Sqlite, &vec![("sqlite.db", b"x".repeat(9_000))]);
+    let said = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", b"x".repeat(9_000))]);
     expect!["/k3s: file is not a database"].assert_eq(&said);
     let mut other = Vec::new();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("other.db");
     Connection::open(&path).unwrap().execute_batch("CREATE TABLE recipes (name TEXT)").unwrap();
     std::fs::File::open(path).unwrap().read_to_end(&mut other).unwrap();
-    let said = refused(Kind::Sqlite, &vec![("sqlite.db", other)]);
+    let said = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", other)]);
     expect!["/k3s: found an SQLite file without a table `kine`, expected the datastore of K3s"]
         .assert_eq(&said);
 }
@@ -527,7 +533,8 @@ fn snapshots_come_over_packed_or_not() {
     let snapshot = with_sum(database(9));
     for bytes in [zipped(&snapshot), snapshot] {
         let dir = tempfile::tempdir().unwrap();
-        import(&host::env(), dir.path(), Kind::Snapshot, &vec![("snapshot", bytes)]).unwrap();
+        import(&host::env(), dir.path(), DatastoreKind::Snapshot, &vec![("snapshot", bytes)])
+            .unwrap();
         install(&host::env(), dir.path()).unwrap();
         let seen = see(&host::env(), &dir.path().join("state.redb"));
         assert_eq!((seen.revision, seen.keys.len()), (7, 2));

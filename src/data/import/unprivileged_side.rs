@@ -12,18 +12,19 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::beside::give_back;
-use super::convert::{self, Heir, Summary};
+use super::convert::{self, Summary, TargetNode};
 use super::etcd::{self, Etcd};
 use super::etcd_log::{self, LogFile};
 use super::find::with_end;
 use super::kine::Kine;
 use super::offer::{
-    ETCD_FILE, Kind, Offer, Offered, Refusal, RootSide, SQLITE_INDEX, SQLITE_LOG, Word,
+    DatastoreKind, ETCD_FILE, ImportRefusal, Offer, Offered, ReplyHeader, RootSide, SQLITE_INDEX,
+    SQLITE_LOG,
 };
-use super::source::{ReadError, Source};
+use super::source::{ImportSource, SourceReadError};
 use super::sqlite_log;
-use super::stage::{self, Converted, Stage};
-use super::{ImportError, Progress};
+use super::stage::{self, Converted, ImportStage};
+use super::{ImportError, ImportProgress};
 use crate::etcd_file::database::Database;
 use crate::etcd_file::snapshot;
 use k3s_server_base::env::{DiskFile, Env, Open};
@@ -48,13 +49,13 @@ const ROOM_BESIDE: u64 = 96 << 20;
 /// What came of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Taken {
+pub enum ImportOutcome {
     /// There is a node here already.
     Member,
     /// There is nothing to import.
     Nothing,
     /// Written down, for the start that follows.
-    Refused(Refusal),
+    Refused(ImportRefusal),
     /// Verified, and ready to become a node.
     Ready(Summary),
     /// What an import would bring. Nothing of it was kept.
@@ -65,15 +66,15 @@ pub enum Taken {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Answer {
-    /// As [`Taker::take`] says.
-    Done(Taken),
+    /// As [`Importer::take`] says.
+    Done(ImportOutcome),
     /// What went wrong.
-    Failed(Refusal),
+    Failed(ImportRefusal),
 }
 
 /// The data directory, and who wants to hear how it goes.
 #[allow(missing_debug_implementations, reason = "holds a closure")]
-pub struct Taker<'a> {
+pub struct Importer<'a> {
     /// The world.
     pub env: &'a Env,
     /// `db-dir`.
@@ -83,12 +84,15 @@ pub struct Taker<'a> {
     /// What the server will let its state grow to.
     pub quota: Option<u64>,
     /// Hears how it goes.
-    pub progress: &'a mut dyn FnMut(Progress),
+    pub progress: &'a mut dyn FnMut(ImportProgress),
 }
 
-impl Taker<'_> {
+impl Importer<'_> {
     /// Copies, converts and compares the datastore that root offers.
-    pub async fn take(&mut self, root_side: &mut RootSide<'_>) -> Result<Taken, ImportError> {
+    pub async fn take(
+        &mut self,
+        root_side: &mut RootSide<'_>,
+    ) -> Result<ImportOutcome, ImportError> {
         let (env, dir) = (self.env, self.dir);
         let _lock = env.disk.lock(&dir.join("lock")).map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
@@ -97,48 +101,58 @@ impl Taker<'_> {
             ImportError::io(dir)(error)
         })?;
         if Identity::load(env, dir)?.is_some() {
-            return Ok(Taken::Member);
+            return Ok(ImportOutcome::Member);
         }
         let before = stage::load(env, dir)?;
         let word = root_side.word().map_err(ImportError::Pipe)?;
         match (word, before) {
-            (Word::Import(offer), Some(Stage::Converted(converted)))
+            (ReplyHeader::Import(offer), Some(ImportStage::Converted(converted)))
                 if converted.offer.chosen && !offer.chosen =>
             {
-                Ok(Taken::Ready(converted.summary))
+                Ok(ImportOutcome::Ready(converted.summary))
             }
-            (Word::Import(offer) | Word::Named(offer), before) => {
+            (ReplyHeader::Import(offer) | ReplyHeader::Named(offer), before) => {
                 self.import(root_side, offer, before).await
             }
-            (Word::Look(offer), before) => self.look(root_side, &offer, before).await,
+            (ReplyHeader::Look(offer), before) => self.look(root_side, &offer, before).await,
             // What its owner has chosen does not depend on what is in K3s' place.
-            (word, Some(Stage::Converted(converted)))
-                if converted.offer.chosen || word == Word::SetAside =>
+            (word, Some(ImportStage::Converted(converted)))
+                if converted.offer.chosen || word == ReplyHeader::SetAside =>
             {
-                Ok(Taken::Ready(converted.summary))
+                Ok(ImportOutcome::Ready(converted.summary))
             }
-            (Word::SetAside, before) => self.say(before, Stage::Refused(lost())).await,
-            (Word::Nothing, before) => self.say(before, Stage::Nothing).await,
-            (Word::Refused(refusal), before) => self.say(before, Stage::Refused(refusal)).await,
+            (ReplyHeader::SetAside, before) => self.say(before, ImportStage::Refused(lost())).await,
+            (ReplyHeader::Nothing, before) => self.say(before, ImportStage::Nothing).await,
+            (ReplyHeader::Refused(refusal), before) => {
+                self.say(before, ImportStage::Refused(refusal)).await
+            }
         }
     }
 
     /// Leaves a word for the start that follows. The card is written only if it is a new one: such
     /// a start may be tried every few seconds.
-    async fn say(&self, before: Option<Stage>, stage: Stage) -> Result<Taken, ImportError> {
+    async fn say(
+        &self,
+        before: Option<ImportStage>,
+        stage: ImportStage,
+    ) -> Result<ImportOutcome, ImportError> {
         let taken = match &stage {
-            Stage::Refused(refusal) => Taken::Refused(refusal.clone()),
-            Stage::Nothing | Stage::Copied(..) | Stage::Converted(_) => Taken::Nothing,
+            ImportStage::Refused(refusal) => ImportOutcome::Refused(refusal.clone()),
+            ImportStage::Nothing | ImportStage::Copied(..) | ImportStage::Converted(_) => {
+                ImportOutcome::Nothing
+            }
         };
         let stage = match (&before, stage) {
             // Copied once is enough.
-            (Some(Stage::Copied(offer, _)), Stage::Refused(refusal)) if refusal.again => {
-                Stage::Copied(offer.clone(), Some(refusal))
+            (Some(ImportStage::Copied(offer, _)), ImportStage::Refused(refusal))
+                if refusal.again =>
+            {
+                ImportStage::Copied(offer.clone(), Some(refusal))
             }
             (_, stage) => stage,
         };
         if before.as_ref() != Some(&stage) {
-            if !matches!(stage, Stage::Copied(..)) {
+            if !matches!(stage, ImportStage::Copied(..)) {
                 stage::clear(self.env, self.dir)?;
             }
             stage::store(self.env, self.dir, stage).await?;
@@ -150,31 +164,31 @@ impl Taker<'_> {
         &mut self,
         root_side: &mut RootSide<'_>,
         offer: Offer,
-        before: Option<Stage>,
-    ) -> Result<Taken, ImportError> {
+        before: Option<ImportStage>,
+    ) -> Result<ImportOutcome, ImportError> {
         let (env, dir) = (self.env, self.dir);
         match before {
-            Some(Stage::Converted(converted))
+            Some(ImportStage::Converted(converted))
                 if converted.offer == offer
                     && convert::fits(converted.summary.bytes, self.quota) =>
             {
-                return Ok(Taken::Ready(converted.summary));
+                return Ok(ImportOutcome::Ready(converted.summary));
             }
-            Some(Stage::Copied(copied, _)) if copied == offer => {}
+            Some(ImportStage::Copied(copied, _)) if copied == offer => {}
             _ => {
                 stage::clear(env, dir)?;
                 stage::refuse_foreign(env, dir)?;
                 self.copy(root_side, &offer).await?;
-                stage::store(env, dir, Stage::Copied(offer.clone(), None)).await?;
+                stage::store(env, dir, ImportStage::Copied(offer.clone(), None)).await?;
             }
         }
         let identity = Identity::random(env);
         let (applied, summary) = self.convert(&offer, identity).await?;
         let converted = Converted::new(offer, identity, applied, summary.clone());
-        stage::store(env, dir, Stage::Converted(Box::new(converted))).await?;
+        stage::store(env, dir, ImportStage::Converted(Box::new(converted))).await?;
         // From here on only the new state is needed.
         stage::remove(env, dir, &|name| !name.starts_with("state.redb"))?;
-        Ok(Taken::Ready(summary))
+        Ok(ImportOutcome::Ready(summary))
     }
 
     /// Does everything but keep it. What an unfinished import has left goes as well: its copy has
@@ -183,14 +197,14 @@ impl Taker<'_> {
         &mut self,
         root_side: &mut RootSide<'_>,
         offer: &Offer,
-        before: Option<Stage>,
-    ) -> Result<Taken, ImportError> {
+        before: Option<ImportStage>,
+    ) -> Result<ImportOutcome, ImportError> {
         match before {
-            Some(Stage::Converted(converted)) if converted.offer == *offer => {
-                return Ok(Taken::Seen(converted.summary));
+            Some(ImportStage::Converted(converted)) if converted.offer == *offer => {
+                return Ok(ImportOutcome::Seen(converted.summary));
             }
-            Some(Stage::Converted(converted)) => {
-                return Ok(Taken::Refused(Refusal {
+            Some(ImportStage::Converted(converted)) => {
+                return Ok(ImportOutcome::Refused(ImportRefusal {
                     why: format!(
                         "{} is imported already, and waits for the first start of k3s-server",
                         converted.offer.origin.display()
@@ -205,7 +219,7 @@ impl Taker<'_> {
         self.copy(root_side, offer).await?;
         let seen = self.convert(offer, Identity::random(self.env)).await;
         stage::clear(self.env, self.dir)?;
-        Ok(Taken::Seen(seen?.1))
+        Ok(ImportOutcome::Seen(seen?.1))
     }
 
     async fn copy(
@@ -218,7 +232,7 @@ impl Taker<'_> {
         if free < needed {
             return Err(ImportError::Room { path: self.dir.to_owned(), needed, free });
         }
-        if offer.kind == Kind::Etcd {
+        if offer.kind == DatastoreKind::Etcd {
             return self.copy_etcd(root_side, offer).await;
         }
         for (number, file) in offer.files.iter().enumerate() {
@@ -253,7 +267,7 @@ impl Taker<'_> {
     /// Opens the copy of an etcd's database file.
     fn database(&self, offer: &Offer) -> Result<Database, ImportError> {
         let opened = Database::open(&offer.origin.join(DATABASE), self.open(ETCD_FILE)?);
-        Ok(opened.map_err(ReadError::from)?)
+        Ok(opened.map_err(SourceReadError::from)?)
     }
 
     fn log_files(&self, offer: &Offer) -> Result<Vec<String>, ImportError> {
@@ -283,7 +297,7 @@ impl Taker<'_> {
                 file.write_at(part, offset).map_err(ImportError::io(&path))?;
             }
             offset += part.len() as u64;
-            (self.progress)(Progress::Copying { done: offset, all: offered.bytes });
+            (self.progress)(ImportProgress::Copying { done: offset, all: offered.bytes });
         }
         file.sync().await.map_err(ImportError::io(&path))?;
         self.env.disk.sync_dir(self.dir).map_err(ImportError::io(self.dir))
@@ -299,7 +313,7 @@ impl Taker<'_> {
         let mut source = self.source(offer).await?;
         let to = stage::new_state(dir);
         let name = &offer.name;
-        let heir = Heir { identity, name, succession: None };
+        let heir = TargetNode { identity, name, succession: None };
         let (applied, mut summary) =
             convert::convert(env, &to, self.drain, &mut *source, &heir, self.progress).await?;
         if let Some(quota) = self.quota.filter(|_| !convert::fits(summary.bytes, self.quota)) {
@@ -310,9 +324,9 @@ impl Taker<'_> {
     }
 
     /// Opens the copy.
-    async fn source(&mut self, offer: &Offer) -> Result<Box<dyn Source>, ImportError> {
+    async fn source(&mut self, offer: &Offer) -> Result<Box<dyn ImportSource>, ImportError> {
         Ok(match offer.kind {
-            Kind::Sqlite => {
+            DatastoreKind::Sqlite => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
                 let copied = |name: &str| {
                     offer
@@ -327,7 +341,7 @@ impl Taker<'_> {
                 let doubt = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
                 Box::new(Kine::open(&stage::copy_of(self.dir, &main.name), &offer.origin, doubt)?)
             }
-            Kind::Etcd => {
+            DatastoreKind::Etcd => {
                 let mut log = Vec::new();
                 for name in self.log_files(offer)? {
                     let file = self.open(&name)?;
@@ -335,24 +349,24 @@ impl Taker<'_> {
                 }
                 if log.is_empty() {
                     let found = "all of its files missing".to_owned();
-                    return Err(ReadError::Log { path: offer.origin.join(LOG), found }.into());
+                    return Err(SourceReadError::Log { path: offer.origin.join(LOG), found }.into());
                 }
                 Box::new(Etcd::new(self.database(offer)?, log)?)
             }
-            Kind::Snapshot => {
+            DatastoreKind::Snapshot => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
                 let unpacked = stage::copy_of(self.dir, "unpacked.db");
                 let opened =
                     snapshot::open(self.env, &offer.origin, self.open(&main.name)?, &unpacked);
-                Box::new(opened.map_err(ReadError::from)?)
+                Box::new(opened.map_err(SourceReadError::from)?)
             }
         })
     }
 }
 
 /// An etcd was set aside, and there is nothing instead of it.
-fn lost() -> Refusal {
-    Refusal {
+fn lost() -> ImportRefusal {
+    ImportRefusal {
         why:
             "an earlier import has set K3s' etcd aside, and what it made of it is not here any more"
                 .to_owned(),
@@ -366,6 +380,6 @@ fn lost() -> Refusal {
 fn room(offer: &Offer) -> u64 {
     let first = offer.files.first().map_or(0, |file| file.bytes);
     let rest = offer.bytes() - first;
-    let rest = if offer.kind == Kind::Etcd { rest.min(ETCD_LOG_BYTES) } else { rest };
+    let rest = if offer.kind == DatastoreKind::Etcd { rest.min(ETCD_LOG_BYTES) } else { rest };
     (first + rest).saturating_mul(2).saturating_add(ROOM_BESIDE)
 }

@@ -19,7 +19,7 @@ const KINDS: [(&str, &str); 4] = [
 
 /// One directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Aside {
+pub struct QuarantineDirectory {
     /// In the data directory.
     pub name: String,
     /// What it is, in a few words.
@@ -30,7 +30,7 @@ pub struct Aside {
     pub since: SystemTime,
 }
 
-impl Aside {
+impl QuarantineDirectory {
     /// Whether the server has set it aside by itself, and it may have writes that are nowhere else.
     pub fn is_quarantine(&self) -> bool {
         self.name.starts_with(QUARANTINE)
@@ -52,7 +52,7 @@ pub(crate) fn is_named_so(path: &Path) -> bool {
 }
 
 /// All in a data directory, the oldest first.
-pub fn list(dir: &Path) -> io::Result<Vec<Aside>> {
+pub fn list(dir: &Path) -> io::Result<Vec<QuarantineDirectory>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -60,7 +60,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<Aside>> {
         if let Some(holds) = holds(&name).filter(|_| entry.file_type().is_ok_and(|it| it.is_dir()))
         {
             let since = entry.metadata()?.modified()?;
-            all.push(Aside { name, holds, bytes: bytes_in(&entry.path()), since });
+            all.push(QuarantineDirectory { name, holds, bytes: bytes_in(&entry.path()), since });
         }
     }
     all.sort_by(|a, b| (a.since, &a.name).cmp(&(b.since, &b.name)));
@@ -77,7 +77,7 @@ fn bytes_in(dir: &Path) -> u64 {
 }
 
 /// Deletes one that [`list`] has found in `dir`.
-pub fn delete(dir: &Path, aside: &Aside) -> io::Result<()> {
+pub fn delete(dir: &Path, aside: &QuarantineDirectory) -> io::Result<()> {
     fs::remove_dir_all(dir.join(&aside.name))
 }
 

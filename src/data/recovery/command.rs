@@ -11,12 +11,12 @@ use k3s_server_base::env::Env;
 use k3s_server_cluster::client;
 use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_cluster::join::AdoptError;
-use k3s_server_cluster::join::plan::{self, Plan, PlanError};
+use k3s_server_cluster::join::plan::{self, PlanError, StartPlan};
 use k3s_server_settings::config::Config;
 
 /// Why nothing was asked for.
 #[derive(Debug, Error)]
-pub enum CommandError {
+pub enum JoinCommandError {
     /// The configuration leads nowhere else.
     #[error("there is no other server to join: the configuration has no `server`")]
     NoServer,
@@ -43,7 +43,7 @@ pub enum CommandError {
     Io(#[from] io::Error),
 }
 
-impl CommandError {
+impl JoinCommandError {
     /// Whether the configuration has to change first.
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::NoServer | Self::Plan(_) | Self::Refused(_))
@@ -77,16 +77,16 @@ pub fn run(
     refusal: &dyn Fn() -> Option<String>,
     confirm: &dyn Fn(&str) -> bool,
     out: &mut dyn Write,
-) -> Result<(), CommandError> {
-    let Plan::Join(server) = plan::start_plan(None, config)? else {
-        return Err(CommandError::NoServer);
+) -> Result<(), JoinCommandError> {
+    let StartPlan::Join(server) = plan::start_plan(None, config)? else {
+        return Err(JoinCommandError::NoServer);
     };
     let dir: &Path = &config.db_dir;
     let Some(former) = Identity::load(env, dir)? else {
-        return Err(CommandError::Nothing(dir.display().to_string()));
+        return Err(JoinCommandError::Nothing(dir.display().to_string()));
     };
     if let Some(why) = refusal() {
-        return Err(CommandError::Refused(why));
+        return Err(JoinCommandError::Refused(why));
     }
     let question = format!(
         "This server leaves the cluster {} and joins {server}. Its data is set aside in {}, and its clients see the other cluster's. Go on?",
@@ -94,7 +94,7 @@ pub fn run(
         dir.display()
     );
     if !yes && !confirm(&question) {
-        return Err(CommandError::NotConfirmed);
+        return Err(JoinCommandError::NotConfirmed);
     }
     client::block_on(depart::ask(env, dir))??;
     writeln!(out, "the next start joins {server}: systemctl restart k3s-server")?;
@@ -119,11 +119,11 @@ mod tests {
             let mut out = Vec::new();
             run(&env, config, yes, &|| None, &|_| confirmed, &mut out).map(|()| out)
         };
-        assert!(matches!(run(&joining, true, true), Err(CommandError::Nothing(_))));
+        assert!(matches!(run(&joining, true, true), Err(JoinCommandError::Nothing(_))));
         client::block_on(Identity::random(&env).store(&env, dir)).unwrap().unwrap();
         let nowhere = config("cluster-init: true\n", dir);
-        assert!(matches!(run(&nowhere, true, true), Err(CommandError::NoServer)));
-        assert!(matches!(run(&joining, false, false), Err(CommandError::NotConfirmed)));
+        assert!(matches!(run(&nowhere, true, true), Err(JoinCommandError::NoServer)));
+        assert!(matches!(run(&joining, false, false), Err(JoinCommandError::NotConfirmed)));
         assert!(!depart::is_asked(&env, dir).unwrap());
         let said = String::from_utf8(run(&joining, false, true).unwrap()).unwrap();
         assert!(said.contains("systemctl restart k3s-server"), "{said}");

@@ -10,14 +10,14 @@ use std::time::Duration;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::pki;
-use k3s_server_settings::config::{Config, ServerUrl, Start};
+use k3s_server_settings::config::{Config, ServerUrl, StartMode};
 
 /// How long one address may take. Nothing waits for it but the question itself.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the named server is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Named {
+pub enum ServerRelation {
     /// Another member of the same cluster, or this one at the cluster address.
     Fellow,
     /// Another process with this node's own id: this card is a copy of that one, or that one of
@@ -29,25 +29,25 @@ pub enum Named {
 
 /// A question to the server that the configuration names.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct RelationQuery {
     /// That server.
     pub server: ServerUrl,
     /// This node.
-    pub own: pki::Owner,
+    pub own: pki::CertificateOwner,
     listens: Vec<SocketAddr>,
     local: Vec<IpAddr>,
 }
 
-impl Question {
+impl RelationQuery {
     /// `None` if the configuration names no server.
-    pub fn of(config: &Config, own: pki::Owner) -> Option<Self> {
-        let Start::Join(server) = &config.start else { return None };
+    pub fn of(config: &Config, own: pki::CertificateOwner) -> Option<Self> {
+        let StartMode::Join(server) = &config.start else { return None };
         let listens = config.peer_listen.addresses(&config.node_ips);
         Some(Self { server: server.clone(), own, listens, local: config.node_ips.clone() })
     }
 
     /// `None` if no server answers there, or only this server itself.
-    pub async fn ask(&self, dial: &dyn Dial) -> Option<Named> {
+    pub async fn ask(&self, dial: &dyn Dial) -> Option<ServerRelation> {
         let (host, port) = (self.server.host(), self.server.join_port());
         let addresses = tokio::time::timeout(ANSWER_TIMEOUT, dial.resolve(host, port)).await;
         for address in addresses.ok()?.ok()? {
@@ -57,10 +57,11 @@ impl Question {
             let was_here = self.is_here(address);
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, dial.connect(address)).await;
             let Ok(Ok(stranger)) = answer else { continue };
-            if let Some(Ok(shown)) = stranger.chain.first().map(pki::Identity::of) {
+            if let Some(Ok(shown)) = stranger.chain.first().map(pki::CertificateIdentity::of) {
                 let named = judge(self.own, shown.cluster, shown.node);
-                let is_itself = named == Named::Copy && (was_here || self.is_here(address));
-                return Some(if is_itself { Named::Fellow } else { named });
+                let is_itself =
+                    named == ServerRelation::Copy && (was_here || self.is_here(address));
+                return Some(if is_itself { ServerRelation::Fellow } else { named });
             }
         }
         None
@@ -80,13 +81,13 @@ impl Question {
     }
 }
 
-fn judge(own: pki::Owner, cluster: ClusterId, node: NodeId) -> Named {
+fn judge(own: pki::CertificateOwner, cluster: ClusterId, node: NodeId) -> ServerRelation {
     if cluster != own.cluster {
-        Named::OtherCluster(cluster)
+        ServerRelation::OtherCluster(cluster)
     } else if node == own.node {
-        Named::Copy
+        ServerRelation::Copy
     } else {
-        Named::Fellow
+        ServerRelation::Fellow
     }
 }
 
@@ -96,10 +97,10 @@ mod tests {
 
     #[test]
     fn certificate_tells_what_the_named_server_is() {
-        let own = pki::Owner { cluster: ClusterId::new(1), node: NodeId::new(7) };
+        let own = pki::CertificateOwner { cluster: ClusterId::new(1), node: NodeId::new(7) };
         let judged = |cluster, node| judge(own, ClusterId::new(cluster), NodeId::new(node));
-        assert_eq!(judged(1, 8), Named::Fellow);
-        assert_eq!(judged(1, 7), Named::Copy);
-        assert_eq!(judged(2, 7), Named::OtherCluster(ClusterId::new(2)));
+        assert_eq!(judged(1, 8), ServerRelation::Fellow);
+        assert_eq!(judged(1, 7), ServerRelation::Copy);
+        assert_eq!(judged(2, 7), ServerRelation::OtherCluster(ClusterId::new(2)));
     }
 }

@@ -21,8 +21,8 @@ use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::storage::stored;
-use k3s_server_store::mvcc::backend::OpenError;
-use k3s_server_store::mvcc::{self, DrainOn, Fault, Store, StoreError};
+use k3s_server_store::mvcc::backend::StateOpenError;
+use k3s_server_store::mvcc::{self, DrainOn, FailureKind, Store, StoreError};
 use k3s_server_store::wal;
 
 /// Begins a resync, if this error is about damage and others vote beside this node.
@@ -51,7 +51,7 @@ pub async fn refill_after<E: From<HealError>>(
     error: E,
 ) -> Result<Next, E> {
     let failure = store.failed().now_or_never();
-    let Some(failure) = failure.filter(|failure| failure.fault() == Fault::Damaged) else {
+    let Some(failure) = failure.filter(|failure| failure.fault() == FailureKind::Damaged) else {
         return Err(error);
     };
     // It is read once more, for the members.
@@ -63,11 +63,11 @@ pub async fn refill_after<E: From<HealError>>(
 pub fn is_damage(error: &DataDirError) -> bool {
     match error {
         DataDirError::Damaged { .. } => true,
-        DataDirError::Store(StoreError::Io(error) | StoreError::Open(OpenError::Io(error))) => {
-            is_unreadable(error)
-        }
+        DataDirError::Store(
+            StoreError::Io(error) | StoreError::Open(StateOpenError::Io(error)),
+        ) => is_unreadable(error),
         DataDirError::Store(error) => error.is_damage(),
-        DataDirError::Wal(wal::OpenError::Io { source, .. }) => is_unreadable(source),
+        DataDirError::Wal(wal::WalOpenError::Io { source, .. }) => is_unreadable(source),
         DataDirError::Mismatch { mismatch, .. } => mismatch.is_loss(),
         DataDirError::Wal(_)
         | DataDirError::Directory { .. }
@@ -95,7 +95,7 @@ async fn members(env: &Env, path: &Path) -> Option<StoredMembership> {
 }
 
 async fn stored(env: &Env, path: &Path) -> Option<StoredMembership> {
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(env, &path.join(STATE), &options).ok()?;
     let stored = store.read().ok().and_then(|view| stored::membership(&view).ok());
     // What is not closed cleanly is set aside all the same.

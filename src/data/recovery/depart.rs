@@ -152,7 +152,7 @@ mod tests {
     use k3s_server_base::testkit::disk::{Fate, Fault, random};
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
     use k3s_server_base::types::{ClusterId, NodeId};
-    use k3s_server_cluster::identity::Phase;
+    use k3s_server_cluster::identity::MembershipPhase;
 
     const DIR: &str = "db";
     const OLD: [&str; 6] =
@@ -174,7 +174,7 @@ mod tests {
         }
         env.disk.sync_dir(dir).unwrap();
         let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
-        let identity = Identity { cluster, node, epoch: 7, phase: Phase::Member };
+        let identity = Identity { cluster, node, epoch: 7, phase: MembershipPhase::Member };
         testkit::wait(identity.store(&env, dir)).unwrap();
         testkit::wait(ask(&env, dir)).unwrap();
         (disk, env)

@@ -81,7 +81,7 @@ pub fn not_compared(env: &Env, dir: &Path) -> Result<Vec<PathBuf>, CompareError>
 
 /// Compares one directory's state with the cluster's. Reads all of it.
 pub fn compare(env: &Env, aside: &Path, cluster: &Store) -> Result<OnlyHere, CompareError> {
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let old = Store::open(env, &aside.join(STATE), &options)?;
     Ok(only_in(&old.read()?, &cluster.read()?)?)
 }
@@ -145,7 +145,7 @@ mod tests {
     use k3s_server_store::command::Command;
 
     fn store(dir: &Path, commands: &[Command]) -> Store {
-        let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let store = Store::open(&host::env(), &dir.join(STATE), &options).unwrap();
         for (index, command) in commands.iter().enumerate() {
             let index = LogIndex::new(index as u64 + 1);

@@ -16,8 +16,8 @@ use std::time::Duration;
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::enrol::{Dial, Enrolment};
-use k3s_server_cluster::start_check::HelloBook;
-use k3s_server_cluster::start_check::seeker::{Former, Seeker};
+use k3s_server_cluster::start_check::PeerRecords;
+use k3s_server_cluster::start_check::seeker::{DiscoveryRequest, PreviousMember};
 use k3s_server_cluster::token::{Password, Token};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::ServerUrl;
@@ -29,7 +29,7 @@ pub const LISTEN: Duration = Duration::from_secs(8);
 pub const CALL_EVERY: Duration = Duration::from_secs(3);
 
 /// Waits for a call. `None` when none came: then there is a cluster to bootstrap.
-pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
+pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMember> {
     let mut former = book.former();
     let called = async {
         let found = former.wait_for(Option::is_some).await.ok()?;
@@ -46,7 +46,7 @@ pub async fn listen(book: &HelloBook, clock: &dyn Clock) -> Option<Former> {
 pub async fn call(
     env: &Env,
     dial: &Arc<dyn Dial>,
-    seeker: &Seeker,
+    seeker: &DiscoveryRequest,
     password: &Password,
     lost: &Member,
 ) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::configured_server::{Named, Question};
+use super::configured_server::{RelationQuery, ServerRelation};
 use super::depart;
 use super::ending::HealError;
 use super::ending::{Next, stopped};
@@ -15,8 +15,8 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::Network;
-use k3s_server_cluster::pki::Owner;
+use k3s_server_cluster::join::NetworkDialer;
+use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_raft::{Node, Status};
 use k3s_server_settings::config::Config;
 use k3s_server_store::apply;
@@ -42,13 +42,13 @@ pub async fn advise_founder(node: Node) {
 }
 
 /// A server with a datastore, whose file names another one.
-pub struct Placed {
+pub struct CopiedCardCheck {
     /// The host.
     pub env: Env,
     /// The data directory.
     pub path: std::path::PathBuf,
     /// What to ask the configured server.
-    pub question: Question,
+    pub question: RelationQuery,
     /// No other node votes in this server's cluster.
     pub alone: bool,
     /// Whether it has what it takes to join.
@@ -58,7 +58,7 @@ pub struct Placed {
 /// Runs beside the server, also while that waits for a quorum: the others may be in a new cluster
 /// by now. Ends its instance when the card is a copy.
 pub async fn watch(
-    placed: Option<Placed>,
+    placed: Option<CopiedCardCheck>,
     stopping: watch::Receiver<bool>,
 ) -> Result<Next, HealError> {
     trouble::notice(None);
@@ -74,11 +74,12 @@ pub async fn watch(
     }
 }
 
-impl Placed {
+impl CopiedCardCheck {
     /// Nothing for a server that is still on its way in, nor where the file names no other one.
     pub fn of(config: &Config, env: &Env, dir: &DataDir, alone: bool) -> Option<Self> {
         let Identity { cluster, node, phase, .. } = dir.identity;
-        let question = Question::of(config, Owner { cluster, node }).filter(|_| !phase.joins())?;
+        let question = RelationQuery::of(config, CertificateOwner { cluster, node })
+            .filter(|_| !phase.joins())?;
         // The named server follows a restore on this one, also if it is off now.
         let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
         let alone = alone && resets.last().is_none_or(|last| !last.calls && !last.followed);
@@ -89,11 +90,13 @@ impl Placed {
     async fn compare(&self) -> Result<Next, HealError> {
         let (clock, mut pause, mut told) = (Arc::clone(&self.env.clock), PAUSE_FIRST, false);
         loop {
-            match self.question.ask(&Network).await {
-                Some(Named::Copy) if self.alone => return self.leave().await,
+            match self.question.ask(&NetworkDialer).await {
+                Some(ServerRelation::Copy) if self.alone => return self.leave().await,
                 // With others in the cluster, they tell which of the two may stay.
-                Some(Named::Copy | Named::Fellow) => return std::future::pending().await,
-                Some(Named::OtherCluster(cluster)) => {
+                Some(ServerRelation::Copy | ServerRelation::Fellow) => {
+                    return std::future::pending().await;
+                }
+                Some(ServerRelation::OtherCluster(cluster)) => {
                     self.tell(&format!("belongs to another cluster ({cluster})"));
                     return std::future::pending().await;
                 }

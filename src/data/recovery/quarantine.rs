@@ -29,9 +29,9 @@ use std::path::{Path, PathBuf};
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{GIVEN_UP, LOG, QUARANTINE, STATE, TLS};
 use k3s_server_base::proto::node::StoredMembership;
-use k3s_server_cluster::identity::{Identity, Phase, random_node};
+use k3s_server_cluster::identity::{Identity, MembershipPhase, random_node};
 use k3s_server_cluster::join::adopt::{self, AdoptError};
-use k3s_server_cluster::pki::Role;
+use k3s_server_cluster::pki::CertificateRole;
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     let path = path.to_owned();
@@ -47,7 +47,7 @@ pub async fn begin(
     membership: &StoredMembership,
 ) -> Result<Identity, AdoptError> {
     keep_contacts(env, dir, membership).await?;
-    begin_as(env, dir, identity, Phase::SettingAside { replaces: identity.node }).await
+    begin_as(env, dir, identity, MembershipPhase::SettingAside { replaces: identity.node }).await
 }
 
 /// As [`begin`], for a learner that was given up.
@@ -58,7 +58,7 @@ pub async fn begin_given_up(
     membership: &StoredMembership,
 ) -> Result<Identity, AdoptError> {
     keep_contacts(env, dir, membership).await?;
-    begin_as(env, dir, identity, Phase::GivenUp { replaces: identity.node }).await
+    begin_as(env, dir, identity, MembershipPhase::GivenUp { replaces: identity.node }).await
 }
 
 /// One that has no membership yet finds the others as it found them before.
@@ -77,7 +77,7 @@ async fn begin_as(
     env: &Env,
     dir: &Path,
     identity: Identity,
-    phase: Phase,
+    phase: MembershipPhase,
 ) -> Result<Identity, AdoptError> {
     let next = Identity { node: random_node(env), phase, ..identity };
     next.store(env, dir).await?;
@@ -93,15 +93,17 @@ pub async fn finish(
     identity: Identity,
 ) -> Result<(Identity, Option<PathBuf>), AdoptError> {
     let (replaces, aside) = match identity.phase {
-        Phase::SettingAside { replaces } => {
+        MembershipPhase::SettingAside { replaces } => {
             // The same at every start that goes on with it, and another if the image comes back.
             (replaces, dir.join(format!("{QUARANTINE}{replaces}-{}", identity.node)))
         }
-        Phase::GivenUp { replaces } => (replaces, dir.join(GIVEN_UP)),
-        Phase::Founding | Phase::Joining { .. } | Phase::Member => return Ok((identity, None)),
+        MembershipPhase::GivenUp { replaces } => (replaces, dir.join(GIVEN_UP)),
+        MembershipPhase::Founding | MembershipPhase::Joining { .. } | MembershipPhase::Member => {
+            return Ok((identity, None));
+        }
     };
     set_aside(env, dir, &aside)?;
-    let phase = Phase::Joining { replaces: Some(replaces) };
+    let phase = MembershipPhase::Joining { replaces: Some(replaces) };
     let joining = Identity { phase, ..identity };
     joining.store(env, dir).await?;
     Ok((joining, Some(aside)))
@@ -117,8 +119,10 @@ fn set_aside(env: &Env, dir: &Path, aside: &Path) -> Result<(), AdoptError> {
     disk.sync_dir(dir).map_err(failed(dir))?;
     let wal = dir.join(LOG);
     let state = |name: &OsStr| name.to_str().is_some_and(|name| name.starts_with(STATE));
-    let leaves: Vec<String> =
-        Role::ALL.iter().flat_map(|role| [format!("{role}.crt"), format!("{role}.key")]).collect();
+    let leaves: Vec<String> = CertificateRole::ALL
+        .iter()
+        .flat_map(|role| [format!("{role}.crt"), format!("{role}.key")])
+        .collect();
     let leaf = |name: &OsStr| leaves.iter().any(|leaf| OsStr::new(leaf) == name);
     move_files(env, &wal, &aside.join(LOG), &|_| true)?;
     move_files(env, dir, aside, &state)?;
@@ -188,7 +192,7 @@ mod tests {
         }
         env.disk.sync_dir(Path::new(DIR)).unwrap();
         let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
-        let identity = Identity { cluster, node, epoch: 7, phase: Phase::Member };
+        let identity = Identity { cluster, node, epoch: 7, phase: MembershipPhase::Member };
         testkit::wait(identity.store(&env, Path::new(DIR))).unwrap();
         (disk, env, identity)
     }
@@ -212,7 +216,7 @@ mod tests {
     /// Everything of the old id is aside, once, and nothing else is.
     fn check_moved(disk: &FaultDisk, identity: Identity) {
         assert_ne!(identity.node, NodeId::new(0xa));
-        assert_eq!(identity.phase, Phase::Joining { replaces: Some(NodeId::new(0xa)) });
+        assert_eq!(identity.phase, MembershipPhase::Joining { replaces: Some(NodeId::new(0xa)) });
         let contents = contents(disk);
         for name in OLD {
             let found: Vec<_> = contents.iter().filter(|(path, _)| path.ends_with(name)).collect();
@@ -256,7 +260,7 @@ mod tests {
         let first = testkit::wait(begin_given_up(&env, dir, identity, &none)).unwrap();
         let (first, aside) = testkit::wait(finish(&env, dir, first)).unwrap();
         assert_eq!(aside, Some(dir.join("given-up")));
-        assert_eq!(first.phase, Phase::Joining { replaces: Some(identity.node) });
+        assert_eq!(first.phase, MembershipPhase::Joining { replaces: Some(identity.node) });
         assert_ne!(first.node, identity.node);
         for name in ["wal/0.wal", "state.redb"] {
             let file = env.disk.open(&dir.join(name), Open::Create).unwrap();
@@ -294,7 +298,7 @@ mod tests {
                     _ => disk.power_cut(random(Random::new(seed * 1_000 + nth))),
                 }
                 let identity = start(&env);
-                if identity.phase == Phase::Member {
+                if identity.phase == MembershipPhase::Member {
                     assert_eq!(identity.node, NodeId::new(0xa));
                     let there = contents(&disk);
                     assert!(OLD.iter().all(|name| there.contains_key(&dir.join(name))));

@@ -13,7 +13,7 @@ use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{self as raft, Leaving, Node, Role};
 
@@ -24,11 +24,11 @@ const ANSWER: Duration = Duration::from_secs(1);
 const LEARNER_ASKS: Duration = Duration::from_secs(5);
 
 /// A node that others may have removed.
-pub struct Removable {
+pub struct RemovalWatch {
     /// The running node.
     pub node: Node,
     /// What the other nodes have promised.
-    pub book: Arc<HelloBook>,
+    pub book: Arc<PeerRecords>,
     /// The way to the other nodes.
     pub transport: Arc<dyn Transport>,
     /// The members as it was told before it had a log.
@@ -39,7 +39,7 @@ pub struct Removable {
 
 /// Ends the server when this node was removed; one that may come back starts over.
 pub async fn leave_when_removed(
-    member: Removable,
+    member: RemovalWatch,
     stopping: watch::Receiver<bool>,
 ) -> Result<Next, HealError> {
     tokio::select! {
@@ -51,7 +51,7 @@ pub async fn leave_when_removed(
     }
 }
 
-impl Removable {
+impl RemovalWatch {
     /// Completes with the reason when this node learns that it was removed. The leader sends it
     /// nothing from then on, so a voter learns it when it looks for a leader, and a learner, which
     /// never does, by asking.

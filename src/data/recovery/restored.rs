@@ -20,7 +20,7 @@ use k3s_server_store::mvcc::Store;
 use super::ending::{HealError, Next};
 use super::rejoin::Rejoin;
 use k3s_server_cluster::start_check::sides::Cause;
-use k3s_server_host::requests::Request;
+use k3s_server_host::requests::RootRequest;
 
 /// Gives this node a new id, under which it joins the other side.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {
@@ -59,7 +59,7 @@ async fn tell_k3s(env: &Env, dir: &Path, resets: &[Reset]) {
     let mut told = known_resets::keep(env, dir, resets).await;
     let has_yielded = env.disk.exists(&dir.join(known_resets::YIELDED)).unwrap_or(false);
     if has_yielded || resets.iter().any(|one| one.restored) {
-        told = told.and_then(|()| Request::Handover.make());
+        told = told.and_then(|()| RootRequest::Handover.make());
     }
     if let Err(error) = told {
         tracing::warn!(%error, "the restore was not noted for K3s; the next start tries again");

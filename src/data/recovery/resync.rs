@@ -29,7 +29,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::{ChangeError, Leaving, Node};
-use k3s_server_store::mvcc::{Failure, Fault};
+use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 
 /// How long the leader may take.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,10 +116,10 @@ pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<
 }
 
 /// Whether others make good what a failure has cost: then only [`run`] has to act on it.
-pub fn is_made_good(node: &Node, failure: &Failure) -> bool {
+pub fn is_made_good(node: &Node, failure: &BackendFailure) -> bool {
     let status = node.status();
     let others = status.members.iter().filter(|one| !one.learner && one.id != status.node);
-    failure.fault() == Fault::Damaged && 0 < others.count()
+    failure.fault() == FailureKind::Damaged && 0 < others.count()
 }
 
 /// Waits until a read has met a damaged block. Without its state the node cannot go on; it is

@@ -8,14 +8,14 @@ use std::time::Duration;
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{announce, duty};
-use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_cluster::start_check::splits::Split;
 use k3s_server_raft::Node;
 
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Says so once for each server of the other side, and when it is over.
-pub async fn tell(node: Node, book: Arc<HelloBook>) {
+pub async fn tell(node: Node, book: Arc<PeerRecords>) {
     let (clock, mut told) = (&node.env().clock, BTreeSet::new());
     trouble::end(EventId::SplitCluster);
     loop {

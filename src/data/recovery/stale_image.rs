@@ -17,7 +17,7 @@ use super::restored;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::start_check::{Finding, Inquirer, Outdated};
+use k3s_server_cluster::start_check::{DataProblem, OutdatedData, RunningCheck};
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::Store;
 
@@ -29,7 +29,7 @@ pub struct StaleImageCheck {
     /// The running node.
     pub node: Node,
     /// Asks the nodes that call.
-    pub inquirer: Inquirer,
+    pub inquirer: RunningCheck,
     /// Gives the node a new id.
     pub rejoin: Rejoin,
 }
@@ -46,8 +46,8 @@ pub async fn leave_when_outdated(
         () = stopped(stopping) => return Ok(Next::Stop),
     };
     match finding {
-        Finding::Restored(restored) => restored::follow(&rejoin, restored).await,
-        Finding::Outdated(Outdated { what, who, membership }) => {
+        DataProblem::Restored(restored) => restored::follow(&rejoin, restored).await,
+        DataProblem::Outdated(OutdatedData { what, who, membership }) => {
             announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,

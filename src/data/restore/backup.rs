@@ -26,7 +26,7 @@ use k3s_server_k3s::token::rotate;
 /// What the operator has named. Opened with the rights of the caller, which the data directory's
 /// owner may lack.
 #[derive(Debug)]
-pub struct Request {
+pub struct RestoreRequest {
     named: PathBuf,
     /// `None`: it may be in S3.
     file: Option<(PathBuf, Arc<dyn DiskFile>)>,
@@ -38,7 +38,7 @@ pub struct Request {
     of_k3s: Option<Secret>,
 }
 
-impl Request {
+impl RestoreRequest {
     /// `named` is a file, or the name of a backup on this server or in S3, or data that was set
     /// aside.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
@@ -149,7 +149,7 @@ impl Backup {
     pub(super) async fn read(
         config: &Config,
         env: &Env,
-        request: &Request,
+        request: &RestoreRequest,
         scratch: &Path,
     ) -> Result<Self, RestoreError> {
         let (path, file) = request.file(config, env, scratch).await?;
@@ -269,7 +269,7 @@ pub(super) async fn apart<T>(
 
 /// Reads all of a backup, and says whether it can be restored here.
 pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
-    let request = Request::open(config, env, named).await?;
+    let request = RestoreRequest::open(config, env, named).await?;
     let backup =
         apart(env, async |scratch| Backup::read(config, env, &request, scratch).await).await?;
     Ok(format!("{} can be restored: {}", named.display(), backup.in_words()))

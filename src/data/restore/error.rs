@@ -15,7 +15,7 @@ use crate::backup::s3::BucketError;
 use crate::data_dir::DataDirError;
 use crate::etcd_file::database;
 use crate::import::ImportError;
-use crate::import::source::ReadError;
+use crate::import::source::SourceReadError;
 
 /// Why a backup was not restored.
 #[derive(Debug, Error)]
@@ -78,9 +78,9 @@ impl From<PkiError> for RestoreError {
     }
 }
 
-impl From<database::ReadError> for RestoreError {
-    fn from(error: database::ReadError) -> Self {
-        Self::Import(ReadError::from(error).into())
+impl From<database::DatabaseReadError> for RestoreError {
+    fn from(error: database::DatabaseReadError) -> Self {
+        Self::Import(SourceReadError::from(error).into())
     }
 }
 

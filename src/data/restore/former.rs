@@ -21,7 +21,7 @@ use crate::import::convert::Succession;
 
 /// The resets and members that a restore leaves behind.
 #[derive(Clone, Debug, Default)]
-pub struct Former {
+pub struct ReplacedHistory {
     resets: Vec<Reset>,
     /// Every node, and why it has left if it has.
     nodes: BTreeMap<NodeId, Option<String>>,
@@ -39,7 +39,7 @@ pub struct Former {
     last: Option<LogId>,
 }
 
-impl Former {
+impl ReplacedHistory {
     /// Of a stopped server's state and log. Also returns its members.
     pub fn of_data(view: &ReadTxn, wal: &Wal) -> Result<(Self, Vec<Member>), String> {
         let tail = stored::tail(view, wal)?;
@@ -196,7 +196,7 @@ mod tests {
     fn restored_data_remembers_the_nodes_and_resets_of_all_sources() {
         let server = member(1, "pi-1");
         let first = reset::on(&server, &[member(2, "pi-2")], Reset { id: 70, ..Reset::default() });
-        let mut former = Former::default();
+        let mut former = ReplacedHistory::default();
         let here = vec![retired(2, &reset::reason(&first)), retired(3, Leaving::Removed.words())];
         former.add(&[server.clone(), member(5, "pi-4")], vec![first], here);
         let in_backup = [member(9, "pi-1"), member(3, "pi-3"), member(4, "pi-4")];

@@ -12,12 +12,12 @@ use k3s_server_cluster::start_check;
 use k3s_server_cluster::token::sealed;
 use k3s_server_k3s::token::take;
 use k3s_server_raft::storage::stored;
-use k3s_server_store::mvcc::{DrainOn, Options, Store};
+use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
 use k3s_server_store::{apply, wal};
 use prost::Message as _;
 
 use crate::backup::source;
-use crate::etcd_file::origin::Origin;
+use crate::etcd_file::origin::BackupOrigin;
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
@@ -31,7 +31,7 @@ pub(super) async fn export(env: &Env, aside: &Path, scratch: &Path) -> Result<Pa
         return Err(format!("found no {STATE} in it, and so no keys to restore"));
     }
     fs::copy(&state, &copy).map_err(text)?;
-    let options = Options { cache_bytes: 4 << 20, drain: DrainOn::Thread };
+    let options = StoreOptions { cache_bytes: 4 << 20, drain: DrainOn::Thread };
     let store = Store::open(env, &copy, &options).map_err(text)?;
     let written = async {
         replay(env, &store, &log_dir(aside)).await?;
@@ -77,7 +77,7 @@ fn write(env: &Env, aside: &Path, store: &Store, to: &Path) -> Result<(), String
     let cluster = view.cluster_id().filter(|_| view.applied().is_some());
     let cluster = cluster.ok_or("found a state that no cluster has written to")?;
     let records = view.records("").map_err(text)?;
-    let origin = Origin { cluster, authority: authority(env, aside, cluster), records };
+    let origin = BackupOrigin { cluster, authority: authority(env, aside, cluster), records };
     let members = start_check::members(&stored::membership(&view)?);
     let mut out = BufWriter::new(File::create(to).map_err(text)?);
     source::write_stopped(view, members, &origin, &mut out).map_err(text)?;

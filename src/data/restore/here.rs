@@ -13,8 +13,8 @@ use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
 use super::error::RestoreError;
-use super::former::Former;
-use crate::data_dir::{Locked, medium_of, tuning};
+use super::former::ReplacedHistory;
+use crate::data_dir::{LockedDataDir, medium_of, tuning};
 use crate::recovery::damaged;
 use k3s_server_k3s::token::take;
 
@@ -25,7 +25,7 @@ pub(super) struct Here {
     /// Whether its log was read. Otherwise it does not know what it has promised under its id.
     pub(super) is_intact: bool,
     pub(super) members: Vec<Member>,
-    pub(super) former: Former,
+    pub(super) former: ReplacedHistory,
     pub(super) authority: Option<Credentials>,
     pub(super) password: Option<Password>,
 }
@@ -35,7 +35,7 @@ impl Here {
     pub(super) fn glance(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
         let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
-        let (members, mut former) = (start_check::members(&contacts), Former::default());
+        let (members, mut former) = (start_check::members(&contacts), ReplacedHistory::default());
         former.add_own(&members, known_resets::load(env, dir), Vec::new());
         let authority = take::take(dir).ok().map(|taken| Credentials {
             cluster: identity.cluster.get(),
@@ -52,7 +52,7 @@ impl Here {
     pub(super) async fn read(
         config: &Config,
         env: &Env,
-        locked: Locked,
+        locked: LockedDataDir,
     ) -> Result<Self, RestoreError> {
         let path = locked.path.clone();
         let identity = locked.identity(env)?;
@@ -66,7 +66,7 @@ impl Here {
             Err(error) => return Err(error.into()),
         };
         let view = dir.store.read().ok();
-        let read = view.and_then(|view| Former::of_data(&view, &dir.wal).ok());
+        let read = view.and_then(|view| ReplacedHistory::of_data(&view, &dir.wal).ok());
         // Nothing was written that a failure here could lose.
         let _closed = (dir.wal.close().await, dir.store.close().await);
         let Some((former, members)) = read else { return Ok(here) };

@@ -33,6 +33,6 @@ pub mod yielding;
 #[cfg(test)]
 mod tests;
 
-pub use backup::{Request, verify};
+pub use backup::{RestoreRequest, verify};
 pub use error::RestoreError;
 pub use run::{Reach, as_reset, preview, replace};

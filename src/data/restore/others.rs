@@ -8,12 +8,12 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::{Credentials, HelloReply};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::{CallMetadata, Peers};
-use k3s_server_cluster::pki::{Names, Owner, Pki, PkiError};
+use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
 use k3s_server_cluster::start_check::Finder;
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
-use super::former::Former;
+use super::former::ReplacedHistory;
 
 /// The answers, by node.
 pub(super) type Answers = BTreeMap<NodeId, HelloReply>;
@@ -43,7 +43,8 @@ impl Others {
         Pki::adopt(env, &tls, cluster, &authority.authority_pem, &authority.authority_key_pem)
             .await?;
         let (pki, _issued) =
-            Pki::establish(env, &tls, Owner { cluster, node }, &Names::loopback()).await?;
+            Pki::establish(env, &tls, CertificateOwner { cluster, node }, &Names::loopback())
+                .await?;
         let metadata = CallMetadata::new(cluster, 0, &*env.entropy);
         let (incarnation, own) = (metadata.incarnation, Member { id: node, ..Member::default() });
         let peers = Peers::new(pki, metadata, &own, Arc::clone(&env.entropy));
@@ -52,7 +53,7 @@ impl Others {
     }
 
     /// Asks the members in `former`, then those that their answers name, and adds what they say.
-    pub(super) async fn ask(&self, former: &mut Former) -> Answers {
+    pub(super) async fn ask(&self, former: &mut ReplacedHistory) -> Answers {
         let Self { finder, .. } = self;
         let (mut asked, mut answers) = (vec![finder.node], Answers::new());
         loop {
@@ -80,7 +81,7 @@ impl Others {
     pub(super) async fn announce(
         &self,
         on: &str,
-        former: &Former,
+        former: &ReplacedHistory,
         answers: &Answers,
     ) -> Result<(), RestoreError> {
         let agreed = answers.iter().filter(|(who, _)| former.has_agreed(**who));

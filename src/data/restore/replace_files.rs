@@ -17,11 +17,11 @@ use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
-use crate::import::convert::{self, Heir, Summary};
-use crate::import::offer::{Kind, Offer};
-use crate::import::source::Source;
-use crate::import::stage::{self, Converted, Credentials, Stage};
-use crate::import::{ImportError, Progress};
+use crate::import::convert::{self, Summary, TargetNode};
+use crate::import::offer::{DatastoreKind, Offer};
+use crate::import::source::ImportSource;
+use crate::import::stage::{self, Converted, Credentials, ImportStage};
+use crate::import::{ImportError, ImportProgress};
 
 /// Makes an empty directory for everything that a restore writes before it is sure to succeed.
 pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ImportError> {
@@ -44,9 +44,9 @@ pub fn remove_scratch(dir: &Path) -> Result<(), ImportError> {
 pub async fn prepare(
     env: &Env,
     dir: &Path,
-    (path, source): (&Path, &mut dyn Source),
-    (heir, credentials): (&Heir<'_>, Credentials),
-    progress: &mut dyn FnMut(Progress),
+    (path, source): (&Path, &mut dyn ImportSource),
+    (heir, credentials): (&TargetNode<'_>, Credentials),
+    progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<Summary, ImportError> {
     let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
     let (applied, summary) =
@@ -55,7 +55,7 @@ pub async fn prepare(
     stage::clear(env, dir)?;
     env.disk.rename(&made, &staged).map_err(ImportError::io(&staged))?;
     let offer = Offer {
-        kind: Kind::Snapshot,
+        kind: DatastoreKind::Snapshot,
         origin: path.to_owned(),
         chosen: true,
         name: heir.name.to_owned(),
@@ -65,7 +65,7 @@ pub async fn prepare(
     let converted = Box::new(converted.with(heir.identity.epoch, credentials));
     let stored = async {
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
-        stage::store(env, dir, Stage::Converted(converted)).await
+        stage::store(env, dir, ImportStage::Converted(converted)).await
     };
     // What cannot be removed either, the next start removes.
     stored.await.inspect_err(|_| drop(stage::clear(env, dir)))?;
@@ -84,7 +84,7 @@ pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErr
 /// what one that was cut before has written. Returns where the old data is, if it was moved now.
 pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
     remove_scratch(dir)?;
-    if !matches!(stage::load(env, dir)?, Some(Stage::Converted(new)) if new.replaces()) {
+    if !matches!(stage::load(env, dir)?, Some(ImportStage::Converted(new)) if new.replaces()) {
         return Ok(None);
     }
     let mut aside = None;

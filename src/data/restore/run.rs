@@ -11,25 +11,25 @@ use k3s_server_base::layout::{LOCK, TLS};
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
 use k3s_server_base::proto::node::{Credentials, Reset};
 use k3s_server_base::types::{ClusterId, NodeId, unix_millis};
-use k3s_server_cluster::identity::{self, Identity, Phase};
-use k3s_server_cluster::pki::{Names, Owner, Pki};
+use k3s_server_cluster::identity::{self, Identity, MembershipPhase};
+use k3s_server_cluster::pki::{CertificateOwner, Names, Pki};
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::Member;
-use k3s_server_settings::config::{Config, Start};
+use k3s_server_settings::config::{Config, StartMode};
 use k3s_server_store::command::Command;
 
-use super::backup::{self, Backup, Request, Secrets};
+use super::backup::{self, Backup, RestoreRequest, Secrets};
 use super::cluster::{self, Cluster};
 use super::error::RestoreError;
-use super::former::Former;
+use super::former::ReplacedHistory;
 use super::here::Here;
 use super::others::{Answers, Others};
 use super::replace_files;
-use crate::data_dir::Locked;
-use crate::import::convert::{Heir, Summary};
-use crate::import::source::Source;
-use crate::import::{ImportError, Progress, stage};
+use crate::data_dir::LockedDataDir;
+use crate::import::convert::{Summary, TargetNode};
+use crate::import::source::ImportSource;
+use crate::import::{ImportError, ImportProgress, stage};
 
 /// Room that a node needs beside its state: its log, and the ballast.
 const ROOM_BESIDE: u64 = 96 << 20;
@@ -39,7 +39,7 @@ const ROOM_BESIDE: u64 = 96 << 20;
 pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
     let dir = &config.db_dir;
     reset_flag::check(env, dir)?;
-    let request = Request::open(config, env, named).await?;
+    let request = RestoreRequest::open(config, env, named).await?;
     let restore = Restore { config, env, request: &request, reach: Reach::Alone };
     let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
     reset_flag::done(env, dir).await?;
@@ -61,8 +61,8 @@ pub enum Reach {
 pub async fn replace(
     config: &Config,
     env: &Env,
-    (request, reach): (&Request, Reach),
-    progress: &mut dyn FnMut(Progress),
+    (request, reach): (&RestoreRequest, Reach),
+    progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<String, RestoreError> {
     let done = Restore { config, env, request, reach }.run(progress).await?;
     Ok(format!("{}{}", done.in_words(), done.others))
@@ -72,7 +72,7 @@ pub async fn replace(
 pub async fn preview(
     config: &Config,
     env: &Env,
-    (request, reach): (&Request, Reach),
+    (request, reach): (&RestoreRequest, Reach),
 ) -> Result<String, RestoreError> {
     backup::apart(env, async |scratch| {
         let backup = Backup::read(config, env, request, scratch).await?;
@@ -102,7 +102,12 @@ pub async fn preview(
 }
 
 /// A line for each thing that becomes of other servers.
-fn about_others(left: &[Member], former: &Former, answers: &Answers, backup: &Backup) -> String {
+fn about_others(
+    left: &[Member],
+    former: &ReplacedHistory,
+    answers: &Answers,
+    backup: &Backup,
+) -> String {
     let needed = backup.bytes + ROOM_BESIDE;
     let fate = |one: &Member| match answers.get(&one.id) {
         None => {
@@ -152,7 +157,7 @@ fn succeed(
     backup: &Backup,
     server: &Member,
     reach: Reach,
-) -> Result<(Option<Credentials>, Former), RestoreError> {
+) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
     if reach == Reach::Trial {
         return check_spare(config, here, server).map(|()| (None, here.former.revision_only()));
     }
@@ -182,7 +187,7 @@ fn check_spare(config: &Config, here: &Here, server: &Member) -> Result<(), Rest
     let peers = here.members.iter().filter(|one| one.id != server.id);
     let found = match (names(peers), &config.start) {
         (peers, _) if !peers.is_empty() => format!("this one is in a cluster with {peers}"),
-        (_, Start::Join(_)) => "the file of this one has `server`".to_owned(),
+        (_, StartMode::Join(_)) => "the file of this one has `server`".to_owned(),
         _ if config.cluster_address.is_some() => {
             "the file of this one has `cluster-address`".to_owned()
         }
@@ -222,19 +227,19 @@ impl Done {
 struct Restore<'a> {
     config: &'a Config,
     env: &'a Env,
-    request: &'a Request,
+    request: &'a RestoreRequest,
     reach: Reach,
 }
 
 impl Restore<'_> {
-    async fn run(&self, progress: &mut dyn FnMut(Progress)) -> Result<Done, RestoreError> {
+    async fn run(&self, progress: &mut dyn FnMut(ImportProgress)) -> Result<Done, RestoreError> {
         let (env, dir) = (self.env, &self.config.db_dir);
         let (was_there, was_empty) =
             (dir.exists(), env.disk.list(dir).unwrap_or_default().is_empty());
-        let locked = Locked::take(env, dir)?;
+        let locked = LockedDataDir::take(env, dir)?;
         finish_others(env, dir).await?;
         let here = Here::read(self.config, env, locked).await?;
-        let _locked = Locked::take(env, dir)?;
+        let _locked = LockedDataDir::take(env, dir)?;
         let prepared = self.prepare(&here, progress).await;
         if prepared.is_err() {
             // The error that led here is the one to tell.
@@ -258,7 +263,7 @@ impl Restore<'_> {
     async fn prepare(
         &self,
         here: &Here,
-        progress: &mut dyn FnMut(Progress),
+        progress: &mut dyn FnMut(ImportProgress),
     ) -> Result<Done, RestoreError> {
         let Self { config, env, request, reach } = *self;
         let scratch = replace_files::scratch(env, &config.db_dir)?;
@@ -293,9 +298,9 @@ impl Restore<'_> {
         let record = Reset { id, restored: true, calls, at_millis, token, ..Reset::default() };
         let mut succession = former.succession(&server, record);
         succession.left.extend((reach == Reach::Trial).then(without_records));
-        let heir = Heir { identity, name: &server.name, succession: Some(&succession) };
+        let heir = TargetNode { identity, name: &server.name, succession: Some(&succession) };
         let heir = (&heir, stage::Credentials::new(&authority, &password));
-        let source = (&*backup.path, &mut backup.database as &mut dyn Source);
+        let source = (&*backup.path, &mut backup.database as &mut dyn ImportSource);
         let summary = replace_files::prepare(env, &config.db_dir, source, heir, progress).await?;
         let token = about_token(here, &backup, &password);
         let left = former.left(&server);
@@ -344,7 +349,8 @@ async fn finish_others(env: &Env, dir: &Path) -> Result<(), ImportError> {
 async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, RestoreError> {
     let Identity { cluster, node, .. } = Identity::random(env);
     let (tls, names) = (scratch.join(TLS), Names::loopback());
-    let (pki, _issued) = Pki::establish(env, &tls, Owner { cluster, node }, &names).await?;
+    let (pki, _issued) =
+        Pki::establish(env, &tls, CertificateOwner { cluster, node }, &names).await?;
     Ok(Credentials {
         cluster: cluster.get(),
         authority_pem: pki.authority_pem().to_owned().into(),
@@ -354,14 +360,17 @@ async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, Restore
 }
 
 /// The server keeps its id where it can: the others know where to find that one.
-fn next_identity(env: &Env, here: &Here, cluster: ClusterId, former: &Former) -> Identity {
+fn next_identity(env: &Env, here: &Here, cluster: ClusterId, former: &ReplacedHistory) -> Identity {
     let stays =
         |own: &Identity| here.is_intact && own.cluster == cluster && !former.has_left(own.node);
     match here.identity.filter(stays) {
-        Some(own) => Identity { epoch: own.epoch + 1, phase: Phase::Founding, ..own },
-        None => {
-            Identity { cluster, node: identity::random_node(env), epoch: 0, phase: Phase::Founding }
-        }
+        Some(own) => Identity { epoch: own.epoch + 1, phase: MembershipPhase::Founding, ..own },
+        None => Identity {
+            cluster,
+            node: identity::random_node(env),
+            epoch: 0,
+            phase: MembershipPhase::Founding,
+        },
     }
 }
 

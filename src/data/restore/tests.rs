@@ -9,12 +9,12 @@ use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::token;
-use k3s_server_settings::config::{self, Config, Host, Paths, Problems, Source};
+use k3s_server_settings::config::{self, Config, ConfigPaths, Host, Problems, SourceFile};
 use k3s_server_store::apply;
-use k3s_server_store::mvcc::{DrainOn, Options, Store};
+use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
 
 use super::replace_files;
-use super::{Reach, Request, replace};
+use super::{Reach, RestoreRequest, replace};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::tests::{database, ending_after};
 
@@ -23,16 +23,16 @@ fn config(place: &Path) -> Config {
         command_line: Vec::new(),
         environment: Default::default(),
         host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
     let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", place.display());
-    let source = Source { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+    let source = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
     config::resolve(&[source], Problems::default(), &request).unwrap().config
 }
 
 /// Whether it came to its end.
 async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
-    let request = Request::open(config, &host::env(), backup).await.unwrap();
+    let request = RestoreRequest::open(config, &host::env(), backup).await.unwrap();
     replace(config, env, (&request, Reach::All), &mut |_| {}).await.is_ok()
 }
 
@@ -46,7 +46,7 @@ async fn next_start(dir: &Path) -> usize {
         return 0;
     }
     k3s_server_k3s::token::take::take(dir).unwrap();
-    let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(&env, &dir.join(STATE), &options).unwrap();
     store.verify().unwrap();
     let resets = apply::resets(&store.read().unwrap()).unwrap().len();

@@ -25,7 +25,7 @@ mod authority;
 
 use std::time::Duration;
 
-pub use server1::{ConditionRow, MemberRow, Reading, Server};
+pub use server1::{ConditionRow, MemberRow, PropertyValues, Server};
 pub use zbus::Connection;
 
 /// A bus that is there answers much sooner.

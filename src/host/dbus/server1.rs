@@ -38,7 +38,7 @@ pub type ConditionRow = (String, String, String, i64, String, String);
 
 /// All properties at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Reading {
+pub struct PropertyValues {
     /// How far the server is: `opening` … `ready`, `stopping`, `failed`.
     pub state: String,
     /// The same in a sentence.
@@ -94,7 +94,7 @@ pub struct Reading {
 /// The server behind the object.
 pub trait Server: Send + Sync + 'static {
     /// The properties now.
-    fn reading(&self) -> Reading;
+    fn reading(&self) -> PropertyValues;
     /// Lets another voter lead: this one, by name or id, or the best one if it is empty. Returns
     /// the new leader.
     fn transfer_leadership<'a>(&'a self, to: &'a str) -> BoxFuture<'a, Result<String, String>>;
@@ -314,8 +314,8 @@ async fn served(bus: &Connection, server: Arc<dyn Server>) -> zbus::Result<()> {
 
 async fn say_changes(
     object: &InterfaceRef<Server1>,
-    before: &Reading,
-    now: &Reading,
+    before: &PropertyValues,
+    now: &PropertyValues,
 ) -> zbus::Result<()> {
     let (server, emitter): (_, &SignalEmitter<'_>) = (object.get().await, object.signal_emitter());
     macro_rules! say {
@@ -360,8 +360,8 @@ pub fn introspection() -> String {
     use zbus::object_server::Interface;
     struct Nobody;
     impl Server for Nobody {
-        fn reading(&self) -> Reading {
-            Reading::default()
+        fn reading(&self) -> PropertyValues {
+            PropertyValues::default()
         }
         fn transfer_leadership<'a>(
             &'a self,

@@ -17,7 +17,7 @@ use tonic::codegen::Service;
 use tower::Layer;
 
 use k3s_server_base::metrics::Metrics;
-use k3s_server_base::metrics::grpc::{Call, Grpc};
+use k3s_server_base::metrics::grpc::{CallTimer, GrpcMetrics};
 
 /// gRPC's status when a reply carries none.
 const UNKNOWN: u16 = 2;
@@ -25,7 +25,7 @@ const UNKNOWN: u16 = 2;
 /// Put it around a tonic server with `Server::builder().layer(…)`.
 #[derive(Clone, Debug)]
 pub struct CountCalls {
-    grpc: Grpc,
+    grpc: GrpcMetrics,
     received_bytes: Counter,
     sent_bytes: Counter,
 }
@@ -126,7 +126,7 @@ impl<F: FnMut(u64) + Send + Unpin + 'static> Tally for Requests<F> {
     fn trailers(&mut self, _trailers: &HeaderMap) {}
 }
 
-struct Replies(Call);
+struct Replies(CallTimer);
 
 impl Tally for Replies {
     fn messages(&mut self, count: u64) {

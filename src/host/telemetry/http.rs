@@ -81,7 +81,7 @@ pub trait HealthSource: Send + Sync + 'static {
 
 /// What `/version` answers.
 #[derive(Clone, Copy, Debug)]
-pub struct Version {
+pub struct VersionResponse {
     /// `etcdserver`, such as `3.6.5`.
     pub server: &'static str,
     /// `etcdcluster`, such as `3.6.0`.
@@ -95,11 +95,15 @@ pub struct Version {
 struct Endpoints {
     health: Arc<dyn HealthSource>,
     metrics: Arc<Metrics>,
-    version: Version,
+    version: VersionResponse,
 }
 
 /// The pages.
-pub fn router(health: Arc<dyn HealthSource>, metrics: Arc<Metrics>, version: Version) -> Router {
+pub fn router(
+    health: Arc<dyn HealthSource>,
+    metrics: Arc<Metrics>,
+    version: VersionResponse,
+) -> Router {
     Router::new()
         .route("/metrics", any(show_metrics))
         .route("/version", any(show_version))
@@ -144,7 +148,7 @@ async fn show_metrics(State(endpoints): State<Endpoints>) -> Response {
 }
 
 async fn show_version(State(endpoints): State<Endpoints>) -> Response {
-    let Version { server, cluster, storage } = endpoints.version;
+    let VersionResponse { server, cluster, storage } = endpoints.version;
     json(format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#))
 }
 

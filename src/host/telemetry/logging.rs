@@ -31,7 +31,7 @@ use super::repeat::Repeats;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_settings::config::{Problems, Severity};
+use k3s_server_settings::config::{ProblemSeverity, Problems};
 
 /// Ours from INFO up; of the libraries only what is wrong. openraft warns of every heartbeat that a
 /// dead node does not answer, several times a second for as long as it is dead, and calls it an
@@ -288,7 +288,7 @@ fn printable(text: &str) -> String {
 
 /// Says what was wrong with the configuration without being an error.
 pub fn announce_warnings(problems: &Problems) {
-    for problem in problems.iter().filter(|problem| problem.severity == Severity::Warning) {
+    for problem in problems.iter().filter(|problem| problem.severity == ProblemSeverity::Warning) {
         announce!(
             EventId::ConfigurationWarning,
             { fields::PATH } = %problem.origin,

@@ -17,8 +17,8 @@ use thiserror::Error;
 
 use super::differences::{differences, other_file};
 use super::effective::{Effective, is_written_here, texts};
-use crate::handover::settings::{self, Setting};
-use crate::{FILE, Places, grant};
+use crate::handover::settings::{self, K3sSetting};
+use crate::{FILE, K3sPaths, grant};
 use k3s_server_settings::config::{Assignment, Config, read_layer};
 
 /// Ends the names of K3s' files while they rest.
@@ -35,7 +35,7 @@ const NEXT: &str = "now, on this board: systemctl restart k3s\n";
 
 /// Why everything stays as it was.
 #[derive(Debug, Error)]
-pub enum AdoptError {
+pub enum AdoptK3sError {
     /// A file.
     #[error("{path}: {source}")]
     Io {
@@ -71,41 +71,45 @@ pub enum AdoptError {
 }
 
 /// Settings that only K3s' YAML files have and that K3s needs on. Its unit stays as it is.
-fn only_theirs(config: &Config, effective: &Effective) -> Vec<Setting> {
+fn only_theirs(config: &Config, effective: &Effective) -> Vec<K3sSetting> {
     let missing = effective.files.set().filter(|(key, _)| {
         settings::is_owners(key) && !key.critical && config.settings().items(key.name).is_empty()
     });
-    missing.map(|(key, items)| Setting::new(key.name, texts(items))).collect()
+    missing.map(|(key, items)| K3sSetting::new(key.name, texts(items))).collect()
 }
 
 /// Takes K3s' configuration over. `holds`: whether the data of this K3s is in the datastore.
 /// Returns what was done, for people.
 pub fn adopt(
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     own_file: &Path,
     holds: bool,
-) -> Result<String, AdoptError> {
+) -> Result<String, AdoptK3sError> {
     if places.is_handed_over() {
-        return Err(AdoptError::Nothing("k3s-server configures this K3s already"));
+        return Err(AdoptK3sError::Nothing("k3s-server configures this K3s already"));
     }
     if !holds {
-        return Err(AdoptError::Elsewhere);
+        return Err(AdoptK3sError::Elsewhere);
     }
     let effective = Effective::read(places);
     if effective.is_argument("datastore-endpoint") {
-        return Err(AdoptError::Unit(effective.unit));
+        return Err(AdoptK3sError::Unit(effective.unit));
     }
     if let Some(unread) = effective.unread.first() {
-        return Err(AdoptError::Unreadable(format!("{}: {}", unread.path.display(), unread.why)));
+        return Err(AdoptK3sError::Unreadable(format!(
+            "{}: {}",
+            unread.path.display(),
+            unread.why
+        )));
     }
     if let Some((why, fix)) = effective.other_file.as_deref().map(other_file) {
-        return Err(AdoptError::Unreadable(format!("{why}\n  fix: {fix}")));
+        return Err(AdoptK3sError::Unreadable(format!("{why}\n  fix: {fix}")));
     }
     let differences = differences(config, &effective);
     if !differences.is_empty() {
         let lines = differences.iter().map(|one| format!("  {one}\n")).collect();
-        return Err(AdoptError::Differ(lines));
+        return Err(AdoptK3sError::Differ(lines));
     }
     let mut done = String::new();
     let copied = only_theirs(config, &effective);
@@ -133,10 +137,10 @@ pub fn adopt(
 }
 
 /// Undoes [`adopt`].
-pub fn release(places: &Places, own_file: &Path) -> Result<String, AdoptError> {
+pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sError> {
     let file = places.file();
     if !places.is_handed_over() {
-        return Err(AdoptError::Nothing("K3s has its own configuration already"));
+        return Err(AdoptK3sError::Nothing("K3s has its own configuration already"));
     }
     let mut done = String::new();
     let mut back = Vec::new();
@@ -184,9 +188,9 @@ pub fn release(places: &Places, own_file: &Path) -> Result<String, AdoptError> {
     Ok(done)
 }
 
-fn vacant(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptError> {
+fn vacant(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3sError> {
     let taken = paths.into_iter().find(|path| fs::symlink_metadata(path).is_ok());
-    taken.map_or(Ok(()), |path| Err(AdoptError::Occupied(path)))
+    taken.map_or(Ok(()), |path| Err(AdoptK3sError::Occupied(path)))
 }
 
 /// Whether K3s' own files have every setting of this one.
@@ -209,9 +213,9 @@ fn resting(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-fn error(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
+fn error(path: &Path) -> impl FnOnce(io::Error) -> AdoptK3sError {
     let path = path.to_owned();
-    move |source| AdoptError::Io { path, source }
+    move |source| AdoptK3sError::Io { path, source }
 }
 
 #[cfg(test)]
@@ -222,7 +226,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     impl Board {
-        fn adopt(&self, ours: &str) -> Result<String, AdoptError> {
+        fn adopt(&self, ours: &str) -> Result<String, AdoptK3sError> {
             adopt(&config(ours, &[]), &self.places(), &self.path("own/config.yaml"), true)
         }
     }
@@ -285,12 +289,12 @@ mod tests {
         board.put("own/config.yaml.d/50-from-k3s.yaml", "kubelet-arg: edited=1\n");
         let before = board.files();
 
-        assert!(matches!(release(), Err(AdoptError::Occupied(_))));
+        assert!(matches!(release(), Err(AdoptK3sError::Occupied(_))));
         assert_eq!(board.files(), before);
 
         fs::remove_file(board.path("k3s/config.yaml")).unwrap();
         assert!(release().unwrap().contains("50-from-k3s.yaml stays"));
-        assert!(matches!(board.adopt(""), Err(AdoptError::Occupied(_))));
+        assert!(matches!(board.adopt(""), Err(AdoptK3sError::Occupied(_))));
     }
 
     #[test]

@@ -19,11 +19,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::differences::{is_datastores, same};
 use super::effective::Effective;
-use crate::handover::settings::{self, Setting};
-use crate::{Places, grant, server_file};
+use crate::handover::settings::{self, K3sSetting};
+use crate::{K3sPaths, grant, server_file};
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::{
-    self, Config, Key, Loaded, REDACTED, Request, Severity, Start, keys,
+    self, Config, ConfigKey, ConfigSources, Loaded, ProblemSeverity, REDACTED, StartMode, keys,
 };
 
 /// Keys of one node that this program acts on, too.
@@ -52,14 +52,14 @@ pub struct Carried {
     /// The configuration with it.
     pub loaded: Loaded,
     path: PathBuf,
-    taken: Vec<Setting>,
+    taken: Vec<K3sSetting>,
     /// What its owner should know.
     odd: Vec<String>,
     effective: Effective,
 }
 
 /// `None`: this is no first start of a server, or K3s' settings are none of its business.
-pub fn plan(loaded: &Loaded, places: &Places) -> Option<Carried> {
+pub fn plan(loaded: &Loaded, places: &K3sPaths) -> Option<Carried> {
     let (config, request) = (&loaded.config, &loaded.request);
     let path = config::carried_file(request)?;
     let is_node = config.db_dir.join(identity::FILE).exists();
@@ -94,9 +94,9 @@ pub fn plan(loaded: &Loaded, places: &Places) -> Option<Carried> {
 }
 
 /// What K3s has and the owner's configuration lacks.
-fn wanted(own: &Config, effective: &Effective, odd: &mut Vec<String>) -> Vec<Setting> {
-    let ours = |key: &Key| super::effective::texts(own.settings().items(key.name));
-    let is_s3 = |key: &Key| key.name.starts_with("etcd-s3");
+fn wanted(own: &Config, effective: &Effective, odd: &mut Vec<String>) -> Vec<K3sSetting> {
+    let ours = |key: &ConfigKey| super::effective::texts(own.settings().items(key.name));
+    let is_s3 = |key: &ConfigKey| key.name.starts_with("etcd-s3");
     // Halves of two places in S3 make none.
     let has_other_s3 = effective.all.set().any(|(key, _)| {
         let names_place = ["etcd-s3-endpoint", "etcd-s3-bucket"].contains(&key.name);
@@ -108,8 +108,8 @@ fn wanted(own: &Config, effective: &Effective, odd: &mut Vec<String>) -> Vec<Set
         let entries = fs::read_dir(server_file(&data_dir, "db")).into_iter().flatten().flatten();
         entries.into_iter().any(|entry| entry.file_name().to_string_lossy().starts_with("etcd"))
     };
-    let is_same_cluster = !matches!(own.start, Start::Join(_)) || was_member();
-    let is_wanted = |key: &Key| {
+    let is_same_cluster = !matches!(own.start, StartMode::Join(_)) || was_member();
+    let is_wanted = |key: &ConfigKey| {
         if key.critical {
             return is_same_cluster || effective.is_argument(key.name);
         }
@@ -135,12 +135,12 @@ fn wanted(own: &Config, effective: &Effective, odd: &mut Vec<String>) -> Vec<Set
         {
             values = vec![BASE64.encode(certificate)];
         }
-        wanted.push(Setting::new(key.name, values));
+        wanted.push(K3sSetting::new(key.name, values));
     }
     wanted
 }
 
-fn text(settings: &[Setting]) -> String {
+fn text(settings: &[K3sSetting]) -> String {
     if settings.is_empty() {
         return String::new();
     }
@@ -149,10 +149,10 @@ fn text(settings: &[Setting]) -> String {
 
 impl Carried {
     /// Takes more settings, if the configuration stays valid with them.
-    fn add(&mut self, request: &Request, more: &[Setting]) -> Result<(), String> {
+    fn add(&mut self, request: &ConfigSources, more: &[K3sSetting]) -> Result<(), String> {
         let all = [&self.taken[..], more].concat();
         self.loaded = config::load_carrying(request, &text(&all)).map_err(|problems| {
-            let error = problems.iter().find(|problem| problem.severity == Severity::Error);
+            let error = problems.iter().find(|problem| problem.severity == ProblemSeverity::Error);
             error.map(|problem| problem.what.clone()).unwrap_or_default()
         })?;
         self.taken = all;
@@ -164,8 +164,8 @@ impl Carried {
         if !self.taken.is_empty() {
             writeln!(out, "settings of K3s for {}", self.path.display())?;
         }
-        for Setting { key, values, .. } in &self.taken {
-            let is_secret = keys::find(key).is_some_and(Key::is_secret);
+        for K3sSetting { key, values, .. } in &self.taken {
+            let is_secret = keys::find(key).is_some_and(ConfigKey::is_secret);
             let value = if is_secret { REDACTED.to_owned() } else { values.join(",") };
             let source = self.effective.source(key);
             writeln!(out, "  {key}: {}  ({})", value.escape_debug(), source.display())?;
@@ -175,7 +175,7 @@ impl Carried {
 
     /// Writes the file, and lets the server into the directory of the backups. A start that is
     /// tried every few seconds writes and says this once.
-    pub fn keep(&self, places: &Places, out: &mut dyn Write) -> io::Result<()> {
+    pub fn keep(&self, places: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
         let (config, text) = (&self.loaded.config, text(&self.taken));
         if let Some(dir) = self.taken.iter().find(|one| one.key == BACKUP_DIR) {
             let dir = Path::new(&dir.values[0]);
@@ -208,14 +208,15 @@ mod tests {
     use super::super::differences::objection;
     use super::super::effective::tests::{Board, unit};
     use super::*;
-    use k3s_server_settings::config::{Host, Paths};
+    use k3s_server_settings::config::{ConfigPaths, Host};
 
     fn load(board: &Board) -> Loaded {
-        let paths = Paths { default_file: board.path("own/config.yaml"), ..Paths::default() };
+        let paths =
+            ConfigPaths { default_file: board.path("own/config.yaml"), ..ConfigPaths::default() };
         let environment =
             [("K3S_DB_DIR".to_owned(), board.path("db").display().to_string())].into();
         let request =
-            Request { command_line: Vec::new(), environment, host: Host::default(), paths };
+            ConfigSources { command_line: Vec::new(), environment, host: Host::default(), paths };
         config::load(&request).unwrap()
     }
 

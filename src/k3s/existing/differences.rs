@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use super::effective::Effective;
 use crate::handover::settings;
-use k3s_server_settings::config::{Config, Key, Kind, Role, kinds};
+use k3s_server_settings::config::{Config, ConfigKey, KeyRole, ValueKind, kinds};
 
 /// One key on which the two sides disagree. Secrets do not get here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     /// Which.
-    pub key: &'static Key,
+    pub key: &'static ConfigKey,
     /// Here.
     pub ours: Vec<String>,
     /// For K3s.
@@ -39,7 +39,7 @@ impl fmt::Display for Difference {
 /// Keys that both sides set differently, and critical ones that only K3s has. What is filled in for
 /// K3s in any case (token, datastore) is left out.
 pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
-    let is_compared = |key: &Key| {
+    let is_compared = |key: &ConfigKey| {
         let is_set = !config.settings().items(key.name).is_empty();
         settings::is_owners(key) && !key.is_secret() && (is_set || key.critical)
     };
@@ -55,12 +55,13 @@ pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
 }
 
 /// Whether two lists of values mean the same, in any order.
-pub fn same(key: &Key, one: &[String], other: &[String]) -> bool {
+pub fn same(key: &ConfigKey, one: &[String], other: &[String]) -> bool {
     let plain = |text: &String| {
-        if key.kind == Kind::Bool {
+        if key.kind == ValueKind::Bool {
             return kinds::boolean(text).unwrap_or(false).to_string();
         }
-        let real = (key.kind == Kind::Path).then(|| Path::new(text).canonicalize().ok()).flatten();
+        let real =
+            (key.kind == ValueKind::Path).then(|| Path::new(text).canonicalize().ok()).flatten();
         real.map_or_else(|| text.clone(), |path| path.display().to_string())
     };
     let set =
@@ -69,8 +70,8 @@ pub fn same(key: &Key, one: &[String], other: &[String]) -> bool {
 }
 
 /// Whether a key is about backups or etcd, which are this program's work once K3s runs on it.
-pub(crate) fn is_datastores(key: &Key) -> bool {
-    key.role == Role::Ours && key.name.starts_with("etcd-")
+pub(crate) fn is_datastores(key: &ConfigKey) -> bool {
+    key.role == KeyRole::Ours && key.name.starts_with("etcd-")
 }
 
 /// Why the data of K3s cannot go on under this configuration, and what to do.
@@ -128,7 +129,7 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
     lines.extend(effective.doubt.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
     if is_handed_over {
         let is_lost =
-            |key: &Key| is_datastores(key) && config.settings().items(key.name).is_empty();
+            |key: &ConfigKey| is_datastores(key) && config.settings().items(key.name).is_empty();
         lines.extend(effective.all.set().filter(|(key, _)| is_lost(key)).map(|(key, _)| {
             let (name, source) = (key.name, effective.source(key.name));
             format!(

@@ -14,11 +14,12 @@ use std::path::{Path, PathBuf};
 use crate::installation;
 pub use crate::installation::service::Unread;
 use crate::installation::service::{self, Service};
-use crate::{FILE, Places};
+use crate::{FILE, K3sPaths};
 use k3s_server_settings::config::{
-    self, Config, Given, Item, Kind, Layer, Origin, Settings, Severity, Variables, keys,
+    self, CommandLineArgument, Config, Item, Layer, Origin, ProblemSeverity, Settings, ValueKind,
+    Variables, keys,
 };
-use k3s_server_settings::config::{Key, kinds};
+use k3s_server_settings::config::{ConfigKey, kinds};
 
 /// The settings that this board's K3s runs with.
 #[derive(Clone, Debug, Default)]
@@ -47,17 +48,17 @@ pub struct Effective {
 
 impl Effective {
     /// Reads a server's unit and files. Never fails: what cannot be read is in [`Self::unread`].
-    pub fn read(places: &Places) -> Self {
+    pub fn read(places: &K3sPaths) -> Self {
         Self::of_role(places, false)
     }
 
     /// The same for the role that this configuration gives the board.
-    pub fn of(config: &Config, places: &Places) -> Self {
+    pub fn of(config: &Config, places: &K3sPaths) -> Self {
         Self::of_role(places, config.boolean("agent"))
     }
 
     /// The same for a server or a worker.
-    pub fn of_role(places: &Places, is_worker: bool) -> Self {
+    pub fn of_role(places: &K3sPaths, is_worker: bool) -> Self {
         let service = Service::of(places, &installation::unit_of(places, is_worker));
         let environment = service.environment();
         let Service { file: unit, arguments, variables, mut unread, .. } = service;
@@ -171,7 +172,7 @@ fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
     let bytes = service::read(path, unread)?;
     let (layer, problems) = config::read_layer(&path.display().to_string(), &bytes);
     // K3s keeps its token in its data directory, however it has read this one.
-    let mut errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
+    let mut errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
     if let Some(error) = errors.find(|problem| !problem.what.starts_with("token ")) {
         let why = match &error.origin {
             Origin::File(position) => format!("line {}: {}", position.line, error.what),
@@ -184,8 +185,8 @@ fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
 
 /// The flags of `k3s server`, as Go reads them: one dash or two, and a switch takes a value only
 /// after `=`. Also why the rest cannot be told.
-fn flags(arguments: &[String]) -> (Vec<Given>, Option<String>) {
-    let (mut given, mut stray) = (Vec::<Given>::new(), None);
+fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
+    let (mut given, mut stray) = (Vec::<CommandLineArgument>::new(), None);
     let mut words =
         arguments.iter().skip_while(|word| !service::is_command(word)).skip(1).peekable();
     while let Some(word) = words.next() {
@@ -207,11 +208,11 @@ fn flags(arguments: &[String]) -> (Vec<Given>, Option<String>) {
         };
         let key = keys::find_any(name).map(keys::resolve);
         let value = value.or_else(|| match key {
-            Some(key) if key.kind == Kind::Bool => Some("true"),
+            Some(key) if key.kind == ValueKind::Bool => Some("true"),
             Some(_) => words.next().map(String::as_str),
             None => words.next_if(|word| !word.starts_with('-')).map(String::as_str),
         });
-        given.extend(key.zip(value).map(|(key, value)| Given::new(key, value)));
+        given.extend(key.zip(value).map(|(key, value)| CommandLineArgument::new(key, value)));
     }
     // Newer releases of K3s stop reading at such a word, older ones go on. That matters only for
     // the flags that this program acts on.
@@ -226,7 +227,7 @@ fn flags(arguments: &[String]) -> (Vec<Given>, Option<String>) {
     (given, why)
 }
 
-fn is_acted_on(key: &Key) -> bool {
+fn is_acted_on(key: &ConfigKey) -> bool {
     let of_the_node = ["data-dir", "node-name", "node-ip", "config", "datastore-endpoint"];
     key.critical || of_the_node.contains(&key.name)
 }

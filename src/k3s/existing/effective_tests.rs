@@ -29,8 +29,8 @@ impl Board {
         text.replace(&self.0.path().display().to_string(), "$D")
     }
 
-    pub(crate) fn places(&self) -> Places {
-        Places {
+    pub(crate) fn places(&self) -> K3sPaths {
+        K3sPaths {
             k3s_file: self.path("k3s/config.yaml"),
             units: vec![self.path("units"), self.path("vendor")],
             variables: self.path("variables"),
@@ -66,7 +66,7 @@ pub(crate) fn unit(flags: &str) -> String {
 fn settings(files: &[(&str, &str)]) -> String {
     let effective = Board::new(files).read();
     assert_eq!(effective.unread, []);
-    let line = |(key, _): (&config::Key, _)| {
+    let line = |(key, _): (&config::ConfigKey, _)| {
         format!("{}={}", key.name, effective.values(key.name).join("|"))
     };
     effective.all.set().map(line).collect::<Vec<_>>().join(" ")

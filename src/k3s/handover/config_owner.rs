@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::Places;
+use crate::K3sPaths;
 use crate::existing::effective::Effective;
 
 /// Who it is.
@@ -51,7 +51,12 @@ pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
 }
 
 /// Looks at K3s' files. One that cannot be read says nothing.
-pub fn look(places: &Places, effective: &Effective, data_dir: &Path, db_dir: &Path) -> K3sOnBoard {
+pub fn look(
+    places: &K3sPaths,
+    effective: &Effective,
+    data_dir: &Path,
+    db_dir: &Path,
+) -> K3sOnBoard {
     let db = data_dir.join("server/db");
     let own = [db.join("state.db"), db.join("etcd/member/wal")];
     let authority = data_dir.join("server/tls/server-ca.crt");

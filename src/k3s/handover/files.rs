@@ -17,18 +17,18 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::config_owner::{self, ConfigOwner};
-use super::settings::{self, Datastore, Setting};
+use super::settings::{self, DatastoreEndpoint, K3sSetting};
 use crate::existing::differences;
 use crate::existing::effective::{Effective, is_written_here};
 use crate::token::bootstrap::{self, Choice};
 use crate::token::rotate;
-use crate::token::store::{StoreError, Tokens};
-use crate::token::take::{self, TakeError, Taken};
-use crate::{FILE, LAST_FILE_END, Places, server_file};
+use crate::token::store::{TokenStoreError, Tokens};
+use crate::token::take::{self, K3sCredentials, TakeError};
+use crate::{FILE, K3sPaths, LAST_FILE_END, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::TLS;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::join::flags;
 use k3s_server_cluster::known_resets;
 use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rotation};
@@ -58,7 +58,7 @@ const TOKEN_PATIENCE: Duration = Duration::from_secs(15);
 
 /// What K3s is on this board.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum HandoverOutcome {
     /// A server on our datastore.
     Server,
     /// The same, with a token that the store does not take.
@@ -69,7 +69,7 @@ pub enum Outcome {
     Left(ConfigOwner),
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for HandoverOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server | Self::Left(ConfigOwner::Program) => {
@@ -110,7 +110,7 @@ pub enum HandoverError {
     Stop(#[source] std::io::Error),
     /// The datastore does not answer.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(#[from] TokenStoreError),
     /// K3s' data in the datastore can be read with no token that is known here.
     #[error(
         "K3s' data in this datastore is encrypted with another token. Write that token into {0}, \
@@ -137,7 +137,7 @@ pub struct Handover<'a> {
     /// The owner's settings.
     pub config: &'a Config,
     /// Where K3s looks.
-    pub places: &'a Places,
+    pub places: &'a K3sPaths,
     /// For waiting, and for randomness.
     pub env: &'a Env,
     /// The datastore.
@@ -159,7 +159,7 @@ fn authority_before(file: &str) -> Option<&str> {
 
 impl Handover<'_> {
     /// Writes K3s' files, unless its owner configures it.
-    pub async fn run(&self) -> Result<Outcome, HandoverError> {
+    pub async fn run(&self) -> Result<HandoverOutcome, HandoverError> {
         let effective = Effective::of(self.config, self.places);
         if let Some((why, fix)) = effective.doubt.clone().filter(|_| !self.places.is_handed_over())
         {
@@ -168,7 +168,7 @@ impl Handover<'_> {
         if self.config.boolean("agent") {
             open_data_dir(&self.config.data_dir)?;
             self.worker().await?;
-            return Ok(Outcome::Worker);
+            return Ok(HandoverOutcome::Worker);
         }
         let found =
             config_owner::look(self.places, &effective, &self.config.data_dir, &self.config.db_dir);
@@ -183,7 +183,9 @@ impl Handover<'_> {
                     }
                 }
             }
-            theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => Ok(Outcome::Left(theirs)),
+            theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => {
+                Ok(HandoverOutcome::Left(theirs))
+            }
         }
     }
 
@@ -215,7 +217,7 @@ impl Handover<'_> {
         self.tell(&[], &settings::agent(self.config, &file)).await
     }
 
-    async fn server(&self) -> Result<Outcome, HandoverError> {
+    async fn server(&self) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let token_file = server_file(data_dir, "token");
         let taken = match take::take(&self.config.db_dir) {
@@ -275,7 +277,7 @@ impl Handover<'_> {
     }
 
     /// The token is the last thing that K3s waits for.
-    async fn give_token(&self) -> Result<Outcome, HandoverError> {
+    async fn give_token(&self) -> Result<HandoverOutcome, HandoverError> {
         let (began, mut answered) = (self.env.clock.now(), None);
         loop {
             // Again each time: the daemon may learn of another token meanwhile.
@@ -304,10 +306,10 @@ impl Handover<'_> {
                 continue;
             }
             return match (choice, next) {
-                (Choice::Begin | Choice::Take, _) if leaves => Ok(Outcome::Server),
+                (Choice::Begin | Choice::Take, _) if leaves => Ok(HandoverOutcome::Server),
                 (Choice::Begin, _) => self.begin(&taken).await,
                 (Choice::Take, _) => self.give(&taken.token).await,
-                (Choice::Keep | Choice::Changing, _) => Ok(Outcome::Server),
+                (Choice::Keep | Choice::Changing, _) => Ok(HandoverOutcome::Server),
                 (Choice::Follow, _) => self.follow(&taken, theirs.unwrap_or_default()).await,
                 (Choice::Finish, Some(next)) => {
                     self.store.settle(rotate::sealed(self.env, &taken, &next)).await?;
@@ -322,7 +324,7 @@ impl Handover<'_> {
     }
 
     /// K3s begins with the CA of the store, so that there is one token for both.
-    async fn begin(&self, taken: &Taken) -> Result<Outcome, HandoverError> {
+    async fn begin(&self, taken: &K3sCredentials) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let certificate = server_file(data_dir, "tls/server-ca.crt");
         let key = server_file(data_dir, "tls/server-ca.key");
@@ -338,7 +340,7 @@ impl Handover<'_> {
         self.give(&taken.token).await
     }
 
-    async fn give(&self, token: &str) -> Result<Outcome, HandoverError> {
+    async fn give(&self, token: &str) -> Result<HandoverOutcome, HandoverError> {
         let path = server_file(&self.config.data_dir, "token");
         // The datastore that K3s had before, and its snapshots, open only with that one.
         if let Some(former) = rotate::token_of_k3s(&self.config.data_dir)
@@ -349,24 +351,28 @@ impl Handover<'_> {
                 .await?;
         }
         write(self.env, &path, format!("{token}\n").as_bytes()).await?;
-        Ok(Outcome::Server)
+        Ok(HandoverOutcome::Server)
     }
 
     /// K3s' data can be read with its own token only, so that becomes the cluster's.
-    async fn follow(&self, taken: &Taken, theirs: &str) -> Result<Outcome, HandoverError> {
+    async fn follow(
+        &self,
+        taken: &K3sCredentials,
+        theirs: &str,
+    ) -> Result<HandoverOutcome, HandoverError> {
         match Token::parse(theirs) {
             Ok(token) => {
                 self.store.settle(rotate::sealed(self.env, taken, &token.password)).await?;
-                Ok(Outcome::Server)
+                Ok(HandoverOutcome::Server)
             }
-            Err(error) => Ok(Outcome::OwnToken(error)),
+            Err(error) => Ok(HandoverOutcome::OwnToken(error)),
         }
     }
 
-    fn settings(&self, flags: Option<&ClusterFlags>, token_file: &Path) -> Vec<Setting> {
-        let connection = Connection::of(self.config);
+    fn settings(&self, flags: Option<&ClusterFlags>, token_file: &Path) -> Vec<K3sSetting> {
+        let connection = ClientTarget::of(self.config);
         let tls = self.config.db_dir.join(TLS);
-        let datastore = Datastore {
+        let datastore = DatastoreEndpoint {
             endpoint: connection.endpoints.first().map_or("", String::as_str),
             tls: (!self.config.insecure_http).then_some(&*tls),
             token_file,
@@ -409,7 +415,7 @@ impl Handover<'_> {
         }
     }
 
-    async fn tell(&self, head: &[String], settings: &[Setting]) -> Result<(), HandoverError> {
+    async fn tell(&self, head: &[String], settings: &[K3sSetting]) -> Result<(), HandoverError> {
         const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
                             the cluster's flags.";
         let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
@@ -433,13 +439,13 @@ impl Handover<'_> {
 
 /// Letters sort after digits, so K3s reads most drop-ins of an owner after ours. What those would
 /// overrule is said again, in a file whose name begins with that of the last one.
-fn last_file(effective: &Effective, settings: &[Setting]) -> Option<(PathBuf, Vec<Setting>)> {
+fn last_file(effective: &Effective, settings: &[K3sSetting]) -> Option<(PathBuf, Vec<K3sSetting>)> {
     let is_later = |path: &Path| {
         let is_dropin = path.parent().and_then(Path::extension).is_some_and(|end| end == "d");
         is_dropin && path.file_name().is_some_and(|name| name > FILE)
     };
     let later: Vec<_> = effective.yaml_files.iter().filter(|(path, _)| is_later(path)).collect();
-    let is_overruled = |one: &&Setting| later.iter().any(|(_, keys)| keys.contains(&&*one.key));
+    let is_overruled = |one: &&K3sSetting| later.iter().any(|(_, keys)| keys.contains(&&*one.key));
     let again: Vec<_> = settings.iter().filter(is_overruled).cloned().collect();
     let mut name = later.last()?.0.clone().into_os_string();
     name.push(LAST_FILE_END);

@@ -22,19 +22,19 @@ struct Store {
 }
 
 impl Tokens for Store {
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>> {
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
         let written = self.written.lock().unwrap().clone();
         let bootstrap = Bootstrap::of(written.into_iter().map(|password| (name(password), 9)));
         let next = self.next.lock().unwrap().clone();
         Box::pin(async move { Ok(StoredTokens { bootstrap, next }) })
     }
 
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
         *self.next.lock().unwrap() = Some(sealed);
         Box::pin(async { Ok(()) })
     }
 
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
         *self.settled.lock().unwrap() = Some(sealed);
         Box::pin(async { Ok(()) })
     }
@@ -44,7 +44,7 @@ impl Tokens for Store {
 struct Board {
     dir: TempDir,
     config: Config,
-    places: Places,
+    places: K3sPaths,
     store: Store,
     /// K3s runs already.
     runs: bool,
@@ -57,7 +57,7 @@ impl Board {
         let at = dir.path().display().to_string();
         // The address is written, or the test would wait for one.
         let text = format!("db-dir: {at}/db\ndata-dir: {at}/k3s\nnode-ip: 10.0.0.1\n{text}");
-        let places = Places {
+        let places = K3sPaths {
             k3s_file: dir.path().join("etc/config.yaml"),
             units: vec![dir.path().join("units")],
             variables: dir.path().join("variables"),
@@ -111,7 +111,7 @@ impl Board {
         !self.text(one).is_empty() && self.text(one) == self.text(other)
     }
 
-    async fn hand_over(&self) -> Result<Outcome, HandoverError> {
+    async fn hand_over(&self) -> Result<HandoverOutcome, HandoverError> {
         let env = host::env();
         let (config, places, store) = (&self.config, &self.places, &self.store);
         let runs = &|| self.runs && !self.stopped.get();
@@ -143,7 +143,7 @@ impl Board {
 async fn k3s_gets_the_token_and_the_authority_of_the_store() {
     let board = Board::new("");
 
-    assert_eq!(board.hand_over().await.unwrap(), Outcome::Server);
+    assert_eq!(board.hand_over().await.unwrap(), HandoverOutcome::Server);
 
     assert!(board.is_same("k3s/server/token", "db/token"));
     assert!(board.is_same("k3s/server/tls/server-ca.crt", "db/tls/ca.crt"));
@@ -177,7 +177,7 @@ async fn k3s_with_a_datastore_by_its_owners_word_is_not_touched() {
 
     let outcome = board.hand_over().await.unwrap();
 
-    assert_eq!(outcome, Outcome::Left(ConfigOwner::Owner(board.path("etc/config.yaml"))));
+    assert_eq!(outcome, HandoverOutcome::Left(ConfigOwner::Owner(board.path("etc/config.yaml"))));
     assert!(!board.path("k3s").exists() && !board.path("etc/config.yaml.d").exists());
 }
 
@@ -215,11 +215,11 @@ async fn k3s_whose_data_was_imported_gives_everybody_its_token() {
     board.put("k3s/server/db/state.db", "");
     board.put("k3s/server/tls/server-ca.crt", "its own");
     board.put("k3s/server/token", "K10own::server:imported-password");
-    let left = Outcome::Left(ConfigOwner::Itself(board.path("k3s/server/db/state.db")));
+    let left = HandoverOutcome::Left(ConfigOwner::Itself(board.path("k3s/server/db/state.db")));
     assert_eq!(board.hand_over().await.unwrap(), left, "before the import");
 
     board.store.written.lock().unwrap().push("imported-password");
-    assert_eq!(board.hand_over().await.unwrap(), Outcome::Server);
+    assert_eq!(board.hand_over().await.unwrap(), HandoverOutcome::Server);
 
     assert_eq!(board.settled().as_deref(), Some("imported-password"));
     assert_eq!(board.text("k3s/server/tls/server-ca.crt"), "its own");
@@ -229,7 +229,7 @@ async fn k3s_whose_data_was_imported_gives_everybody_its_token() {
     board.put("k3s/server/token", "short");
     board.store.written.lock().unwrap().push("short");
     let outcome = board.hand_over().await.unwrap();
-    assert!(matches!(outcome, Outcome::OwnToken(TokenError::Short { .. })), "{outcome}");
+    assert!(matches!(outcome, HandoverOutcome::OwnToken(TokenError::Short { .. })), "{outcome}");
     assert_eq!(board.settled(), None);
 }
 
@@ -347,7 +347,7 @@ async fn a_k3s_that_starts_before_the_store_has_ever_run_begins_no_datastore() {
 async fn a_worker_gets_the_token_in_a_file() {
     let board = Board::new("agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n");
 
-    assert_eq!(board.hand_over().await.unwrap(), Outcome::Worker);
+    assert_eq!(board.hand_over().await.unwrap(), HandoverOutcome::Worker);
 
     assert_eq!(board.text("k3s/agent/join-token"), "a-long-random-text\n");
     let written = board.text("etc/config.yaml.d/99-k3s-server.yaml");

@@ -5,14 +5,14 @@
 //! snapshot of K3s, so every hand-over looks for them. It works on the datastore, because K3s may
 //! not be running.
 
-use crate::objects::schema::Node;
-use crate::objects::{self, Change, Object as _, finalizer};
-use crate::token::store::StoreError;
-use k3s_server_cluster::client::Connection;
+use crate::objects::schema::NodeObject;
+use crate::objects::{self, Object as _, ObjectChange, finalizer};
+use crate::token::store::TokenStoreError;
+use k3s_server_cluster::client::ClientTarget;
 
 /// Where the objects are, and the finalizer that they may have.
 const KINDS: [(&str, &str); 2] = [
-    (Node::PREFIX, "wrangler.cattle.io/managed-etcd-controller"),
+    (NodeObject::PREFIX, "wrangler.cattle.io/managed-etcd-controller"),
     (
         "/registry/k3s.cattle.io/etcdsnapshotfiles/",
         "wrangler.cattle.io/managed-etcd-snapshots-controller",
@@ -21,15 +21,15 @@ const KINDS: [(&str, &str); 2] = [
 
 /// Removes the finalizers. `tell` hears of every change.
 pub async fn remove(
-    connection: &Connection,
+    connection: &ClientTarget,
     tell: &mut dyn FnMut(String),
-) -> Result<(), StoreError> {
+) -> Result<(), TokenStoreError> {
     for (prefix, finalizer) in KINDS {
         let decide = |value: &[u8]| {
             let change = finalizer::removed(value, finalizer)?;
             let done = match change {
-                Change::Write(_) => format!("no longer has the finalizer {finalizer}"),
-                Change::Delete => format!("is deleted: that had waited for {finalizer}"),
+                ObjectChange::Write(_) => format!("no longer has the finalizer {finalizer}"),
+                ObjectChange::Delete => format!("is deleted: that had waited for {finalizer}"),
             };
             Some((change, done))
         };

@@ -20,15 +20,17 @@ use super::lease_policy::Owners;
 use crate::existing::effective::{Effective, texts};
 
 use k3s_server_settings::config::keys::find;
-use k3s_server_settings::config::{Config, Key, Kind, PEER_PORT, Repeat, Role, default_dns};
-use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, Value};
+use k3s_server_settings::config::{
+    Config, ConfigKey, KeyRole, PEER_PORT, Repeat, ValueKind, default_dns,
+};
+use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, FlagValue};
 
 /// Port of K3s' API server and supervisor.
 const K3S_PORT: u16 = 6443;
 
 /// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here
 /// replaces theirs.
-pub type Elsewhere = BTreeMap<String, Vec<String>>;
+pub type ExternalSettings = BTreeMap<String, Vec<String>>;
 
 /// Keys of K3s that it does not get from the owner: the servers' token comes from the store, and
 /// without an API server K3s ends where the datastore is not its own.
@@ -36,7 +38,7 @@ const ELSEWHERE: [&str; 3] = ["token", "token-file", "disable-apiserver"];
 
 /// One key with what K3s shall read.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Setting {
+pub struct K3sSetting {
     /// K3s' name.
     pub key: String,
     /// Its values. One for a key that takes one.
@@ -45,7 +47,7 @@ pub struct Setting {
     list: bool,
 }
 
-impl std::fmt::Debug for Setting {
+impl std::fmt::Debug for K3sSetting {
     /// Without the values, which may be secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.key)
@@ -54,7 +56,7 @@ impl std::fmt::Debug for Setting {
 
 /// Where K3s finds the datastore of this board.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Datastore<'a> {
+pub struct DatastoreEndpoint<'a> {
     /// URL of the client API on loopback.
     pub endpoint: &'a str,
     /// Directory of the client's certificate, key and CA; `None` without TLS.
@@ -68,21 +70,21 @@ pub struct Datastore<'a> {
 pub fn server(
     config: &Config,
     cluster: Option<&ClusterFlags>,
-    datastore: &Datastore<'_>,
-    elsewhere: &Elsewhere,
-) -> Vec<Setting> {
+    datastore: &DatastoreEndpoint<'_>,
+    elsewhere: &ExternalSettings,
+) -> Vec<K3sSetting> {
     let mut settings = Vec::new();
-    let is_theirs = |key: &Key| !key.critical && is_owners(key);
+    let is_theirs = |key: &ConfigKey| !key.critical && is_owners(key);
     let given = config.passthrough.iter().filter(|(key, _)| is_theirs(key));
     for (key, values) in given {
-        settings.push(Setting::new(key.name, values.to_vec()));
+        settings.push(K3sSetting::new(key.name, values.to_vec()));
     }
     settings.extend(flags(config, cluster, elsewhere));
     let added = owners(config, elsewhere).added();
     for key in added.iter().map(|(key, _)| *key).chain(["tls-san"]) {
         let is_set = settings.iter().any(|setting| setting.key == key);
         if let Some(theirs) = elsewhere.get(key).filter(|_| !is_set) {
-            settings.push(Setting::new(key, theirs.clone()));
+            settings.push(K3sSetting::new(key, theirs.clone()));
         }
     }
     for (key, argument) in added {
@@ -92,39 +94,39 @@ pub fn server(
     if !config.node_name.contains('.') {
         add_value(&mut settings, "tls-san", format!("{}.local", config.node_name));
     }
-    settings.push(Setting::new("token-file", vec![datastore.token_file.display().to_string()]));
-    settings.push(Setting::new("datastore-endpoint", vec![datastore.endpoint.to_owned()]));
+    settings.push(K3sSetting::new("token-file", vec![datastore.token_file.display().to_string()]));
+    settings.push(K3sSetting::new("datastore-endpoint", vec![datastore.endpoint.to_owned()]));
     if let Some(tls) = datastore.tls {
         for (key, file) in [
             ("datastore-cafile", "ca.crt"),
             ("datastore-certfile", "client.crt"),
             ("datastore-keyfile", "client.key"),
         ] {
-            settings.push(Setting::new(key, vec![tls.join(file).display().to_string()]));
+            settings.push(K3sSetting::new(key, vec![tls.join(file).display().to_string()]));
         }
     }
     settings
 }
 
 /// What K3s' own unit and files tell it.
-pub fn elsewhere(effective: &Effective) -> Elsewhere {
+pub fn elsewhere(effective: &Effective) -> ExternalSettings {
     effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name))).collect()
 }
 
 /// The arguments that the owner gives to Kubernetes' components, wherever they are written.
-pub fn owners(config: &Config, elsewhere: &Elsewhere) -> Owners {
+pub fn owners(config: &Config, elsewhere: &ExternalSettings) -> Owners {
     let here = config.passthrough.iter().map(|(key, values)| (key.name, values));
     Owners::of(here.chain(elsewhere.iter().map(|(key, values)| (key.as_str(), &values[..]))))
 }
 
 /// Whether K3s can use the values of its files and of its command line together. It adds up every
 /// list, but ends on two networks or addresses of one family.
-pub(crate) const fn adds_up(key: &Key) -> bool {
-    key.is_list() && !matches!(key.kind, Kind::Cidr | Kind::Address)
+pub(crate) const fn adds_up(key: &ConfigKey) -> bool {
+    key.is_list() && !matches!(key.kind, ValueKind::Cidr | ValueKind::Address)
 }
 
 /// Leaves out of every list what K3s' command line adds to it.
-pub(crate) fn beside_arguments(settings: &mut [Setting], effective: &Effective) {
+pub(crate) fn beside_arguments(settings: &mut [K3sSetting], effective: &Effective) {
     for setting in settings.iter_mut().filter(|setting| setting.list) {
         let added = texts(effective.arguments.items(&setting.key));
         let is_part = added.iter().all(|value| setting.values.contains(value));
@@ -134,18 +136,18 @@ pub(crate) fn beside_arguments(settings: &mut [Setting], effective: &Effective) 
 }
 
 /// Whether K3s gets this key from its owner.
-pub(crate) fn is_owners(key: &Key) -> bool {
-    matches!(key.role, Role::Both | Role::Upstream) && !ELSEWHERE.contains(&key.name)
+pub(crate) fn is_owners(key: &ConfigKey) -> bool {
+    matches!(key.role, KeyRole::Both | KeyRole::Upstream) && !ELSEWHERE.contains(&key.name)
 }
 
 /// Everything `k3s agent` is told, on a board that holds no datastore. The token is in a file that
 /// only root can read.
-pub fn agent(config: &Config, token_file: &Path) -> Vec<Setting> {
+pub fn agent(config: &Config, token_file: &Path) -> Vec<K3sSetting> {
     let given = config.passthrough.iter().filter(|(key, _)| key.agent);
     let mut settings: Vec<_> =
-        given.map(|(key, values)| Setting::new(key.name, values.to_vec())).collect();
-    settings.push(Setting::new("server", vec![server_url(config.text("server"))]));
-    settings.push(Setting::new("token-file", vec![token_file.display().to_string()]));
+        given.map(|(key, values)| K3sSetting::new(key.name, values.to_vec())).collect();
+    settings.push(K3sSetting::new("server", vec![server_url(config.text("server"))]));
+    settings.push(K3sSetting::new("token-file", vec![token_file.display().to_string()]));
     settings
 }
 
@@ -161,14 +163,18 @@ fn server_url(text: &str) -> String {
 
 /// The critical flags as the cluster has them. One at K3s' own default is written only if one of
 /// K3s' files says otherwise.
-fn flags(config: &Config, cluster: Option<&ClusterFlags>, elsewhere: &Elsewhere) -> Vec<Setting> {
+fn flags(
+    config: &Config,
+    cluster: Option<&ClusterFlags>,
+    elsewhere: &ExternalSettings,
+) -> Vec<K3sSetting> {
     let own = CriticalFlags::of(config);
     let value = |flag| match cluster {
         Some(cluster) => cluster.value(flag),
         None => own.value(flag).cloned(),
     };
     let usual_dns = match value(Flag::ServiceCidr) {
-        Some(Value::Networks(services)) => Some(Value::Addresses(default_dns(&services))),
+        Some(FlagValue::Networks(services)) => Some(FlagValue::Addresses(default_dns(&services))),
         _ => None,
     };
     let written = |flag: Flag| {
@@ -179,7 +185,7 @@ fn flags(config: &Config, cluster: Option<&ClusterFlags>, elsewhere: &Elsewhere)
         } else if flag == Flag::ClusterDns {
             usual_dns.clone()
         } else {
-            Value::default_of(flag)
+            FlagValue::default_of(flag)
         };
         let says_something = usual.as_ref() != Some(&value) || elsewhere.contains_key(flag.name());
         says_something.then(|| setting_of(flag, &value))
@@ -187,25 +193,27 @@ fn flags(config: &Config, cluster: Option<&ClusterFlags>, elsewhere: &Elsewhere)
     Flag::ALL.into_iter().filter_map(written).collect()
 }
 
-fn setting_of(flag: Flag, value: &Value) -> Setting {
+fn setting_of(flag: Flag, value: &FlagValue) -> K3sSetting {
     let text = value.text();
     let values = match value {
-        Value::Set(words) => words.iter().cloned().collect(),
-        Value::Networks(_) | Value::Addresses(_) => text.split(',').map(str::to_owned).collect(),
-        Value::Switch(_) | Value::Text(_) => vec![text],
+        FlagValue::Set(words) => words.iter().cloned().collect(),
+        FlagValue::Networks(_) | FlagValue::Addresses(_) => {
+            text.split(',').map(str::to_owned).collect()
+        }
+        FlagValue::Switch(_) | FlagValue::Text(_) => vec![text],
     };
-    Setting::new(flag.name(), values)
+    K3sSetting::new(flag.name(), values)
 }
 
-pub(crate) fn add_value(settings: &mut Vec<Setting>, key: &str, value: String) {
+pub(crate) fn add_value(settings: &mut Vec<K3sSetting>, key: &str, value: String) {
     match settings.iter_mut().find(|setting| setting.key == key) {
         Some(setting) if setting.values.contains(&value) => {}
         Some(setting) => setting.values.push(value),
-        None => settings.push(Setting::new(key, vec![value])),
+        None => settings.push(K3sSetting::new(key, vec![value])),
     }
 }
 
-impl Setting {
+impl K3sSetting {
     /// A key of the table.
     pub fn new(key: &str, values: Vec<String>) -> Self {
         let list = find(key).is_some_and(|key| key.repeat != Repeat::Once);
@@ -214,11 +222,11 @@ impl Setting {
 }
 
 /// The file. `head` are lines of comment.
-pub fn file(head: &[String], settings: &[Setting]) -> String {
+pub fn file(head: &[String], settings: &[K3sSetting]) -> String {
     // JSON's way of quoting is one of YAML's.
     let quoted = |text: &String| serde_json::Value::from(text.as_str()).to_string();
     let mut text: String = head.iter().map(|line| format!("# {line}\n")).collect();
-    for Setting { key, values, list } in settings {
+    for K3sSetting { key, values, list } in settings {
         let values: Vec<_> = values.iter().map(quoted).collect();
         if *list {
             text.push_str(&format!("{key}: [{}]\n", values.join(", ")));

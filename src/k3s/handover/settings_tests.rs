@@ -8,18 +8,20 @@ use expect_test::{Expect, expect};
 
 use super::*;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{Host, Paths, Problems, Request, Source, resolve};
+use k3s_server_settings::config::{
+    ConfigPaths, ConfigSources, Host, Problems, SourceFile, resolve,
+};
 
 /// The configuration of `pi-1` with this text, and these variables of the unit.
 pub fn config(text: &str, variables: &[(&str, &str)]) -> Config {
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    let request = Request {
+    let request = ConfigSources {
         command_line: Vec::new(),
         environment: variables.collect(),
         host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
-    let source = Source { name: "f".to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o600 };
+    let source = SourceFile { name: "f".to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o600 };
     match resolve(&[source], Problems::default(), &request) {
         Ok(loaded) => loaded.config,
         Err(problems) => panic!("{text}\n{problems}"),
@@ -31,7 +33,7 @@ fn cluster(text: &str) -> ClusterFlags {
 }
 
 fn server_file(config: &Config, cluster: &ClusterFlags, elsewhere: &[&str]) -> String {
-    let datastore = Datastore {
+    let datastore = DatastoreEndpoint {
         endpoint: "https://127.0.0.1:2379",
         tls: Some(Path::new("/s/tls")),
         token_file: Path::new("/k/server/token"),
@@ -55,7 +57,7 @@ fn check(found: &str, expected: &Expect) {
 /// K3s takes a list from the last file that has it, which is the one written here.
 #[test]
 fn lists_in_k3s_own_files_are_not_lost() {
-    let datastore = Datastore { endpoint: "", tls: None, token_file: Path::new("t") };
+    let datastore = DatastoreEndpoint { endpoint: "", tls: None, token_file: Path::new("t") };
     let theirs = [("tls-san", "k3s.home"), ("kube-scheduler-arg", "v=1"), ("kubelet-arg", "v=2")];
     let theirs = theirs.map(|(key, value)| (key.to_owned(), vec![value.to_owned()])).into();
 
@@ -188,8 +190,8 @@ fn workers_call_the_port_of_k3s_and_not_that_of_the_store() {
 #[test]
 fn agent_gets_what_concerns_its_own_node_and_nothing_of_the_servers() {
     let agents: Vec<_> = KEYS.iter().filter(|key| key.agent).collect();
-    assert!(agents.iter().all(|key| !key.critical && key.role != Role::Ours), "{agents:?}");
-    let of_a_node = |key: &&Key| key.group.heading().starts_with("Agent: ");
+    assert!(agents.iter().all(|key| !key.critical && key.role != KeyRole::Ours), "{agents:?}");
+    let of_a_node = |key: &&ConfigKey| key.group.heading().starts_with("Agent: ");
     let kept: Vec<_> =
         KEYS.iter().filter(of_a_node).filter(|key| !key.agent).map(|key| key.name).collect();
     assert_eq!(kept, ["system-default-registry"], "K3s takes that of servers alone");

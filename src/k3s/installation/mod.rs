@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use self::service::{Service, matching};
-use super::Places;
+use super::K3sPaths;
 use super::units::of_k3s;
 use k3s_server_host::systemctl::DATASTORE;
 
@@ -45,7 +45,7 @@ struct ForeignUnit {
 }
 
 /// The administrator's units of any name, and those of other packages that begin with `k3s`.
-fn foreign_units(places: &Places) -> Vec<ForeignUnit> {
+fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
     let mut found: Vec<ForeignUnit> = Vec::new();
     for (at, dir) in places.units.iter().enumerate() {
         for path in matching(&dir.join(if at == 0 { "*.service" } else { "k3s*.service" })) {
@@ -63,12 +63,12 @@ fn foreign_units(places: &Places) -> Vec<ForeignUnit> {
     found
 }
 
-fn has_own_file(places: &Places, unit: &str) -> bool {
+fn has_own_file(places: &K3sPaths, unit: &str) -> bool {
     places.units.first().is_some_and(|dir| dir.join(unit).symlink_metadata().is_ok())
 }
 
 /// The unit for a role. Where several could be meant, it is the one with the usual name.
-pub(crate) fn unit_of(places: &Places, is_worker: bool) -> String {
+pub(crate) fn unit_of(places: &K3sPaths, is_worker: bool) -> String {
     let mut units = foreign_units(places);
     units.retain(|unit| unit.is_worker == is_worker && unit.name != DATASTORE);
     match units.pop() {
@@ -80,11 +80,11 @@ pub(crate) fn unit_of(places: &Places, is_worker: bool) -> String {
 impl Installation {
     /// That of this host, for a server or a worker; `None` where there is no K3s.
     pub fn of_host(is_worker: bool) -> Option<Self> {
-        Self::find(&Places::default(), is_worker)
+        Self::find(&K3sPaths::default(), is_worker)
     }
 
     /// The same with other places.
-    pub fn find(places: &Places, is_worker: bool) -> Option<Self> {
+    pub fn find(places: &K3sPaths, is_worker: bool) -> Option<Self> {
         let unit = unit_of(places, is_worker);
         let named = Service::of(places, &unit).program.unwrap_or_else(|| "k3s".to_owned());
         // Joined to an absolute path, a directory falls away.
@@ -98,7 +98,7 @@ impl Installation {
 }
 
 /// Why it cannot be told which unit is K3s', or k3s-server cannot run beside it; and what to do.
-pub fn doubt(places: &Places, is_worker: bool) -> Option<(String, String)> {
+pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
     let units = foreign_units(places);
     if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
     {
@@ -129,7 +129,7 @@ pub fn doubt(places: &Places, is_worker: bool) -> Option<(String, String)> {
 }
 
 /// Gives units of other names the usual ones, in the directory of a generator.
-pub fn write_aliases(places: &Places, directory: &Path) -> io::Result<()> {
+pub fn write_aliases(places: &K3sPaths, directory: &Path) -> io::Result<()> {
     for unit in foreign_units(places) {
         let usual = of_k3s(unit.is_worker);
         if unit.name != usual && unit.name == unit_of(places, unit.is_worker) {

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use super::unit_syntax as syntax;
-use crate::Places;
+use crate::K3sPaths;
 use crate::handover::variables;
 use k3s_server_settings::config::Variables;
 
@@ -45,7 +45,7 @@ impl Service {
         self.variables.iter().map(|(name, (value, _))| (name.clone(), value.clone())).collect()
     }
 
-    pub(crate) fn of(places: &Places, unit: &str) -> Self {
+    pub(crate) fn of(places: &K3sPaths, unit: &str) -> Self {
         let host = nix::unistd::gethostname().unwrap_or_default();
         let filled = |text: &str| syntax::with_specifiers(text, unit, &host.to_string_lossy());
         let mut service = Self::default();
@@ -105,7 +105,7 @@ pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
 }
 
 /// The unit, then its drop-ins by name. Of two files with one name the first directory's counts.
-fn unit_files(places: &Places, unit: &str) -> Vec<PathBuf> {
+fn unit_files(places: &K3sPaths, unit: &str) -> Vec<PathBuf> {
     let main = places.units.iter().map(|dir| dir.join(unit)).find(|path| path.exists());
     let mut dropins = BTreeMap::new();
     for dir in &places.units {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ureq::{Agent, Body};
 
 use super::error::InstallError;
-use super::release::{self, Architecture, Checksum, Version};
+use super::release::{self, Architecture, Checksum, K3sVersion};
 use k3s_server_host::web::{self, Trust};
 
 /// For a connection, and for each piece of an answer. A slow line may take as long as it needs.
@@ -26,12 +26,12 @@ fn agent(url: &str) -> Agent {
 }
 
 /// The newest patch release of this one's minor version.
-pub fn newest_patch(server: &str, of: Version) -> Result<Version, InstallError> {
+pub fn newest_patch(server: &str, of: K3sVersion) -> Result<K3sVersion, InstallError> {
     ask_channel(server, &of.channel(), |found| of.has_minor_of(*found))
 }
 
 /// The release that a channel names, such as `stable` or `v1.36`.
-pub fn newest_in(server: &str, channel: &str) -> Result<Version, InstallError> {
+pub fn newest_in(server: &str, channel: &str) -> Result<K3sVersion, InstallError> {
     ask_channel(server, channel, |_| true)
 }
 
@@ -39,8 +39,8 @@ pub fn newest_in(server: &str, channel: &str) -> Result<Version, InstallError> {
 fn ask_channel(
     server: &str,
     channel: &str,
-    fits: impl Fn(&Version) -> bool,
-) -> Result<Version, InstallError> {
+    fits: impl Fn(&K3sVersion) -> bool,
+) -> Result<K3sVersion, InstallError> {
     let url = format!("{}/channels/{channel}", server.trim_end_matches('/'));
     let failed = |why: String| InstallError::Download { url: without_password(&url), why };
     let request = agent(server).get(&url).config().max_redirects(0).build();
@@ -71,7 +71,7 @@ pub(super) struct Download {
 }
 
 impl Download {
-    pub(super) fn new(releases: &str, version: Version, architecture: Architecture) -> Self {
+    pub(super) fn new(releases: &str, version: K3sVersion, architecture: Architecture) -> Self {
         let version = version.to_string().replace('+', "%2B");
         let directory = format!("{}/{version}", releases.trim_end_matches('/'));
         Self { agent: agent(releases), directory, architecture }

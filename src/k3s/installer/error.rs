@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::release::{Checksum, Version};
+use super::release::{Checksum, K3sVersion};
 
 /// Why K3s was not installed.
 #[derive(Debug, Error)]
@@ -73,9 +73,9 @@ pub enum InstallError {
     )]
     Step {
         /// What is installed.
-        from: Version,
+        from: K3sVersion,
         /// What was asked for.
-        to: Version,
+        to: K3sVersion,
     },
 }
 

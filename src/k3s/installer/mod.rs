@@ -29,7 +29,7 @@ use self::download::Download;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{CopyError, Place};
-use self::release::{Architecture, Checksum, PINNED, Version};
+use self::release::{Architecture, Checksum, K3sVersion, PINNED};
 use crate::handover::variables;
 use crate::program;
 use k3s_server_base::env::small_file;
@@ -45,11 +45,11 @@ const LINKS: [&str; 3] = ["kubectl", "crictl", "ctr"];
 
 /// What the operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct InstallRequest {
     /// The program, in place of a download.
     pub file: Option<PathBuf>,
     /// The release, in place of the pinned one.
-    pub version: Option<Version>,
+    pub version: Option<K3sVersion>,
     /// What the program's checksum must be.
     pub checksum: Option<Checksum>,
     /// The URL below which releases lie.
@@ -60,7 +60,7 @@ pub struct Request {
 
 /// What has become of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum BinaryChange {
     /// It was in place already.
     Kept,
     /// There was none before.
@@ -74,13 +74,13 @@ struct Present {
     /// `None` for a link that leads nowhere.
     checksum: Option<Checksum>,
     /// `None` if it does not run, or names no release.
-    version: Option<Version>,
+    version: Option<K3sVersion>,
     is_ours: bool,
 }
 
 impl Present {
     /// Whether the request is met by what is there. `checksum`: of what is wanted, if known.
-    fn suffices(&self, request: &Request, checksum: Option<&Checksum>) -> bool {
+    fn suffices(&self, request: &InstallRequest, checksum: Option<&Checksum>) -> bool {
         let Some(version) = self.version else { return false };
         let is_named = request.file.is_some() || request.checksum.is_some() || request.replace;
         // Without a version it is no request to go back to the pinned one.
@@ -90,7 +90,11 @@ impl Present {
     }
 
     /// Whether this version may take its place.
-    fn yields_to(&self, next: Option<Version>, request: &Request) -> Result<(), InstallError> {
+    fn yields_to(
+        &self,
+        next: Option<K3sVersion>,
+        request: &InstallRequest,
+    ) -> Result<(), InstallError> {
         match (self.version, next) {
             _ if request.replace => Ok(()),
             (version, _) if !self.is_ours => {
@@ -106,9 +110,9 @@ impl Present {
 /// Installs the program and its links, and tells each step to `say`.
 pub async fn install(
     env: &Env,
-    request: &Request,
+    request: &InstallRequest,
     say: &mut dyn FnMut(String),
-) -> Result<Change, InstallError> {
+) -> Result<BinaryChange, InstallError> {
     let _lock = lock(env)?;
     let program = program::path();
     let place = Place { env, program: &program, record: Path::new(RECORD) };
@@ -148,9 +152,9 @@ pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Pa
 
 async fn replace(
     place: &Place<'_>,
-    request: &Request,
+    request: &InstallRequest,
     say: &mut dyn FnMut(String),
-) -> Result<Change, InstallError> {
+) -> Result<BinaryChange, InstallError> {
     let present = present(place)?;
     let wanted = request.version.unwrap_or(PINNED);
     let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
@@ -174,7 +178,7 @@ async fn replace(
     }
     let Some((origin, checksum)) = staged else {
         kept.inspect(|version| say(format!("K3s {version} is installed already")));
-        return Ok(Change::Kept);
+        return Ok(BinaryChange::Kept);
     };
     let named = request.version.or(request.file.is_none().then_some(PINNED));
     let version = examine(&place.staged(), origin, named)?;
@@ -183,17 +187,17 @@ async fn replace(
         let is_same = present.checksum.as_ref() == Some(&checksum);
         if is_same && program::version().is_some() {
             say(format!("K3s {version} is installed already"));
-            return Ok(Change::Kept);
+            return Ok(BinaryChange::Kept);
         }
         present.yields_to(version.parse().ok(), request)?;
     }
     let ours = present.as_ref().filter(|present| present.is_ours);
     place.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
     say(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
-    let Some(present) = present else { return Ok(Change::New) };
+    let Some(present) = present else { return Ok(BinaryChange::New) };
     let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
     say(format!("it replaces {before}"));
-    Ok(Change::Replaced)
+    Ok(BinaryChange::Replaced)
 }
 
 fn present(place: &Place<'_>) -> Result<Option<Present>, InstallError> {
@@ -256,7 +260,7 @@ fn verified(
 pub fn examine(
     staged: &Path,
     origin: String,
-    named: Option<Version>,
+    named: Option<K3sVersion>,
 ) -> Result<String, InstallError> {
     let mut header = Vec::new();
     let read = File::open(staged).and_then(|file| file.take(64).read_to_end(&mut header));

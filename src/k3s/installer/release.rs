@@ -13,7 +13,7 @@ pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
 
 /// What is installed unless another one is named. `image/k3s` pins the same one.
-pub const PINNED: Version = Version([1, 36, 3, 1]);
+pub const PINNED: K3sVersion = K3sVersion([1, 36, 3, 1]);
 
 /// The checksums are those of [`PINNED`], from the release's `sha256sum-*.txt`.
 const ARCHITECTURES: [Architecture; 3] = [
@@ -43,9 +43,9 @@ const ARCHITECTURES: [Architecture; 3] = [
 /// Major, minor and patch of Kubernetes, and K3s' own revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Version([u32; 4]);
+pub struct K3sVersion([u32; 4]);
 
-impl Version {
+impl K3sVersion {
     /// Whether Kubernetes supports this step: never back, and one minor version at a time.
     pub fn upgrades_to(self, next: Self) -> bool {
         self <= next && self.0[0] == next.0[0] && next.0[1] - self.0[1] <= 1
@@ -62,7 +62,7 @@ impl Version {
     }
 }
 
-impl FromStr for Version {
+impl FromStr for K3sVersion {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -75,7 +75,7 @@ impl FromStr for Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for K3sVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [major, minor, patch, k3s] = self.0;
         write!(f, "v{major}.{minor}.{patch}+k3s{k3s}")
@@ -128,7 +128,7 @@ macro_rules! stored_as_text {
     };
 }
 
-stored_as_text!(Version);
+stored_as_text!(K3sVersion);
 stored_as_text!(Checksum);
 
 /// The checksums that a list in the format of `sha256sum` has for a file.
@@ -158,7 +158,7 @@ impl Architecture {
     }
 
     /// The program's checksum, if this is the pinned release.
-    pub fn pinned(self, version: Version) -> Option<Checksum> {
+    pub fn pinned(self, version: K3sVersion) -> Option<Checksum> {
         (version == PINNED).then(|| Checksum(self.pinned.to_owned()))
     }
 
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!("v1.36.3+k3s1".parse(), Ok(PINNED));
         assert_eq!("1.36.3+k3s1".parse(), Ok(PINNED));
         for text in ["", "latest", "v1.36.3", "v1.36+k3s1", "v1.2.3.4+k3s1", "v1.36.3+k3s1/../x"] {
-            text.parse::<Version>().unwrap_err();
+            text.parse::<K3sVersion>().unwrap_err();
         }
     }
 

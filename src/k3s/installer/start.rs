@@ -15,7 +15,7 @@ const POLL: Duration = Duration::from_secs(1);
 
 /// How a start has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartOutcome {
     /// K3s is ready, in this unit.
     Runs(&'static str),
     /// Not yet: a server may wait for others.
@@ -44,21 +44,21 @@ pub fn begin(restart: bool) -> io::Result<()> {
 }
 
 /// Waits for what [`begin`] has begun.
-pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<Start> {
+pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<StartOutcome> {
     let end = clock.now() + patience;
     loop {
         for unit in [DATASTORE, HANDOVER] {
             if is(unit, "failed")? {
-                return Ok(Start::Failed(unit));
+                return Ok(StartOutcome::Failed(unit));
             }
         }
         for unit in [K3S, K3S_AGENT] {
             if is(unit, "active")? {
-                return Ok(Start::Runs(unit));
+                return Ok(StartOutcome::Runs(unit));
             }
         }
         if end <= clock.now() {
-            return Ok(Start::Pending);
+            return Ok(StartOutcome::Pending);
         }
         std::thread::sleep(POLL);
     }

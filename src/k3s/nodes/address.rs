@@ -10,36 +10,36 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::objects::schema::Node;
-use crate::objects::{self, Change, Object as _, node};
+use crate::objects::schema::NodeObject;
+use crate::objects::{self, Object as _, ObjectChange, node};
 use crate::own_address::is_gone;
-use crate::token::store::StoreError;
+use crate::token::store::TokenStoreError;
 use k3s_server_base::env::threads;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft as raft;
 use k3s_server_store::command::Command;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn forgetting(value: &[u8], is_gone: impl Fn(IpAddr) -> bool) -> Option<(Change, IpAddr)> {
-    let former = Node::read(value)?.address().filter(|address| is_gone(*address))?;
-    Some((Change::Write(node::without_addresses(value)?), former))
+fn forgetting(value: &[u8], is_gone: impl Fn(IpAddr) -> bool) -> Option<(ObjectChange, IpAddr)> {
+    let former = NodeObject::read(value)?.address().filter(|address| is_gone(*address))?;
+    Some((ObjectChange::Write(node::without_addresses(value)?), former))
 }
 
 /// Removes a server's address, while K3s does not run on this board. Returns the address, if there
 /// was such a one.
 pub async fn forget_former(
-    connection: &Connection,
+    connection: &ClientTarget,
     node: &str,
-) -> Result<Option<IpAddr>, StoreError> {
-    objects::change(connection, Node::key(node), |value| forgetting(value, is_gone)).await
+) -> Result<Option<IpAddr>, TokenStoreError> {
+    objects::change(connection, NodeObject::key(node), |value| forgetting(value, is_gone)).await
 }
 
 /// The same for a worker that has told this server its addresses. It tells them again and again.
 pub async fn forget_of_worker(server: &raft::Node, node: &str, has: &[IpAddr]) -> Option<()> {
     let stored =
-        threads::blocking(|| server.store().read()?.get(&Node::key(node), None)).ok()??;
-    let is_worker = !Node::read(&stored.value)?.is_server();
+        threads::blocking(|| server.store().read()?.get(&NodeObject::key(node), None)).ok()??;
+    let is_worker = !NodeObject::read(&stored.value)?.is_server();
     let (change, former) =
         forgetting(&stored.value, |address| is_worker && !has.contains(&address))?;
     let write = Command::Txn(objects::unless_changed(&stored, change));

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::kubectl::Kubectl;
-use crate::token::store::StoreError;
+use crate::token::store::TokenStoreError;
 use k3s_server_base::duty;
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
@@ -21,8 +21,8 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::run_dir;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::{self, Connection};
-use k3s_server_host::requests::Request;
+use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_host::requests::RootRequest;
 use k3s_server_raft::{Leaving, Node};
 use k3s_server_store::apply;
 
@@ -63,7 +63,7 @@ pub async fn follow(node: Node) {
         if let Ok(records) = threads::blocking(|| apply::nodes(&node.store().read()?)) {
             let text = format!("{} {}\n", status.node, removed(&records, &names).join(" "));
             if fs::read_to_string(&path).ok().as_ref() != Some(&text)
-                && let Err(error) = Request::Role.make().and_then(|()| fs::write(&path, text))
+                && let Err(error) = RootRequest::Role.make().and_then(|()| fs::write(&path, text))
             {
                 tracing::debug!(%error, "the Nodes follow the members at the next start of K3s");
             }
@@ -88,7 +88,7 @@ pub fn note_own_removal(reason: Option<&str>) {
 }
 
 /// This server's id, and those of the removed members.
-async fn ask(connection: &Connection) -> Result<(NodeId, Vec<String>), StoreError> {
+async fn ask(connection: &ClientTarget) -> Result<(NodeId, Vec<String>), TokenStoreError> {
     let channel = connection.open().await?;
     let request = MemberListRequest { linearizable: true };
     let list = ClusterClient::new(channel.clone()).member_list(request).await?.into_inner();
@@ -102,7 +102,7 @@ async fn ask(connection: &Connection) -> Result<(NodeId, Vec<String>), StoreErro
 /// Deletes the Nodes of removed members, and labels the own one, if this board has one. Fails until
 /// K3s has registered it. `tell` hears what was deleted.
 pub fn settle(
-    connection: &Connection,
+    connection: &ClientTarget,
     kubectl: &Kubectl,
     own_node: Option<&str>,
     tell: &mut dyn FnMut(&str),

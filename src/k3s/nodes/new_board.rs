@@ -1,6 +1,6 @@
 //! Writes the configuration file with which a new board, or a new card, joins this cluster.
 
-use k3s_server_settings::critical_flags::{ClusterFlags, Value, line};
+use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 
 /// What the file says.
 pub struct NewBoard<'a> {
@@ -30,8 +30,9 @@ impl NewBoard<'_> {
         match self.flags {
             Some(flags) => {
                 let sides = flags.sides();
-                let set = sides
-                    .filter(|(flag, side)| Value::default_of(*flag).as_ref() != Some(side.value()));
+                let set = sides.filter(|(flag, side)| {
+                    FlagValue::default_of(*flag).as_ref() != Some(side.value())
+                });
                 lines.extend(set.map(|(flag, side)| line(flag, side.value())));
             }
             None => lines.push("agent: true".into()),

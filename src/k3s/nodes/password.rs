@@ -10,10 +10,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::objects::{Object as _, schema};
-use crate::token::store::StoreError;
+use crate::token::store::TokenStoreError;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::{Node, ProposeError};
 use k3s_server_store::command::Command;
 
@@ -43,7 +43,7 @@ pub fn note_new_card(dir: &Path) -> io::Result<()> {
 }
 
 /// Deletes the Secret on a card that was noted. Returns whether there was a Secret.
-pub async fn forget_former(connection: &Connection, dir: &Path, node: &str) -> io::Result<bool> {
+pub async fn forget_former(connection: &ClientTarget, dir: &Path, node: &str) -> io::Result<bool> {
     if !dir.join(DUE).exists() {
         return Ok(false);
     }
@@ -62,12 +62,14 @@ pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), Propose
     Ok(())
 }
 
-async fn delete(connection: &Connection, node: &str) -> Result<bool, StoreError> {
+async fn delete(connection: &ClientTarget, node: &str) -> Result<bool, TokenStoreError> {
     let mut client = KvClient::new(connection.open().await?);
-    let range = RangeRequest { key: schema::Node::key(node), ..Default::default() };
+    let range = RangeRequest { key: schema::NodeObject::key(node), ..Default::default() };
     let found = client.range(range).await?.into_inner().kvs.pop();
     // A worker of the same name may be alive.
-    if found.is_some_and(|node| !schema::Node::read(&node.value).is_some_and(|it| it.is_server())) {
+    if found
+        .is_some_and(|node| !schema::NodeObject::read(&node.value).is_some_and(|it| it.is_server()))
+    {
         return Ok(false);
     }
     let request = DeleteRangeRequest { key: key(node).into(), ..Default::default() };

@@ -3,7 +3,7 @@
 use prost::Message as _;
 use serde_json::Value as Json;
 
-use super::Change;
+use super::ObjectChange;
 use super::schema::Any;
 use super::wire::{self, METADATA};
 
@@ -11,7 +11,7 @@ const FINALIZERS: u32 = 14;
 
 /// The object goes if its deletion has waited for that finalizer alone. `None`: it does not have
 /// the finalizer, or is encrypted.
-pub fn removed(value: &[u8], finalizer: &str) -> Option<Change> {
+pub fn removed(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     if wire::object(value).is_none() {
         return removed_from_json(value, finalizer);
     }
@@ -20,11 +20,11 @@ pub fn removed(value: &[u8], finalizer: &str) -> Option<Change> {
     })?;
     let left = Any::decode(wire::object(&freed)?).ok()?.metadata;
     let goes = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
-    Some(if goes { Change::Delete } else { Change::Write(freed) })
+    Some(if goes { ObjectChange::Delete } else { ObjectChange::Write(freed) })
 }
 
 /// Custom resources are stored as JSON.
-fn removed_from_json(value: &[u8], finalizer: &str) -> Option<Change> {
+fn removed_from_json(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     let mut object: Json = serde_json::from_slice(value).ok()?;
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
     let finalizers = metadata.get_mut("finalizers")?.as_array_mut()?;
@@ -32,8 +32,8 @@ fn removed_from_json(value: &[u8], finalizer: &str) -> Option<Change> {
     if finalizers.is_empty() {
         metadata.remove("finalizers");
         if metadata.get("deletionTimestamp").is_some_and(Json::is_string) {
-            return Some(Change::Delete);
+            return Some(ObjectChange::Delete);
         }
     }
-    serde_json::to_vec(&object).ok().map(Change::Write)
+    serde_json::to_vec(&object).ok().map(ObjectChange::Write)
 }

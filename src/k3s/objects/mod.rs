@@ -27,7 +27,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::token::store::StoreError;
+use super::token::store::TokenStoreError;
 use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -35,8 +35,8 @@ use k3s_server_base::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_cluster::client::Connection;
-use k3s_server_store::mvcc::{self, KeyRange, ReadTxn, View as _};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_store::mvcc::{self, KeyRange, ReadTxn, StoreView as _};
 
 /// Objects that are read at once, and room for so many of the largest.
 const PAGE: i64 = 64;
@@ -88,11 +88,11 @@ pub fn each_stored(
 /// Shows `see` every object below a prefix. With `local` as the server behind the connection has
 /// them, which needs no quorum.
 pub async fn each(
-    connection: &Connection,
+    connection: &ClientTarget,
     prefix: &str,
     local: bool,
     see: &mut (dyn FnMut(&KeyValue) + Send),
-) -> Result<(), StoreError> {
+) -> Result<(), TokenStoreError> {
     let mut client =
         KvClient::new(connection.open().await?).max_decoding_message_size(PAGE_BYTES_MAX);
     let (key, range_end) = (prefix.to_owned().into(), end_of(prefix));
@@ -110,7 +110,7 @@ pub async fn each(
 
 /// What becomes of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ObjectChange {
     /// It gets this value.
     Write(Vec<u8>),
     /// It goes.
@@ -120,10 +120,10 @@ pub enum Change {
 /// Changes one object as `decide` says of its value, and returns what `decide` has added to that.
 /// `None`: there is no such object, or nothing was to be done.
 pub async fn change<T>(
-    connection: &Connection,
+    connection: &ClientTarget,
     key: Bytes,
-    decide: impl Fn(&[u8]) -> Option<(Change, T)>,
-) -> Result<Option<T>, StoreError> {
+    decide: impl Fn(&[u8]) -> Option<(ObjectChange, T)>,
+) -> Result<Option<T>, TokenStoreError> {
     let mut client = KvClient::new(connection.open().await?);
     loop {
         let range = RangeRequest { key: key.clone(), ..Default::default() };
@@ -148,15 +148,15 @@ pub fn unchanged(key: Bytes, revision: i64) -> Compare {
 }
 
 /// Makes a change, if the key is as it was read.
-pub fn unless_changed(stored: &KeyValue, change: Change) -> TxnRequest {
+pub fn unless_changed(stored: &KeyValue, change: ObjectChange) -> TxnRequest {
     let key = stored.key.clone();
     let compare = vec![unchanged(key.clone(), stored.mod_revision)];
     let request = match change {
-        Change::Write(value) => {
+        ObjectChange::Write(value) => {
             let (value, lease) = (value.into(), stored.lease);
             Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
         }
-        Change::Delete => {
+        ObjectChange::Delete => {
             Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
         }
     };

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use prost::Message as _;
 
-use super::schema::{Condition, Node, NodeSelector, Pair, PodSpec, Requirement, Taint};
+use super::schema::{NodeObject, NodeSelector, ObjectCondition, Pair, PodSpec, Requirement, Taint};
 use super::wire::{self, METADATA, SPEC, STATUS};
 
 const LABELS: u32 = 11;
@@ -15,11 +15,11 @@ const ADDRESSES: u32 = 5;
 /// What K3s and the kubelet tell the cloud controller of the address.
 const HINTS: [&str; 2] = ["k3s.io/internal-ip", "alpha.kubernetes.io/provided-node-ip"];
 
-pub(super) fn is_ready(conditions: &[Condition]) -> bool {
+pub(super) fn is_ready(conditions: &[ObjectCondition]) -> bool {
     conditions.iter().any(|one| one.kind == "Ready" && one.status == "True")
 }
 
-impl Node {
+impl NodeObject {
     /// As its kubelet has said last, unless the controller manager has missed that.
     pub fn is_ready(&self) -> bool {
         is_ready(&self.status.conditions)

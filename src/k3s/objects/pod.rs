@@ -4,7 +4,7 @@ use prost::Message as _;
 
 use super::Object as _;
 use super::node::is_ready;
-use super::schema::{Condition, Owner, Pod, Taint, Time, Toleration};
+use super::schema::{ObjectCondition, OwnerReference, Pod, Taint, Time, Toleration};
 use super::wire::{self, METADATA, SPEC, STATUS};
 
 /// Of `ObjectMeta`.
@@ -28,7 +28,7 @@ impl Pod {
     }
 
     /// What replaces it.
-    pub fn controller(&self) -> Option<&Owner> {
+    pub fn controller(&self) -> Option<&OwnerReference> {
         self.metadata.owners.iter().find(|owner| owner.is_controller)
     }
 
@@ -59,7 +59,7 @@ fn time(seconds: i64) -> Vec<u8> {
 /// A Pod as the controller manager leaves one on a Node that is lost. `None`: it is not ready.
 pub fn not_ready(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     let mark = |condition: &mut wire::Fields| {
-        if is_ready(&[condition.read::<Condition>()]) {
+        if is_ready(&[condition.read::<ObjectCondition>()]) {
             condition.set(CONDITION_STATUS, "False");
             condition.set(TRANSITION_TIME, time(unix_seconds));
         }

@@ -25,7 +25,7 @@ pub struct Meta {
     #[prost(btree_map = "string, string", tag = "12")]
     pub annotations: BTreeMap<String, String>,
     #[prost(message, repeated, tag = "13")]
-    pub owners: Vec<Owner>,
+    pub owners: Vec<OwnerReference>,
     #[prost(string, repeated, tag = "14")]
     pub finalizers: Vec<String>,
     #[prost(message, repeated, tag = "17")]
@@ -42,7 +42,7 @@ pub struct Time {
 
 /// `OwnerReference`
 #[derive(Clone, PartialEq, Message)]
-pub struct Owner {
+pub struct OwnerReference {
     #[prost(string, tag = "1")]
     pub kind: String,
     #[prost(string, tag = "3")]
@@ -69,7 +69,7 @@ pub struct Json {
 
 /// Of a Node or a Pod.
 #[derive(Clone, PartialEq, Message)]
-pub struct Condition {
+pub struct ObjectCondition {
     #[prost(string, tag = "1")]
     pub kind: String,
     #[prost(string, tag = "2")]
@@ -77,16 +77,16 @@ pub struct Condition {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Node {
+pub struct NodeObject {
     #[prost(message, required, tag = "1")]
     pub metadata: Meta,
     #[prost(message, required, tag = "2")]
     pub spec: NodeSpec,
     #[prost(message, required, tag = "3")]
-    pub status: NodeStatus,
+    pub status: NodeObjectStatus,
 }
 
-impl Object for Node {
+impl Object for NodeObject {
     const PREFIX: &'static str = "/registry/minions/";
 }
 
@@ -109,9 +109,9 @@ pub struct Taint {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct NodeStatus {
+pub struct NodeObjectStatus {
     #[prost(message, repeated, tag = "4")]
-    pub conditions: Vec<Condition>,
+    pub conditions: Vec<ObjectCondition>,
     #[prost(message, repeated, tag = "5")]
     pub addresses: Vec<Pair>,
 }
@@ -126,12 +126,12 @@ pub struct Pair {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Lease {
+pub struct KubernetesLease {
     #[prost(message, required, tag = "2")]
     pub spec: LeaseSpec,
 }
 
-impl Object for Lease {
+impl Object for KubernetesLease {
     const PREFIX: &'static str = "/registry/leases/";
 }
 
@@ -178,10 +178,10 @@ pub struct PodStatus {
     #[prost(string, tag = "1")]
     pub phase: String,
     #[prost(message, repeated, tag = "2")]
-    pub conditions: Vec<Condition>,
+    pub conditions: Vec<ObjectCondition>,
 }
 
-/// `Volume`
+/// `PersistentVolume`
 #[derive(Clone, PartialEq, Message)]
 pub struct PodVolume {
     #[prost(message, required, tag = "2")]
@@ -198,7 +198,7 @@ pub struct PodVolumeSource {
     #[prost(message, optional, tag = "7")]
     pub nfs: Option<Present>,
     #[prost(message, optional, tag = "10")]
-    pub claim: Option<Named>,
+    pub claim: Option<NamedField>,
     #[prost(message, optional, tag = "16")]
     pub downward_api: Option<Present>,
     #[prost(message, optional, tag = "19")]
@@ -215,7 +215,7 @@ pub struct Present {}
 
 /// A message that begins with a name or a path.
 #[derive(Clone, PartialEq, Message)]
-pub struct Named {
+pub struct NamedField {
     #[prost(string, tag = "1")]
     pub name: String,
 }
@@ -313,12 +313,12 @@ pub struct SetSpec {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Job {
+pub struct BatchJob {
     #[prost(message, required, tag = "2")]
     pub spec: JobSpec,
 }
 
-impl Object for Job {
+impl Object for BatchJob {
     const PREFIX: &'static str = "/registry/jobs/";
 }
 
@@ -354,21 +354,21 @@ pub struct ClaimSpec {
 
 /// `PersistentVolume`
 #[derive(Clone, PartialEq, Message)]
-pub struct Volume {
+pub struct PersistentVolume {
     #[prost(message, required, tag = "1")]
     pub metadata: Meta,
     #[prost(message, required, tag = "2")]
     pub spec: VolumeSpec,
 }
 
-impl Object for Volume {
+impl Object for PersistentVolume {
     const PREFIX: &'static str = "/registry/persistentvolumes/";
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct VolumeSpec {
     #[prost(btree_map = "string, message", tag = "1")]
-    pub capacity: BTreeMap<String, Named>,
+    pub capacity: BTreeMap<String, NamedField>,
     #[prost(message, required, tag = "2")]
     pub source: VolumeSource,
     #[prost(string, repeated, tag = "3")]
@@ -383,9 +383,9 @@ pub struct VolumeSpec {
 #[derive(Clone, PartialEq, Message)]
 pub struct VolumeSource {
     #[prost(message, optional, tag = "3")]
-    pub host_path: Option<Named>,
+    pub host_path: Option<NamedField>,
     #[prost(message, optional, tag = "20")]
-    pub local: Option<Named>,
+    pub local: Option<NamedField>,
 }
 
 /// `ObjectReference`
@@ -398,12 +398,12 @@ pub struct Reference {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Secret {
+pub struct SecretObject {
     #[prost(btree_map = "string, bytes", tag = "2")]
     pub data: BTreeMap<String, Vec<u8>>,
 }
 
-impl Object for Secret {
+impl Object for SecretObject {
     const PREFIX: &'static str = "/registry/secrets/";
 }
 

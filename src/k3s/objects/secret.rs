@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use thiserror::Error;
 
 use super::Object;
-use super::schema::{ConfigMap, Secret};
+use super::schema::{ConfigMap, SecretObject};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// What K3s encrypts begins like this.
@@ -48,7 +48,7 @@ fn object<T: Object>(view: &ReadTxn, kind: &str, name: &str) -> Result<T, Secret
 
 /// What the Secret of this name sets, as the configuration would.
 pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, SecretError> {
-    let Secret { mut data } = object(view, "secret", name)?;
+    let SecretObject { mut data } = object(view, "secret", name)?;
     // K3s' template has all keys, and those that are not needed stay empty.
     data.retain(|_, value| !value.trim_ascii().is_empty());
     let mut authorities: Vec<Vec<u8>> = data.remove(AUTHORITY).into_iter().collect();
@@ -72,12 +72,12 @@ mod tests {
     use super::*;
     use crate::objects::stored;
     use k3s_server_base::env::host;
-    use k3s_server_store::mvcc::{DrainOn, Options, Store};
+    use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
 
     #[test]
     fn settings_come_from_a_secret_and_its_authority_from_a_config_map() {
         let dir = tempfile::tempdir().unwrap();
-        let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
         let store = Store::open(&host::env(), &dir.path().join("state.redb"), &options).unwrap();
         let rows = [
             ("secrets/kube-system/s3", stored::SECRET.to_vec()),

@@ -14,13 +14,13 @@ fn taint(key: &str, effect: &str) -> Taint {
 
 #[test]
 fn node_is_read_and_loses_only_its_taint_or_its_addresses() {
-    let (server, worker): (Node, Node) = (read(NODE), read(WORKER));
+    let (server, worker): (NodeObject, NodeObject) = (read(NODE), read(WORKER));
     assert_eq!((server.is_server(), worker.is_server(), worker.is_ready()), (true, false, true));
     assert_eq!(server.address(), "10.88.0.2".parse().ok());
 
     let theirs = node::tainted(NODE, "theirs", Some(&taint("theirs", "NoSchedule"))).unwrap();
     let both = node::tainted(&theirs, "ours/", Some(&taint("ours/off", "NoSchedule"))).unwrap();
-    assert_eq!(read::<Node>(&both).spec.taints.len(), 2);
+    assert_eq!(read::<NodeObject>(&both).spec.taints.len(), 2);
     assert_eq!(node::tainted(&both, "ours/", None), Some(theirs));
     assert_eq!(node::tainted(NODE, "ours/", None), None);
 
@@ -32,14 +32,14 @@ fn node_is_read_and_loses_only_its_taint_or_its_addresses() {
         .metadata
         .annotations
         .retain(|key, _| !key.ends_with("al-ip") && !key.ends_with("node-ip"));
-    assert_eq!(read::<Node>(&bare), expected);
+    assert_eq!(read::<NodeObject>(&bare), expected);
 }
 
 #[test]
 fn node_takes_a_pod_by_its_labels_and_taints() {
     let (anywhere, picky) = (read::<Pod>(POD).spec, read::<Pod>(PICKY_POD).spec);
-    let takes = |node: &Node| [&anywhere, &picky].map(|pod| node.takes(pod));
-    let mut node: Node = read(NODE);
+    let takes = |node: &NodeObject| [&anywhere, &picky].map(|pod| node.takes(pod));
+    let mut node: NodeObject = read(NODE);
     assert_eq!((takes(&node), takes(&read(WORKER))), ([true, true], [true, false]));
     node.metadata.labels.remove("kubernetes.io/os");
     node.spec.taints = vec![taint("a", "PreferNoSchedule")];
@@ -73,35 +73,41 @@ fn pod_is_marked_deleted_or_given_time_once_and_keeps_all_else() {
 #[test]
 fn templates_volumes_and_leases_are_read() {
     let templates =
-        [read::<StatefulSet>(STATEFUL_SET).spec.template, read::<Job>(JOB).spec.template];
+        [read::<StatefulSet>(STATEFUL_SET).spec.template, read::<BatchJob>(JOB).spec.template];
     assert_eq!(templates.map(|it| it.spec.grace_seconds), [30, 30]);
     let claim = read::<Pod>(FILES_POD).spec.volumes.remove(0).source.claim.unwrap();
     assert_eq!([claim.name, read::<Claim>(CLAIM).spec.volume_name], ["files-pi-2"; 2]);
 
-    let (held, released) = (read::<Lease>(LEASE).spec, lease::released(LEASE).unwrap());
+    let (held, released) = (read::<KubernetesLease>(LEASE).spec, lease::released(LEASE).unwrap());
     assert!(held.holder.starts_with("pi-1_") && held.seconds == 45);
-    assert_eq!(read::<Lease>(&released).spec, LeaseSpec { holder: String::new(), ..held });
+    assert_eq!(
+        read::<KubernetesLease>(&released).spec,
+        LeaseSpec { holder: String::new(), ..held }
+    );
 }
 
 #[test]
 fn object_loses_one_finalizer_and_goes_only_if_it_has_waited_for_it() {
     let protection = "kubernetes.io/pv-protection";
-    let Some(Change::Write(freed)) = finalizer::removed(VOLUME, protection) else { panic!() };
-    assert_eq!(read::<Volume>(&freed).spec, read::<Volume>(VOLUME).spec);
+    let Some(ObjectChange::Write(freed)) = finalizer::removed(VOLUME, protection) else { panic!() };
+    assert_eq!(read::<PersistentVolume>(&freed).spec, read::<PersistentVolume>(VOLUME).spec);
     assert_eq!(finalizer::removed(&freed, protection), None);
     let with = |pod: &[u8], names: &[&str]| {
         let add = |it: &mut wire::Fields| names.iter().for_each(|name| it.add(14, *name));
         wire::edited(pod, |pod| pod.each(wire::METADATA, add)).unwrap()
     };
     let deleted = pod::deleted(POD, 1).unwrap();
-    assert_eq!(finalizer::removed(&with(&deleted, &["a"]), "a"), Some(Change::Delete));
-    let left = Change::Write(with(&deleted, &["b"]));
+    assert_eq!(finalizer::removed(&with(&deleted, &["a"]), "a"), Some(ObjectChange::Delete));
+    let left = ObjectChange::Write(with(&deleted, &["b"]));
     assert_eq!(finalizer::removed(&with(&deleted, &["a", "b"]), "a"), Some(left));
 
     let json = |more| format!(r#"{{"metadata":{{{more}"finalizers":["a"]}}}}"#).into_bytes();
-    let stays = Change::Write(br#"{"metadata":{}}"#.into());
+    let stays = ObjectChange::Write(br#"{"metadata":{}}"#.into());
     assert_eq!(finalizer::removed(&json(""), "a"), Some(stays));
-    assert_eq!(finalizer::removed(&json(r#""deletionTimestamp":"t","#), "a"), Some(Change::Delete));
+    assert_eq!(
+        finalizer::removed(&json(r#""deletionTimestamp":"t","#), "a"),
+        Some(ObjectChange::Delete)
+    );
 }
 
 #[test]

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::store::{StoreError, Tokens};
+use super::store::{TokenStoreError, Tokens};
 use super::supervisor::Supervisor;
-use super::take::{self, TakeError, Taken};
-use crate::{Places, server_file};
+use super::take::{self, K3sCredentials, TakeError};
+use crate::{K3sPaths, server_file};
 use k3s_server_base::env::Env;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret};
 
@@ -41,7 +41,7 @@ pub enum RotateError {
     },
     /// The datastore.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(#[from] TokenStoreError),
     /// K3s would go on with the old one.
     #[error("K3s has the same token, and none that k3s-server configures runs on this board")]
     Elsewhere,
@@ -51,7 +51,7 @@ pub enum RotateError {
 pub async fn rotate(
     env: &Env,
     config: &Config,
-    places: &Places,
+    places: &K3sPaths,
     wanted: Option<&str>,
 ) -> Result<bool, RotateError> {
     let new = match wanted {
@@ -59,7 +59,7 @@ pub async fn rotate(
         None => Password::random(env),
     };
     let taken = take::take(&config.db_dir)?;
-    let store = Connection::of(config);
+    let store = ClientTarget::of(config);
     let ca = server_file(&config.data_dir, "tls/server-ca.crt");
     let by_k3s = places.is_handed_over() && ca.exists();
     if !by_k3s && store.look().await?.bootstrap.opens_with(&taken.password.text()) {
@@ -84,7 +84,7 @@ pub async fn rotate(
 }
 
 /// As only the cluster's servers can read it.
-pub(crate) fn sealed(env: &Env, taken: &Taken, password: &Password) -> Vec<u8> {
+pub(crate) fn sealed(env: &Env, taken: &K3sCredentials, password: &Password) -> Vec<u8> {
     rotation::seal(&*env.entropy, &taken.key, taken.hash, password)
 }
 

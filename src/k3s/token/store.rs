@@ -11,12 +11,12 @@ use k3s_server_base::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_cluster::client::{Connection, ConnectionError};
+use k3s_server_cluster::client::{ClientTarget, ConnectionError};
 use k3s_server_cluster::token::rotation;
 
 /// Why it cannot be asked.
 #[derive(Debug, Error)]
-pub enum StoreError {
+pub enum TokenStoreError {
     /// It does not answer.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
@@ -37,15 +37,15 @@ pub struct StoredTokens {
 /// The datastore, as far as tokens go.
 pub trait Tokens: Send + Sync {
     /// What a quorum has now.
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>>;
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
     /// Keeps a sealed token until K3s has it, too: a rotation may be cut off in between.
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
     /// Makes it the cluster's.
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
 }
 
-impl Tokens for Connection {
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, StoreError>> {
+impl Tokens for ClientTarget {
+    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
         Box::pin(async move {
             let mut client = KvClient::new(self.open().await?);
             // '0' is the character after '/'.
@@ -67,14 +67,14 @@ impl Tokens for Connection {
         })
     }
 
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
         Box::pin(async move {
             KvClient::new(self.open().await?).put(put(rotation::NEXT, sealed)).await?;
             Ok(())
         })
     }
 
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
         let delete = DeleteRangeRequest { key: rotation::NEXT.into(), ..Default::default() };
         let both =
             [Request::RequestPut(put(rotation::KEY, sealed)), Request::RequestDeleteRange(delete)];

@@ -24,7 +24,7 @@ const BYTES_MAX: u64 = 64 * 1024;
 
 /// What K3s takes over, checked.
 #[derive(Clone)]
-pub struct Taken {
+pub struct K3sCredentials {
     /// The line that people copy, as the daemon keeps it.
     pub token: String,
     /// What follows `server:` in it.
@@ -37,7 +37,7 @@ pub struct Taken {
     pub hash: AuthorityHash,
 }
 
-impl std::fmt::Debug for Taken {
+impl std::fmt::Debug for K3sCredentials {
     /// Without secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Taken({})", self.hash)
@@ -77,7 +77,7 @@ pub enum TakeError {
 }
 
 /// Reads and checks what the daemon keeps in its data directory.
-pub fn take(db_dir: &Path) -> Result<Taken, TakeError> {
+pub fn take(db_dir: &Path) -> Result<K3sCredentials, TakeError> {
     let (ca, key, token) = ([TLS, "ca.crt"], [TLS, "ca.key"], [TOKEN]);
     let read = |names: &[&str]| {
         let path = names.iter().fold(db_dir.to_owned(), |path, name| path.join(name));
@@ -95,7 +95,7 @@ pub fn take(db_dir: &Path) -> Result<Taken, TakeError> {
     if parsed.authority != Some(hash) {
         return Err(TakeError::Authority { path, authority: authority_path });
     }
-    Ok(Taken { token: line, password: parsed.password, authority, key, hash })
+    Ok(K3sCredentials { token: line, password: parsed.password, authority, key, hash })
 }
 
 /// Reads `names[0]/names[1]/…` below a directory. The directory itself may be reached over links:

@@ -23,10 +23,10 @@ use k3s_server_cluster::peers::names;
 use k3s_server_settings::config::{Config, ServerUrl};
 use tokio::net::TcpStream;
 
-use crate::Places;
+use crate::K3sPaths;
 use crate::handover::settings;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::Request;
+use k3s_server_host::requests::RootRequest;
 
 /// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
 const FILE: &str = "server-address";
@@ -115,7 +115,7 @@ fn note(config: &Config) -> PathBuf {
 
 /// Whether K3s was last given something other than this address. It reads its files only when it
 /// starts.
-pub fn has_moved(found: &ResolvedServer, places: &Places) -> bool {
+pub fn has_moved(found: &ResolvedServer, places: &K3sPaths) -> bool {
     let written = fs::read_to_string(places.file());
     written.is_ok_and(|text| !text.contains(&format!("\"{}\"", found.url())))
 }
@@ -173,7 +173,7 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
         // A board with cable and Wi-Fi answers with either address, and both work.
         if let Some(found) = found.filter(|found| given.as_ref() != Some(found))
             && !accepts(given.as_ref(), clock).await
-            && let Err(error) = found.note(runtime_dir).and_then(|()| Request::Handover.make())
+            && let Err(error) = found.note(runtime_dir).and_then(|()| RootRequest::Handover.make())
         {
             tracing::debug!(%error, "the server's address was not reported");
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join5;
 use k3s_server_base::env::Clock;
-use k3s_server_base::systemd::{Notifier, Phase, Phases, Shutdown};
+use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 
 use super::own_address;
 use k3s_server_host::supply;
@@ -63,7 +63,7 @@ pub fn run(
     let ended = runtime.block_on(async {
         let shutdown = Shutdown::new();
         let signals = shutdown.on_signals()?;
-        phases.set(Phase::Ready, text.as_str());
+        phases.set(StartupPhase::Ready, text.as_str());
         notifier.status(&text);
         notifier.ready();
         let alive = async {
@@ -78,7 +78,7 @@ pub fn run(
         }
         notifier.stopping();
         farewell.await;
-        phases.set(Phase::Stopping, "stopped");
+        phases.set(StartupPhase::Stopping, "stopped");
         signals.abort();
         Ok(())
     });

@@ -18,7 +18,7 @@ use k3s_server_base::types::{ByteCount, LogId, LogIndex};
 
 /// When a checkpoint is due.
 #[derive(Clone, Copy, Debug)]
-pub struct Policy {
+pub struct CheckpointPolicy {
     /// Longest time between checkpoints while entries are applied.
     pub interval: Duration,
     /// Most log to replay after a crash.
@@ -50,13 +50,13 @@ pub(crate) fn has_turn(wall: SystemTime, place: usize, members: usize) -> bool {
 /// The decision: pure, fed with what happened.
 #[derive(Debug)]
 pub(crate) struct Schedule {
-    policy: Policy,
+    policy: CheckpointPolicy,
     last_at: Instant,
     last_log_bytes: ByteCount,
 }
 
 impl Schedule {
-    pub(crate) const fn new(policy: Policy, now: Instant, log_bytes: ByteCount) -> Self {
+    pub(crate) const fn new(policy: CheckpointPolicy, now: Instant, log_bytes: ByteCount) -> Self {
         Self { policy, last_at: now, last_log_bytes: log_bytes }
     }
 
@@ -163,7 +163,8 @@ mod tests {
     use k3s_server_base::types::{NodeId, Term};
 
     const INTERVAL: Duration = Duration::from_secs(300);
-    const POLICY: Policy = Policy { interval: INTERVAL, log_bytes: ByteCount::new(1000) };
+    const POLICY: CheckpointPolicy =
+        CheckpointPolicy { interval: INTERVAL, log_bytes: ByteCount::new(1000) };
 
     fn schedule(start: Instant) -> Schedule {
         Schedule::new(POLICY, start, ByteCount::new(0))

@@ -23,7 +23,7 @@ use crate::types::{self, Entry, RaftLogId, RaftVote, TypeConfig};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{LogId, LogIndex};
 use k3s_server_store::command::Class;
-use k3s_server_store::wal::{self, Record, Urgency, Wal};
+use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
 /// Most bytes of entries read at a time, and sent in one message: 40 ms of a Pi's Ethernet, so that
 /// what comes behind it does not wait for long. A single larger entry is read and sent as it is.
@@ -42,7 +42,7 @@ impl LogStore {
     }
 
     /// Puts a record in its place in the order of writes. It becomes durable with what follows it.
-    fn remember(&self, record: Record) -> io::Result<()> {
+    fn remember(&self, record: LogRecord) -> io::Result<()> {
         // Nothing waits for it; a log that failed says so to those that do wait.
         self.wal.append(vec![record], Urgency::RideAlong, |_| ()).map_err(io::Error::other)
     }
@@ -53,7 +53,7 @@ impl LogStore {
     }
 }
 
-fn entry_from_wal(entry: wal::Entry) -> io::Result<Entry> {
+fn entry_from_wal(entry: wal::LogEntry) -> io::Result<Entry> {
     let payload = types::decode_payload(&entry.payload)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     Ok(Entry { log_id: types::raft_log_id(entry.id), payload })
@@ -171,7 +171,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        self.remember(Record::Vote(types::vote(vote)))?;
+        self.remember(LogRecord::Vote(types::vote(vote)))?;
         if is_planted(Mutant::VoteNotSynced) {
             return Ok(());
         }
@@ -180,7 +180,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
         match committed {
-            Some(committed) => self.remember(Record::Committed(types::log_id(&committed))),
+            Some(committed) => self.remember(LogRecord::Committed(types::log_id(&committed))),
             None => Ok(()),
         }
     }
@@ -207,7 +207,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .into_iter()
             .map(|entry| {
                 most_urgent = most_urgent.max(urgency(&entry.payload));
-                Record::Entry {
+                LogRecord::Entry {
                     id: types::log_id(&entry.log_id),
                     payload: types::encode_payload(&entry.payload),
                 }
@@ -228,7 +228,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if is_planted(Mutant::TruncationLost) {
             return Ok(());
         }
-        self.remember(Record::TruncateAfter(last.as_ref().map(types::log_id)))
+        self.remember(LogRecord::TruncateAfter(last.as_ref().map(types::log_id)))
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
@@ -238,7 +238,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if !self.checkpoint.covers(upto) {
             return Ok(());
         }
-        self.remember(Record::Purge(upto))
+        self.remember(LogRecord::Purge(upto))
     }
 }
 
@@ -258,8 +258,8 @@ mod tests {
 
     async fn open(disk: &FaultDisk) -> (LogStore, tokio::task::JoinHandle<()>) {
         let env = testkit::env(disk, &ManualClock::new(), 1);
-        let options = wal::Options { segment_bytes: 64 << 10, ..wal::Options::default() };
-        let owner = wal::Identity::default();
+        let options = wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() };
+        let owner = wal::LogIdentity::default();
         let (wal, _, writer) = Wal::open(&env, Path::new("/db/wal"), owner, options).await.unwrap();
         let store = LogStore::new(wal, Arc::new(CheckpointMark::new(Some(id(100)))));
         (store, tokio::spawn(writer.run()))

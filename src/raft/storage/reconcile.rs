@@ -3,7 +3,7 @@
 use std::io;
 
 use k3s_server_base::types::LogId;
-use k3s_server_store::wal::{OpenError, Record, Urgency, Wal};
+use k3s_server_store::wal::{LogRecord, Urgency, Wal, WalOpenError};
 
 /// Drops what of a log contradicts the state: entries that were never committed, under indexes that
 /// the state has from elsewhere.
@@ -11,7 +11,7 @@ use k3s_server_store::wal::{OpenError, Record, Urgency, Wal};
 /// A snapshot is durable when it is installed; that the log forgets what is in its way is written
 /// with the next frame. After a crash in between the log still has, say, entry 50 of term 1, and
 /// the state has applied entry 50 of term 2.
-pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), OpenError> {
+pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), WalOpenError> {
     let state = wal.hard_state();
     let Some(applied) = applied else { return Ok(()) };
     let is_here = state.purged < state.last
@@ -20,13 +20,13 @@ pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), OpenError> {
     if !is_here {
         return Ok(());
     }
-    let failed = |source| OpenError::Io { action: "read", path: wal.dir().to_owned(), source };
+    let failed = |source| WalOpenError::Io { action: "read", path: wal.dir().to_owned(), source };
     let found = wal.entries(applied.index..applied.index.next(), u64::MAX).map_err(failed)?;
     if found.first().is_none_or(|entry| entry.id == applied) {
         return Ok(());
     }
     tracing::info!(%applied, "the log's end was never committed; the state has what took its place");
-    let records = vec![Record::TruncateAfter(state.purged), Record::Purge(applied)];
+    let records = vec![LogRecord::TruncateAfter(state.purged), LogRecord::Purge(applied)];
     let done = wal.append(records, Urgency::RideAlong, |_| ());
     done.map_err(|refused| failed(io::Error::other(refused)))
 }
@@ -44,11 +44,11 @@ mod tests {
         LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
     }
 
-    async fn reconciled(log: Vec<Record>, applied: LogId) -> HardState {
+    async fn reconciled(log: Vec<LogRecord>, applied: LogId) -> HardState {
         let disk = FaultDisk::with_dir(Path::new("/db"));
         let env = testkit::env(&disk, &ManualClock::new(), 1);
-        let options = wal::Options { segment_bytes: 64 << 10, ..wal::Options::default() };
-        let owner = wal::Identity::default();
+        let options = wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() };
+        let owner = wal::LogIdentity::default();
         let (wal, _, writer) = Wal::open(&env, Path::new("/db/wal"), owner, options).await.unwrap();
         wal.append(log, Urgency::Urgent, |_| ()).unwrap();
         reconcile(&wal, Some(applied)).unwrap();
@@ -60,9 +60,9 @@ mod tests {
         state
     }
 
-    fn entry(term: u64, index: u64) -> Record {
+    fn entry(term: u64, index: u64) -> LogRecord {
         let id = LogId { term: Term::new(term), ..id(index) };
-        Record::Entry { id, payload: bytes::Bytes::from_static(b"x") }
+        LogRecord::Entry { id, payload: bytes::Bytes::from_static(b"x") }
     }
 
     /// A crash between installing a snapshot and forgetting the entries that it replaces: openraft
@@ -75,7 +75,7 @@ mod tests {
         let state = reconciled(log(), of_term_2(4)).await;
         assert_eq!((state.purged, state.last), (Some(of_term_2(4)), Some(of_term_2(4))));
 
-        let purged = [log(), vec![Record::Purge(id(2))]].concat();
+        let purged = [log(), vec![LogRecord::Purge(id(2))]].concat();
         let state = reconciled(purged, of_term_2(5)).await;
         assert_eq!((state.purged, state.last), (Some(of_term_2(5)), Some(of_term_2(5))));
     }

@@ -23,7 +23,7 @@ use super::checkpoint::CheckpointMark;
 use crate::replication::snapshot::{self, Snapshot, SnapshotData};
 use crate::stats::Counters;
 use crate::types::{
-    self, Entry, Payload, RaftLogId, Reply, SnapshotMeta, StoredMembership, TypeConfig,
+    self, Entry, EntryReply, Payload, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig,
 };
 use crate::{AppliedBatch, Follow};
 use k3s_server_base::announce;
@@ -102,7 +102,7 @@ struct Done {
     /// What the cluster knows of itself may have changed.
     cluster: bool,
     operations: Operations,
-    replies: Vec<(ApplyResponder<TypeConfig>, Reply)>,
+    replies: Vec<(ApplyResponder<TypeConfig>, EntryReply)>,
 }
 
 impl StateMachine {
@@ -208,12 +208,12 @@ impl Done {
         txn: &mut WriteTxn<'_>,
         id: LogId,
         decoded: &Decoded,
-    ) -> Result<Reply, StoreError> {
+    ) -> Result<EntryReply, StoreError> {
         self.summary.applied = id;
         match decoded {
             Decoded::Blank => {
                 txn.set_applied(id);
-                Ok(Reply(None))
+                Ok(EntryReply(None))
             }
             Decoded::Membership(membership) => {
                 let stored = wire::StoredMembership {
@@ -222,7 +222,7 @@ impl Done {
                 };
                 txn.set_membership(&stored.encode_to_vec())?;
                 txn.set_applied(id);
-                Ok(Reply(None))
+                Ok(EntryReply(None))
             }
             Decoded::Command(command) => {
                 self.summary.compacted |= matches!(command, Command::Compact(_));
@@ -233,14 +233,14 @@ impl Done {
         }
     }
 
-    fn note(&mut self, applied: Applied) -> Reply {
+    fn note(&mut self, applied: Applied) -> EntryReply {
         self.summary.revision = applied.outcome.revision;
         if let Ok(reply) = &applied.outcome.reply {
             self.operations += Operations::of(reply);
         }
         self.summary.leases.extend(applied.leases);
         self.summary.events.extend(applied.events.map(Arc::new));
-        Reply(Some(applied.outcome))
+        EntryReply(Some(applied.outcome))
     }
 }
 

@@ -23,7 +23,7 @@ const TAIL_BYTES: u64 = 1 << 20;
 
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum EntryContent {
     /// A new leader's first entry.
     Blank,
     /// A change of the replicated state.
@@ -33,12 +33,12 @@ pub enum Content {
 }
 
 /// Decodes an entry's payload, whose checksum was right.
-pub fn content(payload: &Bytes) -> Result<Content, String> {
+pub fn content(payload: &Bytes) -> Result<EntryContent, String> {
     Ok(match types::decode_payload(payload)? {
-        Payload::Blank => Content::Blank,
-        Payload::Normal(command) => Content::Command(command),
+        Payload::Blank => EntryContent::Blank,
+        Payload::Normal(command) => EntryContent::Command(command),
         Payload::Membership(membership) => {
-            Content::Voters(membership.voter_ids().map(NodeId::new).collect())
+            EntryContent::Voters(membership.voter_ids().map(NodeId::new).collect())
         }
     })
 }

@@ -13,10 +13,10 @@ use prost::Message;
 use super::{CLUSTER, OPTIONS, put};
 use crate::runtime::seed_this_thread;
 use crate::storage::promise::Promise;
-use crate::test_network::Network;
+use crate::test_network::TestNetwork;
 use crate::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 use crate::types;
-use crate::{Member, Node, Options, Parts, ProposeError, Role};
+use crate::{Member, Node, NodeOptions, NodeParts, ProposeError, Role};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
 use k3s_server_base::proto::{etcdserverpb as pb, node as proto};
@@ -36,10 +36,10 @@ struct Peer {
 }
 
 struct Cluster {
-    network: Network,
+    network: TestNetwork,
     peers: BTreeMap<NodeId, Peer>,
-    options: Options,
-    wal_options: wal::Options,
+    options: NodeOptions,
+    wal_options: wal::WalOptions,
 }
 
 fn id(number: u64) -> NodeId {
@@ -59,10 +59,10 @@ fn env(disk: &FaultDisk, seed: u64) -> Env {
     Env { disk: Arc::new(disk.clone()), entropy, ..host::env() }
 }
 
-async fn open(env: &Env, node: NodeId, options: wal::Options) -> (Wal, Store) {
-    let mvcc_options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
+async fn open(env: &Env, node: NodeId, options: wal::WalOptions) -> (Wal, Store) {
+    let mvcc_options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task };
     let store = Store::open(env, &Path::new(DIR).join("state.redb"), &mvcc_options).unwrap();
-    let identity = wal::Identity { cluster: CLUSTER, node };
+    let identity = wal::LogIdentity { cluster: CLUSTER, node };
     let (wal, _, writer) =
         Wal::open(env, &Path::new(DIR).join("wal"), identity, options).await.unwrap();
     tokio::spawn(writer.run());
@@ -78,19 +78,19 @@ impl Cluster {
         cluster
     }
 
-    fn empty(options: Options) -> Self {
+    fn empty(options: NodeOptions) -> Self {
         let wal_options = Self::wal_options(limits::WAL_LINGER);
-        Self { network: Network::new(7), peers: BTreeMap::new(), options, wal_options }
+        Self { network: TestNetwork::new(7), peers: BTreeMap::new(), options, wal_options }
     }
 
-    fn wal_options(linger: Duration) -> wal::Options {
-        wal::Options {
+    fn wal_options(linger: Duration) -> wal::WalOptions {
+        wal::WalOptions {
             segment_bytes: 256 << 10,
             slots_min: 2,
             slots_max: 4,
             fill_pause: Duration::ZERO,
             linger,
-            ..wal::Options::default()
+            ..wal::WalOptions::default()
         }
     }
 
@@ -134,7 +134,7 @@ impl Cluster {
         let disk = disk.unwrap_or_else(|| FaultDisk::with_dir(Path::new(DIR)));
         let env = env(&disk, id.get());
         let (wal, store) = open(&env, id, self.wal_options).await;
-        let parts = Parts {
+        let parts = NodeParts {
             env,
             cluster: CLUSTER,
             member: member(id),

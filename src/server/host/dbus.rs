@@ -17,14 +17,14 @@ use k3s_server_appliance::conditions::{Condition, Monitor};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, trouble};
-use k3s_server_base::systemd::{Phase, Phases};
+use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Names;
-use k3s_server_cluster::status::{NodeStatus, Writes, written_today};
+use k3s_server_cluster::status::{NodeStatus, WriteStatus, written_today};
 use k3s_server_data::backup::BackupService;
-use k3s_server_host::dbus::{ConditionRow, MemberRow, Reading, Server};
+use k3s_server_host::dbus::{ConditionRow, MemberRow, PropertyValues, Server};
 use k3s_server_raft::{Member, Node, Role, Status};
-use k3s_server_settings::config::{Config, Loaded, Request};
+use k3s_server_settings::config::{Config, ConfigSources, Loaded};
 
 /// How long a transfer of leadership may take.
 const TRANSFER: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ pub(crate) struct DbusState {
     /// Names for this server's certificates. Told again when certificates should be looked at.
     pub(crate) names: watch::Sender<Names>,
     pub(crate) db_dir: PathBuf,
-    request: Request,
+    request: ConfigSources,
     config: Mutex<Config>,
     /// The node, if it takes part, with its backups.
     service: Mutex<Option<BackupService>>,
@@ -168,16 +168,16 @@ fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
 }
 
 impl Server for DbusState {
-    fn reading(&self) -> Reading {
+    fn reading(&self) -> PropertyValues {
         let report = self.phases.watch().borrow().clone();
-        let mut reading = Reading {
+        let mut reading = PropertyValues {
             state: report.phase.word().to_owned(),
             state_detail: report.detail,
             node_name: self.config().node_name.clone(),
             clock: self.clock.borrow().word().to_owned(),
             last_error: trouble::last().map(|trouble| trouble.text).unwrap_or_default(),
             written_today: written_today(self.env.clock.wall()).bytes,
-            ..Reading::default()
+            ..PropertyValues::default()
         };
         if let Some(overview) = self.monitor.overview() {
             reading.headline = overview.headline();
@@ -188,7 +188,7 @@ impl Server for DbusState {
         }
         let Some(node) = self.node() else { return reading };
         let (node_status, stored) = NodeStatus::with_store(&node);
-        if report.phase == Phase::Ready && node_status.writes() == Writes::Wait {
+        if report.phase == StartupPhase::Ready && node_status.writes() == WriteStatus::Wait {
             "no-leader".clone_into(&mut reading.state);
             if let Some(outage) = &node_status.outage {
                 reading.state_detail = outage.sentence(&*self.env.clock);

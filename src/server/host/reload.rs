@@ -9,7 +9,7 @@ use crate::server::names::names;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::pki::Names;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{self, Config, Request};
+use k3s_server_settings::config::{self, Config, ConfigSources};
 
 /// Keys that only name this server in its certificates.
 const AT_ONCE: [&str; 2] = ["tls-san", "node-external-ip"];
@@ -25,7 +25,7 @@ pub(crate) struct Reload {
 }
 
 /// Reads and compares. The error lists everything that is wrong; then nothing changes.
-pub(crate) fn reload(request: &Request, before: &Config) -> Result<Reload, String> {
+pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<Reload, String> {
     let loaded = blocking(|| config::load(request)).map_err(|problems| problems.to_string())?;
     let config = loaded.config;
     let names = names(&config).map_err(|error| error.to_string())?;

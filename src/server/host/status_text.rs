@@ -11,7 +11,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::status::{self, NodeStatus, Outage, Writes, written_today};
+use k3s_server_cluster::status::{self, NodeStatus, Outage, WriteStatus, written_today};
 use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_raft::{Node, Status};
 
@@ -26,7 +26,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     let mut said = format!("{} of {voters} {servers}", status.role.word());
     if let Some(outage) = &node_status.outage {
         said.push_str(&format!(", {}", outage.sentence(clock)));
-    } else if node_status.writes() == Writes::Wait {
+    } else if node_status.writes() == WriteStatus::Wait {
         said.push_str(", no leader: writes wait");
     } else if status.leader != Some(status.node) {
         let leader = status.leader_name().unwrap_or_default();
@@ -232,7 +232,8 @@ mod tests {
                 "candidate of 3 servers, no leader: writes wait, term 7",
             ),
         ] {
-            let log = wal::Stats { barrier_micros: barriers.clone(), ..wal::Stats::default() };
+            let log =
+                wal::WalStats { barrier_micros: barriers.clone(), ..wal::WalStats::default() };
             let node_status = NodeStatus { status, log, ..NodeStatus::default() };
             assert_eq!(sentence(&node_status, &ManualClock::new()), expected);
         }

@@ -7,7 +7,7 @@ use crate::server::error::RunError;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_host::systemctl::UnitState;
-use k3s_server_k3s::Places;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing::effective::Effective;
 use k3s_server_k3s::installation::Installation;
 
@@ -24,7 +24,7 @@ pub(crate) fn explain(error: ListenError) -> RunError {
 fn conflict() -> Option<String> {
     let name = Installation::of_host(false).filter(|found| found.is_foreign)?.unit;
     let unit = UnitState::of(&name).filter(UnitState::is_running)?;
-    Effective::read(&Places::default()).names_datastore().is_none().then(|| match unit.pid {
+    Effective::read(&K3sPaths::default()).names_datastore().is_none().then(|| match unit.pid {
         0 => format!("{name} ({})", unit.active),
         pid => format!("{name} ({}, pid {pid})", unit.active),
     })

@@ -15,7 +15,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use k3s_server_base::env::Env;
-use k3s_server_cluster::client::Connection;
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::join::flags::seen;
 use k3s_server_data::data_dir;
 use k3s_server_settings::config::Config;
@@ -35,7 +35,7 @@ pub(crate) async fn refuse_early(
     let record = if cluster.client_urls.is_empty() {
         on_disk(&config.db_dir).await
     } else {
-        let asked = Connection::of(config).ask_any_flags(&cluster.client_urls).await;
+        let asked = ClientTarget::of(config).ask_any_flags(&cluster.client_urls).await;
         asked.map(|reply| reply.record)
     };
     let Some(record) = record.filter(|record| differs(own, record)) else { return Ok(()) };

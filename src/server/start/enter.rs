@@ -35,37 +35,39 @@ use crate::server::names::names;
 use crate::server::upkeep::certificates;
 use crate::server::wiring::dispatch::{Dispatch, Doorman};
 use k3s_server_appliance::cluster_address::setting;
-use k3s_server_appliance::upgrade::files::Holder;
+use k3s_server_appliance::upgrade::files::FileServer;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
 use k3s_server_base::layout::{TLS, TOKEN};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node::StoredMembership;
-use k3s_server_base::systemd::Phase;
+use k3s_server_base::systemd::StartupPhase;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::identity::hardware_id::HardwareId;
 use k3s_server_cluster::join::credentials::OwnCredentials;
-use k3s_server_cluster::join::dial::Network;
-use k3s_server_cluster::join::visit::{DeskSlot, Reception};
+use k3s_server_cluster::join::dial::NetworkDialer;
+use k3s_server_cluster::join::visit::{DeskSlot, WorkerListener};
 use k3s_server_cluster::join::{
-    self, Door, Enrolment, House, JoinError, Plan, enrol, has_others, start_plan,
+    self, Enrolment, JoinError, JoinService, JoinServiceState, StartPlan, enrol, has_others,
+    start_plan,
 };
 use k3s_server_cluster::listen::{InboundPeers, Listeners, PeersIncoming, Presence, Security};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{self, CallMetadata, Peers};
-use k3s_server_cluster::pki::{Names, Owner, Pki, Port};
-use k3s_server_cluster::start_check::verdict::Own;
+use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, Port};
+use k3s_server_cluster::start_check::verdict::LocalState;
 use k3s_server_cluster::start_check::{
-    self, Answerer, Asked, Finder, Hello, HelloBook, Verdict, Witness,
+    self, CheckResponder, Finder, PeerRecords, RecordingTransport, StartupCheck, StartupCheckParts,
+    StartupDecision,
 };
-use k3s_server_cluster::token::EstablishError;
+use k3s_server_cluster::token::EstablishTokenError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
-use k3s_server_data::data_dir::{DataDir, Locked, Tuning, medium_of, served, tuning};
+use k3s_server_data::data_dir::{DataDir, LockedDataDir, Tuning, medium_of, served, tuning};
 use k3s_server_data::recovery::damaged;
 use k3s_server_data::recovery::ending::{Next, stopped};
-use k3s_server_data::recovery::named_server::{self, Placed};
+use k3s_server_data::recovery::named_server::{self, CopiedCardCheck};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::restored::follow;
 use k3s_server_data::recovery::{depart, former_cluster, quarantine};
@@ -73,20 +75,20 @@ use k3s_server_data::{import, restore};
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
 use k3s_server_raft::{Member, reset};
-use k3s_server_settings::config::{Config, Listen, ServerUrl, Start, TokenSource};
+use k3s_server_settings::config::{Config, Listen, ServerUrl, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// A node that may take part, and everything it holds.
 pub(crate) struct Entered {
     /// What this node had when the others were asked.
-    pub(crate) own: Own,
+    pub(crate) own: LocalState,
     /// What the directory lives on has decided these.
     pub(crate) tuning: Tuning,
     pub(crate) dir: DataDir,
     pub(crate) pki: Pki,
     pub(crate) peers: Peers,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) book: Arc<HelloBook>,
+    pub(crate) book: Arc<PeerRecords>,
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) member: Member,
     pub(crate) contacts: Vec<Member>,
@@ -152,14 +154,14 @@ pub(crate) async fn enter(
     follower: &Follower,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
     let env = &context.env;
-    if let Start::Reset { restore: Some(backup) } = &config.start {
+    if let StartMode::Reset { restore: Some(backup) } = &config.start {
         return Ok(ControlFlow::Break(Next::Done(restore::as_reset(config, env, backup).await?)));
     }
     // Before the ports: they may be those of a K3s whose data is to be imported.
     founding::wait_for_k3s(config, env)?;
     let flags = Arc::new(CriticalFlags::of(config));
     let ports = Ports::bind(config, context)?;
-    let locked = Locked::take(env, &config.db_dir)?;
+    let locked = LockedDataDir::take(env, &config.db_dir)?;
     let identity = match identify(config, context, follower, &locked, &flags).await? {
         ControlFlow::Continue(identity) => identity,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
@@ -211,7 +213,7 @@ async fn meet(
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
     let contacts = join::contacts(env, &dir.path)?;
     let ties = Ties::new(config, env, &dir, &pki, &member, contacts.as_ref())?;
-    if matches!(config.start, Start::Reset { .. }) {
+    if matches!(config.start, StartMode::Reset { .. }) {
         ties.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
@@ -220,11 +222,11 @@ async fn meet(
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
     let mut serving = ties.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
-    let placed = Placed::of(config, env, &dir, alone);
+    let placed = CopiedCardCheck::of(config, env, &dir, alone);
     serving.spawn(named_server::watch(placed, follower.stopping.clone()).err_into());
     context.metrics_server.meets(&ties.peers);
     let doing = "asking the other servers whether this one has forgotten anything";
-    context.phases.set(Phase::Meeting, doing);
+    context.phases.set(StartupPhase::Meeting, doing);
     let greeted = ties.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
     let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
@@ -262,7 +264,7 @@ async fn establish_pki(
     path: &Path,
     identity: Identity,
 ) -> Result<Pki, RunError> {
-    let owner = Owner { cluster: identity.cluster, node: identity.node };
+    let owner = CertificateOwner { cluster: identity.cluster, node: identity.node };
     let (pki, issued) = Pki::establish(env, &path.join(TLS), owner, names).await?;
     issued.iter().for_each(certificates::announce_issued);
     Ok(pki)
@@ -278,14 +280,14 @@ fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, R
 
 /// Whether this server is about to bootstrap a cluster for others, with a token that others may
 /// know.
-fn founds_with_a_known_token(config: &Config, own: &Own) -> bool {
+fn founds_with_a_known_token(config: &Config, own: &LocalState) -> bool {
     let is_new = !own.joining && own.voters.members.is_empty();
-    is_new && matches!(config.start, Start::Found) && config.token.is_some()
+    is_new && matches!(config.start, StartMode::Found) && config.token.is_some()
 }
 
 /// If this card takes the place of the first server's, its cluster lives, and this server joins it
 /// instead.
-async fn join_former(env: &Env, path: &Path, book: &HelloBook) -> Result<Option<Next>, RunError> {
+async fn join_former(env: &Env, path: &Path, book: &PeerRecords) -> Result<Option<Next>, RunError> {
     let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
     let Some(server) = former.server() else { return Ok(None) };
     announce!(
@@ -321,11 +323,11 @@ async fn identify(
     config: &Config,
     context: &ProcessContext,
     follower: &Follower,
-    locked: &Locked,
+    locked: &LockedDataDir,
     flags: &CriticalFlags,
 ) -> Result<ControlFlow<Next, Identity>, RunError> {
     let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
-    if matches!(config.start, Start::Reset { .. }) {
+    if matches!(config.start, StartMode::Reset { .. }) {
         k3s_server_data::recovery::reset_flag::check(env, path)?;
     } else {
         k3s_server_data::recovery::reset_flag::forget(env, path)?;
@@ -349,16 +351,16 @@ async fn identify(
     if let Some(note) = plan.note() {
         tracing::info!("{note}");
     }
-    if matches!(plan, Plan::Continue { .. }) {
+    if matches!(plan, StartPlan::Continue { .. }) {
         early::refuse_early(config, env, flags).await?;
     }
     let identity = match (found, plan) {
         (Some(identity), _) => identity,
-        (None, Plan::Join(server)) => {
-            phases.set(Phase::Joining, format!("asking {server} to be let in"));
+        (None, StartPlan::Join(server)) => {
+            phases.set(StartupPhase::Joining, format!("asking {server} to be let in"));
             let joined = enrol_and_adopt(config, context, follower, locked, flags, server).await?;
             let ControlFlow::Continue(identity) = joined else { return Ok(joined) };
-            phases.set(Phase::Opening, "opening its log and state");
+            phases.set(StartupPhase::Opening, "opening its log and state");
             identity
         }
         (None, _) => {
@@ -379,7 +381,7 @@ async fn identify(
 /// `k3s-server join`, or a copied card: the old data is set aside if the configuration leads to
 /// another cluster.
 async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
-    if !matches!(start_plan(None, config)?, Plan::Join(_)) {
+    if !matches!(start_plan(None, config)?, StartPlan::Join(_)) {
         return Err(RunError::NowhereToJoin(path.join(depart::REQUEST)));
     }
     let aside = depart::leave(env, path, depart::Successor::Cluster).await?;
@@ -391,7 +393,7 @@ async fn enrol_and_adopt(
     config: &Config,
     ProcessContext { env, phases, .. }: &ProcessContext,
     follower: &Follower,
-    locked: &Locked,
+    locked: &LockedDataDir,
     flags: &CriticalFlags,
     server: ServerUrl,
 ) -> Result<ControlFlow<Next, Identity>, RunError> {
@@ -402,13 +404,14 @@ async fn enrol_and_adopt(
     let local = config.node_ips.clone();
     let enrolment = Enrolment {
         env: env.clone(),
-        dial: Arc::new(Network),
+        dial: Arc::new(NetworkDialer),
         server,
         token,
         is_own: Box::new(move |address| enrol::is_own(address, &listens, &local)),
         seeker: None,
     };
-    let waits = |error: &JoinError| phases.set(Phase::Joining, format!("waiting, because {error}"));
+    let waits =
+        |error: &JoinError| phases.set(StartupPhase::Joining, format!("waiting, because {error}"));
     let enrolled = match follower.unless_moved(enrolment.run(waits)).await {
         ControlFlow::Continue(enrolled) => enrolled?,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
@@ -437,7 +440,9 @@ async fn establish_token(
     }
     let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
     let token = match token::establish(env, &dir.path, configured.as_ref(), authority).await {
-        Err(EstablishError::Differs { path }) if has_others(env, &dir.path, dir.identity.node) => {
+        Err(EstablishTokenError::Differs { path })
+            if has_others(env, &dir.path, dir.identity.node) =>
+        {
             tracing::warn!(
                 "the configured token is not the one in {}; if the cluster has got that one meanwhile, this server learns it from the others",
                 path.display()
@@ -466,7 +471,7 @@ fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec
 /// them.
 struct Ties {
     peers: Peers,
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     dispatch: Arc<Dispatch>,
     desk: DeskSlot,
@@ -486,16 +491,16 @@ impl Ties {
         let incarnation = call_metadata.incarnation;
         let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
         let named = match &config.start {
-            Start::Join(server) => Location::new(server.host(), server.join_port()),
-            Start::Standalone | Start::Found | Start::Reset { .. } => None,
+            StartMode::Join(server) => Location::new(server.host(), server.join_port()),
+            StartMode::Standalone | StartMode::Found | StartMode::Reset { .. } => None,
         };
         let known = stored::membership(&dir.store.read()?).map_err(RunError::Hello)?;
         let heard = heard_elsewhere(&start_check::members(&known), contacts);
         peers.hint(named.into_iter().chain(heard).collect());
-        let book = Arc::new(HelloBook::default());
+        let book = Arc::new(PeerRecords::default());
         let transport: Arc<dyn Transport> =
-            Arc::new(Witness::new(Arc::new(peers.clone()), Arc::clone(&book)));
-        let answerer = Answerer::new(start_check::answer::Parts {
+            Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&book)));
+        let answerer = CheckResponder::new(start_check::answer::ResponderParts {
             cluster,
             node,
             incarnation,
@@ -531,17 +536,17 @@ impl Ties {
             peers::serve(&peers, answer, Arc::new(doorman), incoming.nodes).await?;
             Ok(Next::Stop)
         });
-        let house = House {
+        let house = JoinServiceState {
             cluster,
             authority_pem: pki.authority_pem().to_owned().into(),
             password: password.clone(),
         };
         let (store, book) = (dir.store.clone(), Arc::clone(&self.book));
         let grant = OwnCredentials { cluster, pki: pki.clone(), store, book };
-        let door = Arc::new(Door::new(env, house, Arc::new(grant)));
+        let door = Arc::new(JoinService::new(env, house, Arc::new(grant)));
         let routes = Routes::new(door.service());
-        let routes = routes.add_service(Reception::service(door, Arc::clone(&self.desk)));
-        let routes = routes.add_service(Holder::service());
+        let routes = routes.add_service(WorkerListener::service(door, Arc::clone(&self.desk)));
+        let routes = routes.add_service(FileServer::service());
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
             peers::serve_join(routes, incoming.newcomers, stop).await?;
@@ -574,13 +579,15 @@ impl Ties {
         config: &Config,
         context: &ProcessContext,
         path: &Path,
-        greeted: ControlFlow<Next, Own>,
-    ) -> Result<ControlFlow<Next, Own>, RunError> {
+        greeted: ControlFlow<Next, LocalState>,
+    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
         let ControlFlow::Continue(own) = &greeted else { return Ok(greeted) };
         if !founds_with_a_known_token(config, own) {
             return Ok(greeted);
         }
-        context.phases.set(Phase::Meeting, "listening whether a cluster looks for this server");
+        context
+            .phases
+            .set(StartupPhase::Meeting, "listening whether a cluster looks for this server");
         let joins = join_former(&context.env, path, &self.book).await?;
         Ok(joins.map_or(greeted, ControlFlow::Break))
     }
@@ -594,10 +601,10 @@ impl Ties {
         member: &Member,
         contacts: Option<StoredMembership>,
         served: Option<SystemTime>,
-    ) -> Result<ControlFlow<Next, Own>, RunError> {
+    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
         let env = &context.env;
         let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
-        let asked = Asked {
+        let asked = StartupCheckParts {
             env,
             transport: Arc::clone(&self.transport),
             book: Arc::clone(&self.book),
@@ -612,7 +619,7 @@ impl Ties {
             // quorum has spoken: see `settle`.
             compare: Arc::new(|_record| None),
         };
-        let hello = Hello::new(asked).map_err(RunError::Hello)?;
+        let hello = StartupCheck::new(asked).map_err(RunError::Hello)?;
         let own = hello.own().clone();
         let waits = async {
             tokio::select! {
@@ -626,13 +633,13 @@ impl Ties {
         };
         verdict.announce();
         match verdict {
-            Verdict::Welcome | Verdict::Wait { .. } => {
+            StartupDecision::Welcome | StartupDecision::Wait { .. } => {
                 let noted = served::again(env, &dir.path);
                 noted
                     .map_err(|error| RunError::Hello(format!("{}: {error}", dir.path.display())))?;
                 Ok(ControlFlow::Continue(own))
             }
-            Verdict::Amnesia { .. } => {
+            StartupDecision::Amnesia { .. } => {
                 let rejoin = Rejoin::of(env, dir);
                 let next = match self.book.told() {
                     Some(others) => rejoin.begin_among(others).await,
@@ -640,15 +647,15 @@ impl Ties {
                 };
                 Ok(ControlFlow::Break(next?))
             }
-            Verdict::Restored(restored) => {
+            StartupDecision::Restored(restored) => {
                 Ok(ControlFlow::Break(follow(&Rejoin::of(env, dir), restored).await?))
             }
-            Verdict::Retired { reason, .. } => {
+            StartupDecision::Retired { reason, .. } => {
                 Ok(ControlFlow::Break(Rejoin::of(env, dir).retired(reason).await?))
             }
-            Verdict::Duplicate { found, .. } => Err(RunError::Duplicate(found)),
-            Verdict::Incompatible { found, .. } => Err(RunError::Incompatible(found)),
-            Verdict::FlagsDiffer { found, .. } => Err(RunError::Hello(found)),
+            StartupDecision::Duplicate { found, .. } => Err(RunError::Duplicate(found)),
+            StartupDecision::Incompatible { found, .. } => Err(RunError::Incompatible(found)),
+            StartupDecision::FlagsDiffer { found, .. } => Err(RunError::Hello(found)),
         }
     }
 }

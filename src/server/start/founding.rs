@@ -5,10 +5,10 @@ use std::path::Path;
 use crate::server::error::RunError;
 use k3s_server_base::env::Env;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::{Plan, start_plan};
+use k3s_server_cluster::join::{StartPlan, start_plan};
 use k3s_server_cluster::token;
 use k3s_server_data::import::beside;
-use k3s_server_data::import::stage::{self, Converted, Stage};
+use k3s_server_data::import::stage::{self, Converted, ImportStage};
 use k3s_server_settings::config::Config;
 
 /// Refuses to bootstrap a cluster with a token that cannot, or an empty one beside a datastore of
@@ -23,13 +23,15 @@ pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
     let path = &config.db_dir;
     // What cannot be read is reported when the directory is opened.
     let begins = matches!(Identity::load(env, path), Ok(None))
-        && matches!(start_plan(None, config), Ok(Plan::Found))
+        && matches!(start_plan(None, config), Ok(StartPlan::Found))
         && !config.boolean(beside::EMPTY);
     if !begins {
         return Ok(());
     }
     match stage::load(env, path) {
-        Ok(Some(Stage::Refused(refusal) | Stage::Copied(_, Some(refusal)))) if refusal.again => {
+        Ok(Some(ImportStage::Refused(refusal) | ImportStage::Copied(_, Some(refusal))))
+            if refusal.again =>
+        {
             Err(refusal.into())
         }
         Ok(_) | Err(_) => Ok(()),
@@ -56,11 +58,13 @@ pub(super) async fn take_up_import(
     if Identity::load(env, path)?.is_none() {
         match start_plan(None, config)? {
             // The owner wants none of it.
-            Plan::Found if config.boolean(beside::EMPTY) => return Ok(stage::abandon(env, path)?),
-            Plan::Found => check_token(config, env).await?,
+            StartPlan::Found if config.boolean(beside::EMPTY) => {
+                return Ok(stage::abandon(env, path)?);
+            }
+            StartPlan::Found => check_token(config, env).await?,
             // The cluster's data counts, not that of this board.
-            Plan::Join(_) => return Ok(stage::abandon(env, path)?),
-            Plan::Continue { .. } | Plan::Reset { .. } => return Ok(()),
+            StartPlan::Join(_) => return Ok(stage::abandon(env, path)?),
+            StartPlan::Continue { .. } | StartPlan::Reset { .. } => return Ok(()),
         }
     }
     if let Some(imported) = stage::install(env, path).await? {

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use crate::server::context::ProcessContext;
 use k3s_server_appliance::conditions::Wait;
-use k3s_server_appliance::notify::View;
+use k3s_server_appliance::notify::ConditionView;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::StoredMembership;
-use k3s_server_base::systemd::Phase;
+use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::start_check::{self, HelloBook, LackOfRoom};
+use k3s_server_cluster::start_check::{self, LackOfSpace, PeerRecords};
 use k3s_server_cluster::status::Outage;
 use k3s_server_data::data_dir::DataDir;
 use k3s_server_raft::Member;
@@ -36,7 +36,7 @@ pub(crate) struct Missed {
     members: Vec<Member>,
     own: NodeId,
     peers: Peers,
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
 }
 
 impl Missed {
@@ -47,20 +47,20 @@ impl Missed {
         own: &Member,
         contacts: Option<&StoredMembership>,
         peers: &Peers,
-        book: &Arc<HelloBook>,
+        book: &Arc<PeerRecords>,
     ) -> Self {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();
         let mut members = match dir.identity.phase {
-            identity::Phase::Joining { replaces: Some(former) } => {
+            identity::MembershipPhase::Joining { replaces: Some(former) } => {
                 contacts.map(|told| start_check::others(told, former)).unwrap_or_default()
             }
-            identity::Phase::Founding | identity::Phase::Member => {
+            identity::MembershipPhase::Founding | identity::MembershipPhase::Member => {
                 start_check::members(&tail.membership)
             }
-            identity::Phase::Joining { .. }
-            | identity::Phase::SettingAside { .. }
-            | identity::Phase::GivenUp { .. } => Vec::new(),
+            identity::MembershipPhase::Joining { .. }
+            | identity::MembershipPhase::SettingAside { .. }
+            | identity::MembershipPhase::GivenUp { .. } => Vec::new(),
         };
         members.retain(|member| !member.learner);
         if !members.is_empty() && members.iter().all(|member| member.id != own.id) {
@@ -75,11 +75,11 @@ impl Missed {
         let clock = &context.env.clock;
         let since = clock.now();
         let (mut said, mut missed) = (String::new(), None);
-        let shown = context.outlook.show(View::Unknown);
+        let shown = context.outlook.show(ConditionView::Unknown);
         loop {
             clock.sleep(LOOK).await;
             let (Self { members, own, .. }, lack) = (self, self.book.lack());
-            if let Some(LackOfRoom { needed, free }) = lack {
+            if let Some(LackOfSpace { needed, free }) = lack {
                 let (needed, free) = (needed >> 20, free >> 20);
                 let sentence = format!(
                     "waiting for room: the cluster's data needs {needed} MiB, and {free} MiB are free; `k3s-server aside list` shows old data"
@@ -88,7 +88,7 @@ impl Missed {
                     tracing::warn!("{sentence}");
                 }
                 context.notifier.status(&sentence);
-                context.phases.set(Phase::Meeting, sentence.clone());
+                context.phases.set(StartupPhase::Meeting, sentence.clone());
                 said = sentence;
             }
             if clock.now().saturating_duration_since(since) < PATIENCE || members.is_empty() {
@@ -108,13 +108,13 @@ impl Missed {
                 splits: &splits,
             });
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
-            shown.set(View::waiting(&context.monitor));
+            shown.set(ConditionView::waiting(&context.monitor));
             if lack.is_some() {
                 continue;
             }
             if said != sentence {
                 context.notifier.status(&sentence);
-                context.phases.set(Phase::Meeting, format!("{sentence}; {remedy}"));
+                context.phases.set(StartupPhase::Meeting, format!("{sentence}; {remedy}"));
                 said.clone_from(&sentence);
             }
             if missed.as_ref() != Some(&silent) {

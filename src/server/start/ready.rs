@@ -2,7 +2,7 @@
 
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
-use k3s_server_base::systemd::{Notifier, Phase, Phases, Readiness};
+use k3s_server_base::systemd::{Notifier, Phases, Readiness, StartupPhase};
 use k3s_server_raft::Node;
 
 /// READY=1 once every part has reported in and there is a leader.
@@ -19,6 +19,6 @@ pub(crate) async fn announce_ready(
         return;
     }
     notifier.ready();
-    phases.set(Phase::Ready, format!("serving etcd clients on {addresses}"));
+    phases.set(StartupPhase::Ready, format!("serving etcd clients on {addresses}"));
     announce!(EventId::Ready, "ready, serving etcd clients on {addresses}");
 }

@@ -24,14 +24,14 @@ use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_base::versions;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::admission::{self, Asked};
-use k3s_server_cluster::join::flags::{self, Fit};
+use k3s_server_cluster::join::admission::{self, AdmissionAttempt};
+use k3s_server_cluster::join::flags::{self, FlagCompatibility};
 use k3s_server_cluster::start_check::lost_quorum::stranded;
 use k3s_server_data::recovery::ending::{Next, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::{removal, restored, stale_image};
 use k3s_server_raft::transport::Transport;
-use k3s_server_raft::{Member, Node, Progress, Role};
+use k3s_server_raft::{Member, Node, Role, SnapshotProgress};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
@@ -166,7 +166,7 @@ impl Settling {
                 return Ok(());
             }
             let why = match admission::ask(&*self.transport, &self.contacts, &request).await {
-                Asked::Nobody { why, there } => {
+                AdmissionAttempt::Nobody { why, there } => {
                     if STRANDED_AFTER <= clock.now().saturating_duration_since(begin) {
                         self.tell_if_stranded(&there, &mut told);
                     }
@@ -174,13 +174,13 @@ impl Settling {
                 }
                 // It is let in as the member that it was, with the flags that it has to have from
                 // now on.
-                Asked::Answered(reply)
+                AdmissionAttempt::Answered(reply)
                     if self.is_outdated(&reply) && request.flags != reply.flags =>
                 {
                     request.flags = reply.flags;
                     continue;
                 }
-                Asked::Answered(reply) => match self.judge(reply)? {
+                AdmissionAttempt::Answered(reply) => match self.judge(reply)? {
                     Step::Done => return Ok(()),
                     Step::Backoff(why) => why,
                 },
@@ -253,12 +253,12 @@ impl Settling {
                 Ok(_barrier) => {
                     let name = &self.member.name;
                     match flags::establish(&self.node, &self.flags, name, deadline).await {
-                        Ok(Fit::Equal) => {
+                        Ok(FlagCompatibility::Equal) => {
                             announce!(EventId::FlagsMatch, "critical flags match the cluster's");
                             return Ok(());
                         }
-                        Ok(Fit::Outdated) => return Ok(()),
-                        Err(flags::EstablishError::Flags(error @ FlagsError::Differ(_))) => {
+                        Ok(FlagCompatibility::Outdated) => return Ok(()),
+                        Err(flags::EstablishFlagsError::Flags(error @ FlagsError::Differ(_))) => {
                             error.announce();
                             return Err(RunError::Flags(error).into());
                         }
@@ -416,7 +416,7 @@ async fn filled(node: &Node, say: impl Fn(&str)) {
     }
 }
 
-fn how_far(progress: &Progress, left: Duration) -> String {
+fn how_far(progress: &SnapshotProgress, left: Duration) -> String {
     let (percent, rate) = (progress.percent(), progress.bytes_per_second() / 1024);
     format!("joining: {percent} % of the data is here, {rate} KiB/s, {} s left", left.as_secs())
 }
@@ -428,12 +428,13 @@ mod tests {
     #[test]
     fn a_joiner_says_how_much_how_fast_and_how_long() {
         let elapsed = Duration::from_secs(2);
-        let progress = Progress { records: 250, records_estimate: 1_000, bytes: 1 << 20, elapsed };
+        let progress =
+            SnapshotProgress { records: 250, records_estimate: 1_000, bytes: 1 << 20, elapsed };
         assert_eq!(
             how_far(&progress, progress.remaining().unwrap()),
             "joining: 25 % of the data is here, 512 KiB/s, 6 s left"
         );
-        let nothing_yet = Progress { records: 0, ..progress };
+        let nothing_yet = SnapshotProgress { records: 0, ..progress };
         assert_eq!(nothing_yet.remaining(), None, "nothing to reckon with");
     }
 }

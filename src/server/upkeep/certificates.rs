@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::pki::{Issued, Names, Pki, Role};
+use k3s_server_cluster::pki::{CertificateRole, IssuedCertificate, Names, Pki};
 
 /// Renews certificates before they end, when `names` is told again, and when the cluster address
 /// changes.
@@ -48,7 +48,7 @@ pub(crate) fn with_address(mut names: Names, address: Option<IpAddr>) -> Names {
 }
 
 /// Tells of a certificate.
-pub(crate) fn announce_issued(issued: &Issued) {
+pub(crate) fn announce_issued(issued: &IssuedCertificate) {
     announce!(
         EventId::CertificateRenewed,
         { fields::ROLE } = %issued.role,
@@ -61,7 +61,7 @@ pub(crate) fn announce_issued(issued: &Issued) {
 
 /// Where clients find their certificates, for people.
 pub(crate) fn announce_client_files(pki: &Pki) {
-    let client = pki.paths(Role::Client);
+    let client = pki.paths(CertificateRole::Client);
     tracing::info!(
         "clients: etcdctl --cacert {} --cert {} --key {}",
         client.authority.display(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use k3s_server_base::duty;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::join;
-use k3s_server_cluster::start_check::HelloBook;
+use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::{Member, Node};
 
@@ -17,7 +17,7 @@ use k3s_server_raft::{Member, Node};
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Runs beside the node, and writes when something changes: a few times in a cluster's life.
-pub(crate) async fn keep(node: Node, book: Arc<HelloBook>, dir: PathBuf) {
+pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
     let mut status = node.watch_status();
     let mut kept: Option<(Arc<[Member]>, Vec<Member>)> = None;
     loop {

@@ -11,7 +11,7 @@ use k3s_server_base::limits;
 use k3s_server_base::systemd::{Shutdown, StopReason};
 use k3s_server_data::recovery::resync;
 use k3s_server_raft::Node;
-use k3s_server_store::mvcc::{Failure, Fault};
+use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 
 /// How often the log is looked at and the pulse is taken.
 const TICK: Duration = Duration::from_secs(1);
@@ -78,17 +78,17 @@ fn announce_barrier(node: &Node, reason: &impl Display) {
     );
 }
 
-fn announce_failure(node: &Node, failure: &Failure) {
+fn announce_failure(node: &Node, failure: &BackendFailure) {
     let path = node.store().path().display();
     match failure.fault() {
-        Fault::Full => announce!(EventId::DiskFull, { fields::PATH } = %path, "{failure}"),
-        Fault::Damaged => announce!(
+        FailureKind::Full => announce!(EventId::DiskFull, { fields::PATH } = %path, "{failure}"),
+        FailureKind::Damaged => announce!(
             EventId::StateDamaged,
             { fields::PATH } = %path,
             { fields::REASON } = %failure,
             "{failure}"
         ),
-        Fault::Card => announce!(
+        FailureKind::Card => announce!(
             EventId::BarrierFailed,
             { fields::PATH } = %path,
             { fields::REASON } = %failure,

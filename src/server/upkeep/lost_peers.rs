@@ -8,12 +8,12 @@ use std::time::Duration;
 use k3s_server_base::duty;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::join::Network;
+use k3s_server_cluster::join::NetworkDialer;
 use k3s_server_cluster::join::enrol::Dial;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::start_check::Finder;
-use k3s_server_cluster::start_check::seeker::Seeker;
+use k3s_server_cluster::start_check::seeker::DiscoveryRequest;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_data::recovery::former_cluster;
@@ -46,7 +46,7 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
 /// second cluster otherwise. Its file may have a token from before a rotation, so each has its
 /// turn.
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
-    let dial: Arc<dyn Dial> = Arc::new(Network);
+    let dial: Arc<dyn Dial> = Arc::new(NetworkDialer);
     for round in 0_usize.. {
         duty::rest(&*node.env().clock, Timings::of_process().pause(former_cluster::CALL_EVERY))
             .await;
@@ -54,7 +54,7 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
         let (own, others): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.id == status.node);
         let urls = own.iter().flat_map(|member| member.peer_urls.clone()).collect();
-        let seeker = Seeker { cluster: status.cluster, urls };
+        let seeker = DiscoveryRequest { cluster: status.cluster, urls };
         for lost in others.into_iter().filter(|member| peers.is_lost(member.id)) {
             let former = token::former(node.env(), &dir);
             let passwords: Vec<_> = [password.password()].into_iter().chain(former).collect();

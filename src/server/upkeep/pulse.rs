@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::server::context::ProcessContext;
 use crate::server::host::dbus::DbusState;
-use k3s_server_base::systemd::{Pulse, Watchdog};
+use k3s_server_base::systemd::{LoopHeartbeat, Watchdog};
 use k3s_server_cluster::client;
 use k3s_server_raft::Node;
 
@@ -28,7 +28,7 @@ const TICK: Duration = Duration::from_secs(1);
 pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
     let Some(watchdog) = Watchdog::from_environment() else { return Ok(()) };
     tracing::debug!(?watchdog, "feeding the watchdog");
-    let pulse = Pulse::new(Arc::clone(&context.env.clock));
+    let pulse = LoopHeartbeat::new(Arc::clone(&context.env.clock));
     tokio::spawn(answer(Arc::clone(&context.dbus_state), pulse.clone()));
     let feeding = watchdog.feed(context.notifier, pulse.clone(), context.shutdown.clone());
     let moving = move_on(Arc::clone(&context.dbus_state), pulse);
@@ -48,7 +48,7 @@ pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
 }
 
 /// Ticks while Raft answers; without a node, while there is a runtime to do it.
-async fn answer(dbus_state: Arc<DbusState>, pulse: Pulse) {
+async fn answer(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     loop {
         let is_alive = match dbus_state.node() {
             Some(node) => node.is_alive().await,
@@ -63,7 +63,7 @@ async fn answer(dbus_state: Arc<DbusState>, pulse: Pulse) {
 
 /// Ticks while files are read or written, as long as there is no node: a step of a start may hold
 /// every thread of the runtime.
-async fn move_on(dbus_state: Arc<DbusState>, pulse: Pulse) {
+async fn move_on(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     let mut before = moved_bytes();
     loop {
         tokio::time::sleep(TICK).await;

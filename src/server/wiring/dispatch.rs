@@ -14,8 +14,8 @@ use k3s_server_appliance::boards::{self, Boards};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::admission;
-use k3s_server_cluster::peers::{Standing, Standings, Visitor};
-use k3s_server_cluster::start_check::{Answerer, HelloBook};
+use k3s_server_cluster::peers::{CallingPeer, PeerStatus, PeerStatuses};
+use k3s_server_cluster::start_check::{CheckResponder, PeerRecords};
 use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 use k3s_server_raft::{Leaving, Node};
 use k3s_server_store::apply::KnownNodes;
@@ -31,9 +31,9 @@ pub(crate) struct RunningNode {
 
 /// Passes each request of another node to the module that answers it.
 pub(crate) struct Dispatch {
-    hello: Arc<Answerer>,
+    hello: Arc<CheckResponder>,
     taking: OnceLock<RunningNode>,
-    waiting: Arc<admission::Waiting>,
+    waiting: Arc<admission::PendingReplacements>,
 }
 
 fn starting() -> Refused {
@@ -42,7 +42,7 @@ fn starting() -> Refused {
 
 impl Dispatch {
     /// Answers hellos only.
-    pub(crate) fn new(hello: Arc<Answerer>) -> Self {
+    pub(crate) fn new(hello: Arc<CheckResponder>) -> Self {
         Self { hello, taking: OnceLock::new(), waiting: Arc::default() }
     }
 
@@ -109,26 +109,26 @@ impl Answer for Dispatch {
 /// What this node knows of a caller.
 pub(crate) struct Doorman {
     nodes: KnownNodes,
-    book: Arc<HelloBook>,
+    book: Arc<PeerRecords>,
 }
 
 impl Doorman {
-    pub(crate) fn new(store: Store, book: Arc<HelloBook>) -> Self {
+    pub(crate) fn new(store: Store, book: Arc<PeerRecords>) -> Self {
         Self { nodes: KnownNodes::new(store), book }
     }
 }
 
-impl Standings for Doorman {
-    fn standing(&self, visitor: &Visitor) -> Standing {
+impl PeerStatuses for Doorman {
+    fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
         // A store that cannot be read stops the node by its own channel.
         let record = self.nodes.node(visitor.node).ok().flatten();
         if let Some(record) = record.as_ref().filter(|record| record.retired) {
-            return Standing::Removed(record.retired_reason.clone());
+            return PeerStatus::Removed(record.retired_reason.clone());
         }
         // Its card is an old image: it has started more often than it knows.
         if record.is_some_and(|record| visitor.call_metadata.epoch < record.epoch) {
             self.book.note_caller(visitor.node);
-            return Standing::Stranger;
+            return PeerStatus::Stranger;
         }
         let known = self.book.known(visitor.node);
         match known.incarnation {
@@ -138,13 +138,13 @@ impl Standings for Doorman {
                 if known_one.number != visitor.call_metadata.incarnation
                     && visitor.call_metadata.epoch <= known.epoch =>
             {
-                Standing::Duplicate(known_one.member.peer_urls.join(", "))
+                PeerStatus::Duplicate(known_one.member.peer_urls.join(", "))
             }
-            Some(_) | None => Standing::Member,
+            Some(_) | None => PeerStatus::Member,
         }
     }
 
-    fn turned_away(&self, visitor: &Visitor, why: &Refused) {
+    fn turned_away(&self, visitor: &CallingPeer, why: &Refused) {
         if let Refused::Removed(reason) = why
             && Leaving::was_reset(reason)
         {

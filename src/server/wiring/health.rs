@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
-use k3s_server_base::systemd::phase::Report;
+use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_cluster::status::{self, Outage};
 use k3s_server_host::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 use k3s_server_raft::{Node, Role};
@@ -15,7 +15,7 @@ use k3s_server_raft::{Node, Role};
 /// Answers the health endpoints.
 pub(crate) struct Health {
     node: Mutex<Option<Node>>,
-    phase: watch::Receiver<Report>,
+    phase: watch::Receiver<PhaseReport>,
 }
 
 /// etcd's health check reads this key.
@@ -28,7 +28,7 @@ fn read(node: &Node) -> Result<(), String> {
 
 impl Health {
     /// Of a server that has no node yet.
-    pub(crate) fn new(phase: watch::Receiver<Report>) -> Self {
+    pub(crate) fn new(phase: watch::Receiver<PhaseReport>) -> Self {
         Self { node: Mutex::default(), phase }
     }
 
@@ -43,7 +43,7 @@ impl Health {
 
     /// Why this server does not take part yet.
     fn reason(&self) -> String {
-        let Report { phase, detail, .. } = &*self.phase.borrow();
+        let PhaseReport { phase, detail, .. } = &*self.phase.borrow();
         format!("{}: {detail}", phase.word())
     }
 }

@@ -22,7 +22,7 @@ use k3s_server_base::metrics::Page;
 use k3s_server_base::metrics::backups::BackupsSeen;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::types::Revision;
-use k3s_server_cluster::status::{NodeStatus, Stored};
+use k3s_server_cluster::status::{NodeStatus, StoreStatus};
 use k3s_server_raft::{self as raft, Node, Role};
 use k3s_server_store::wal;
 use k3s_server_store::watch::{self, Hub};
@@ -73,7 +73,7 @@ impl Collector for NodeMetrics {
     }
 }
 
-fn log(page: &mut Page<'_>, stats: &wal::Stats) -> fmt::Result {
+fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
     page.counters(&[
         ("k3s_server_wal_records", "Records appended to the log", stats.records),
         (
@@ -155,7 +155,7 @@ fn leadership(page: &mut Page<'_>, status: &raft::Status) -> fmt::Result {
     ])
 }
 
-fn consensus(page: &mut Page<'_>, status: &raft::Status, stats: &raft::Stats) -> fmt::Result {
+fn consensus(page: &mut Page<'_>, status: &raft::Status, stats: &raft::NodeStats) -> fmt::Result {
     leadership(page, status)?;
     page.gauges(&[
         (
@@ -205,7 +205,7 @@ fn consensus(page: &mut Page<'_>, status: &raft::Status, stats: &raft::Stats) ->
     ])
 }
 
-fn apply(page: &mut Page<'_>, stats: &raft::Stats) -> fmt::Result {
+fn apply(page: &mut Page<'_>, stats: &raft::NodeStats) -> fmt::Result {
     page.counters(&[
         (
             "etcd_server_slow_apply",
@@ -260,7 +260,7 @@ fn apply(page: &mut Page<'_>, stats: &raft::Stats) -> fmt::Result {
     ))
 }
 
-fn store(page: &mut Page<'_>, stored: &Stored) -> fmt::Result {
+fn store(page: &mut Page<'_>, stored: &StoreStatus) -> fmt::Result {
     let raised = |kind| stored.alarms.iter().filter(|(_, raised)| *raised == kind).count() as u64;
     let revision = |revision: Revision| u64::try_from(revision.get()).unwrap_or(0);
     page.gauges(&[

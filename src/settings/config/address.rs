@@ -108,10 +108,12 @@ impl Check<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Paths, Problems, Request, Severity, Source, Variables, resolve};
+    use crate::config::{
+        ConfigPaths, ConfigSources, ProblemSeverity, Problems, SourceFile, Variables, resolve,
+    };
 
     /// This server's addresses, and the severity of what is said of them.
-    fn chosen(file: &str) -> (String, Vec<Severity>) {
+    fn chosen(file: &str) -> (String, Vec<ProblemSeverity>) {
         let ips = |ips: &[&str]| ips.iter().map(|ip| ip.parse().unwrap()).collect();
         let interfaces = [
             ("eth0", ips(&["192.0.2.10"])),
@@ -122,13 +124,13 @@ mod tests {
         ];
         let interfaces = interfaces.map(|(name, ips)| (name.to_owned(), ips)).into();
         let host = Host { address: "192.0.2.10".parse().ok(), interfaces, ..Host::default() };
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: Variables::default(),
             host,
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
-        let source = Source { name: "config.yaml".to_owned(), bytes: file.into(), mode: 0o600 };
+        let source = SourceFile { name: "config.yaml".to_owned(), bytes: file.into(), mode: 0o600 };
         let (ips, problems) = match resolve(&[source], Problems::default(), &request) {
             Ok(loaded) => (loaded.config.node_ips.clone(), loaded.problems),
             Err(problems) => (Vec::new(), problems),
@@ -139,7 +141,7 @@ mod tests {
 
     #[test]
     fn address_is_chosen_as_k3s_chooses_it() {
-        use Severity::{Error, Note, Warning};
+        use ProblemSeverity::{Error, Note, Warning};
         for (file, addresses, said) in [
             ("", "192.0.2.10", &[][..]),
             ("flannel-iface: wg0", "10.8.0.1", &[]),

@@ -8,7 +8,7 @@ use super::keys::find;
 use super::kinds;
 use super::problem::Problem;
 use super::s3::S3Texts;
-use super::schedule::Schedule;
+use super::schedule::CronSchedule;
 
 const SCHEDULE: &str = "etcd-snapshot-schedule-cron";
 
@@ -17,9 +17,9 @@ const NAME_BYTES_MAX: usize = 128;
 
 /// When backups are made, and where they are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backups {
+pub struct BackupSettings {
     /// `etcd-snapshot-schedule-cron`; `None` with `etcd-disable-snapshots`.
-    pub schedule: Option<Schedule>,
+    pub schedule: Option<CronSchedule>,
     /// `etcd-snapshot-name`
     pub name: String,
     /// `etcd-snapshot-retention`; 0 keeps all.
@@ -45,10 +45,10 @@ pub fn is_file_name(text: &str) -> bool {
 }
 
 impl Check<'_> {
-    pub(super) fn backups(&mut self) -> Backups {
+    pub(super) fn backups(&mut self) -> BackupSettings {
         // A wrong one has had its warning.
         let texts = [Some(self.text(SCHEDULE)), find(SCHEDULE).map(|key| key.default)];
-        let schedule = texts.into_iter().flatten().find_map(|text| Schedule::parse(text).ok());
+        let schedule = texts.into_iter().flatten().find_map(|text| CronSchedule::parse(text).ok());
         let name = self.text("etcd-snapshot-name").to_owned();
         if !is_file_name(&name) {
             self.problems.push(
@@ -69,7 +69,7 @@ impl Check<'_> {
         let copies_room = number("backup-copies") << 20;
         let has_dir =
             self.settings.one("etcd-snapshot-dir").is_some_and(|dir| !dir.text.is_empty());
-        Backups {
+        BackupSettings {
             schedule: schedule.filter(|_| !self.boolean("etcd-disable-snapshots")),
             name,
             retention,

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use super::key::Key;
+use super::key::ConfigKey;
 use super::keys::find;
 use super::kinds;
 use super::layer::Item;
 use super::merge::Settings;
 use super::origin::Origin;
-use super::problem::{Problem, Problems, Severity};
+use super::problem::{Problem, ProblemSeverity, Problems};
 
 /// What is being checked. Rules between values are in `network` and `datastore`.
 pub(super) struct Check<'a> {
@@ -31,7 +31,7 @@ impl Check<'_> {
 
     /// The keys whose names begin like this, if their values are right.
     pub(super) fn right(&self, prefix: &str) -> Vec<(&'static str, String)> {
-        let right = |(key, _): &(&'static Key, &[Item])| {
+        let right = |(key, _): &(&'static ConfigKey, &[Item])| {
             key.name.starts_with(prefix) && !self.wrong.contains(key.name)
         };
         let found = self.settings.set().filter(right);
@@ -60,7 +60,8 @@ impl Check<'_> {
                 return path;
             }
             // K3s is at home in data-dir, this daemon is not.
-            let severity = if name == "data-dir" { Severity::Warning } else { Severity::Error };
+            let severity =
+                if name == "data-dir" { ProblemSeverity::Warning } else { ProblemSeverity::Error };
             self.problems.push(
                 Problem::error(
                     self.settings.origin(name),

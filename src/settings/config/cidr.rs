@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::primitives::{Wrong, without_zeros};
+use super::primitives::{ParseProblem, without_zeros};
 
 /// IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,9 +61,10 @@ impl Cidr {
     }
 
     /// Reads `10.42.0.0/16`; `10.42.0.1/16` is the same network, as in K3s.
-    pub fn parse(text: &str) -> Result<Self, Wrong> {
-        let wrong =
-            || Wrong::new("is not a network", "a network such as 10.42.0.0/16 or fd00:42::/56");
+    pub fn parse(text: &str) -> Result<Self, ParseProblem> {
+        let wrong = || {
+            ParseProblem::new("is not a network", "a network such as 10.42.0.0/16 or fd00:42::/56")
+        };
         let (address, prefix) = text.split_once('/').ok_or_else(wrong)?;
         let address: IpAddr = address.parse().map_err(|_| {
             let plain = without_zeros(address);

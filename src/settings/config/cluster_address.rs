@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::check::Check;
 use super::problem::Problem;
-use super::values::Network;
+use super::values::ClusterNetworks;
 
 const KEY: &str = "cluster-address";
 
@@ -12,7 +12,7 @@ const KEY: &str = "cluster-address";
 pub fn usable_as_cluster_address(
     address: IpAddr,
     node_ips: &[IpAddr],
-    network: &Network,
+    network: &ClusterNetworks,
 ) -> Result<Ipv4Addr, String> {
     let IpAddr::V4(four) = address else { return Err("is an IPv6 address".to_owned()) };
     let [first, ..] = four.octets();
@@ -31,7 +31,7 @@ pub fn usable_as_cluster_address(
 
 impl Check<'_> {
     /// Only a written `node-ip` is compared: an address from the router must not prevent a start.
-    pub(super) fn cluster_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
+    pub(super) fn cluster_address(&mut self, network: &ClusterNetworks) -> Option<Ipv4Addr> {
         let address = *self.addresses(KEY).last()?;
         let origin = self.settings.origin(KEY);
         if self.boolean("agent") {

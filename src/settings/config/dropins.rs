@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::keys::find;
-use super::merge::{Given, Variables};
+use super::merge::{CommandLineArgument, Variables};
 use super::origin::Origin;
 use super::problem::{Problem, Problems};
 use super::yaml::FILE_BYTES_MAX;
@@ -27,7 +27,7 @@ const CARRIED: &str = "00-from-k3s.yaml";
 
 /// Where files are looked for when the command line and the environment name none.
 #[derive(Clone, Debug)]
-pub struct Paths {
+pub struct ConfigPaths {
     /// Ours.
     pub default_file: PathBuf,
     /// K3s', which we do not read but may mention.
@@ -36,7 +36,7 @@ pub struct Paths {
 
 /// A file as read.
 #[derive(Clone)]
-pub struct Source {
+pub struct SourceFile {
     /// Its path, for messages.
     pub name: String,
     /// Its content, at most one byte more than is allowed.
@@ -45,7 +45,7 @@ pub struct Source {
     pub mode: u32,
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for SourceFile {
     /// Without the content, which may hold secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Source({}, {} bytes)", self.name, self.bytes.len())
@@ -62,10 +62,10 @@ enum Choice {
 
 /// Reads the chosen file and its drop-ins.
 pub fn read(
-    command_line: &[Given],
+    command_line: &[CommandLineArgument],
     environment: &Variables,
-    paths: &Paths,
-) -> (Vec<Source>, Problems) {
+    paths: &ConfigPaths,
+) -> (Vec<SourceFile>, Problems) {
     let mut problems = Problems::default();
     let choice = choose(command_line, environment, paths, &mut problems);
     let (path, named_by) = match choice {
@@ -97,7 +97,11 @@ pub fn read(
 }
 
 /// Where [`CARRIED`] belongs; `None` if no files are read.
-pub fn carried(command_line: &[Given], environment: &Variables, paths: &Paths) -> Option<PathBuf> {
+pub fn carried(
+    command_line: &[CommandLineArgument],
+    environment: &Variables,
+    paths: &ConfigPaths,
+) -> Option<PathBuf> {
     match choose(command_line, environment, paths, &mut Problems::default()) {
         Choice::Nothing => None,
         Choice::Default(path) | Choice::Named(path, _) => {
@@ -107,12 +111,13 @@ pub fn carried(command_line: &[Given], environment: &Variables, paths: &Paths) -
 }
 
 fn choose(
-    command_line: &[Given],
+    command_line: &[CommandLineArgument],
     environment: &Variables,
-    paths: &Paths,
+    paths: &ConfigPaths,
     problems: &mut Problems,
 ) -> Choice {
-    let is_config = |given: &&Given| find("config").is_some_and(|key| key.name == given.key.name);
+    let is_config =
+        |given: &&CommandLineArgument| find("config").is_some_and(|key| key.name == given.key.name);
     let argument = command_line
         .iter()
         .rfind(is_config)
@@ -141,7 +146,7 @@ fn choose(
 }
 
 /// What to say when there is no file at all.
-fn missing(path: &Path, named_by: Option<Origin>, paths: &Paths) -> Problems {
+fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Problems {
     let mut problems = Problems::default();
     if let Some(origin) = named_by {
         problems.push(
@@ -167,10 +172,10 @@ fn missing(path: &Path, named_by: Option<Origin>, paths: &Paths) -> Problems {
 }
 
 /// Reads one file; false if there is none.
-fn collect(path: &Path, sources: &mut Vec<Source>, problems: &mut Problems) -> bool {
+fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) -> bool {
     let name = path.display().to_string();
     match read_bounded(path) {
-        Ok((bytes, mode)) => sources.push(Source { name, bytes, mode }),
+        Ok((bytes, mode)) => sources.push(SourceFile { name, bytes, mode }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
         Err(error) => {
             let fix = if error.kind() == io::ErrorKind::PermissionDenied {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use k3s_server_base::limits;
 
-use super::key::Kind;
-use super::kinds::{self, Wrong};
+use super::key::ValueKind;
+use super::kinds::{self, ParseProblem};
 use super::layer::Item;
 use super::problem::{Problem, Problems};
 use super::suggest;
@@ -195,7 +195,7 @@ pub fn read(items: &[Item], problems: &mut Problems) -> EtcdOptions {
         }
         let result = match value {
             Some(value) => reading.apply(name, value, item),
-            None => Err(Wrong::new("has no value", format!("{name}=VALUE"))),
+            None => Err(ParseProblem::new("has no value", format!("{name}=VALUE"))),
         };
         if let Err(wrong) = result {
             problems.push(problem(item, name, value.unwrap_or("nothing"), wrong));
@@ -204,7 +204,7 @@ pub fn read(items: &[Item], problems: &mut Problems) -> EtcdOptions {
     reading.finish(problems)
 }
 
-fn problem(item: &Item, name: &str, found: &str, wrong: Wrong) -> Problem {
+fn problem(item: &Item, name: &str, found: &str, wrong: ParseProblem) -> Problem {
     let fix = match (wrong.value, wrong.advice) {
         (Some(value), _) => format!("write `{name}={value}`"),
         (None, Some(advice)) => advice.to_owned(),
@@ -248,7 +248,7 @@ struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    fn apply(&mut self, name: &str, value: &'a str, item: &'a Item) -> Result<(), Wrong> {
+    fn apply(&mut self, name: &str, value: &'a str, item: &'a Item) -> Result<(), ParseProblem> {
         match name {
             "quota-backend-bytes" => self.options.quota = self.quota(value, item)?,
             "heartbeat-interval" => {
@@ -262,7 +262,10 @@ impl<'a> Reading<'a> {
             "watch-progress-notify-interval" => {
                 let interval = kinds::duration(value)?;
                 if interval.is_zero() {
-                    return Err(Wrong::new("is too short", "a duration above 0, such as 5s"));
+                    return Err(ParseProblem::new(
+                        "is too short",
+                        "a duration above 0, such as 5s",
+                    ));
                 }
                 self.options.watch_progress_notify_interval = interval;
             }
@@ -279,13 +282,13 @@ impl<'a> Reading<'a> {
                 self.options.max_concurrent_streams = u32::try_from(streams).unwrap_or(u32::MAX);
             }
             "auto-compaction-mode" => {
-                kinds::check(Kind::OneOf(&["periodic", "revision"]), value)?;
+                kinds::check(ValueKind::OneOf(&["periodic", "revision"]), value)?;
                 self.compaction_by_revision = value == "revision";
             }
             "auto-compaction-retention" => self.retention = Some((value, item)),
             "log-level" => self.options.log_level = log_level(value)?,
             "metrics" => {
-                kinds::check(Kind::OneOf(&["basic", "extensive"]), value)?;
+                kinds::check(ValueKind::OneOf(&["basic", "extensive"]), value)?;
                 self.options.extensive_metrics = value == "extensive";
             }
             _ => unreachable!("{name} is listed as honoured and is not"),
@@ -300,10 +303,13 @@ impl<'a> Reading<'a> {
         value: &str,
         item: &Item,
         limits: RangeInclusive<u64>,
-    ) -> Result<u64, Wrong> {
+    ) -> Result<u64, ParseProblem> {
         let (min, max) = (*limits.start(), *limits.end());
         let asked = kinds::integer(value, 1, i64::MAX)
-            .map_err(|wrong| Wrong { expected: format!("a number from {min} to {max}"), ..wrong })?
+            .map_err(|wrong| ParseProblem {
+                expected: format!("a number from {min} to {max}"),
+                ..wrong
+            })?
             .unsigned_abs();
         let holds = asked.clamp(min, max);
         if holds != asked {
@@ -320,12 +326,12 @@ impl<'a> Reading<'a> {
         Ok(holds)
     }
 
-    fn quota(&mut self, value: &str, item: &Item) -> Result<Quota, Wrong> {
+    fn quota(&mut self, value: &str, item: &Item) -> Result<Quota, ParseProblem> {
         /// Room for the tables themselves.
         const BYTES_MIN: u64 = 16 << 20;
         let bytes = kinds::integer(value, i64::MIN, i64::MAX).map_err(|wrong| {
             let expected = "a number of bytes, 0 for the default, below 0 for no quota".to_owned();
-            in_bytes(Wrong { expected, ..wrong }, value)
+            in_bytes(ParseProblem { expected, ..wrong }, value)
         })?;
         Ok(match bytes {
             ..0 => Quota::Unlimited,
@@ -369,7 +375,7 @@ impl<'a> Reading<'a> {
 }
 
 /// `8GB` as the number that it stands for. Memory and cards are counted in powers of two.
-fn in_bytes(wrong: Wrong, value: &str) -> Wrong {
+fn in_bytes(wrong: ParseProblem, value: &str) -> ParseProblem {
     let digits = value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len());
     let (number, unit) = value.split_at(digits);
     let power = match unit.trim().to_ascii_lowercase().trim_end_matches('b').trim_end_matches('i') {
@@ -387,14 +393,15 @@ fn in_bytes(wrong: Wrong, value: &str) -> Wrong {
     }
 }
 
-fn millis(value: &str, min: i64, max: i64) -> Result<Duration, Wrong> {
-    let millis = kinds::integer(value, min, max)
-        .map_err(|wrong| Wrong::new(wrong.what, format!("milliseconds from {min} to {max}")))?;
+fn millis(value: &str, min: i64, max: i64) -> Result<Duration, ParseProblem> {
+    let millis = kinds::integer(value, min, max).map_err(|wrong| {
+        ParseProblem::new(wrong.what, format!("milliseconds from {min} to {max}"))
+    })?;
     Ok(Duration::from_millis(millis.unsigned_abs()))
 }
 
 /// A bare number means hours in periodic mode, as in etcd.
-fn retention(value: &str, by_revision: bool) -> Result<AutoCompaction, Wrong> {
+fn retention(value: &str, by_revision: bool) -> Result<AutoCompaction, ParseProblem> {
     if by_revision {
         return Ok(match kinds::integer(value, 0, i64::MAX)? {
             0 => AutoCompaction::Off,
@@ -408,13 +415,13 @@ fn retention(value: &str, by_revision: bool) -> Result<AutoCompaction, Wrong> {
     Ok(if period.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(period) })
 }
 
-fn log_level(value: &str) -> Result<LogLevel, Wrong> {
+fn log_level(value: &str) -> Result<LogLevel, ParseProblem> {
     match value {
         "debug" => Ok(LogLevel::Debug),
         "info" => Ok(LogLevel::Info),
         "warn" => Ok(LogLevel::Warn),
         "error" | "dpanic" | "panic" | "fatal" => Ok(LogLevel::Error),
-        _ => Err(Wrong::new("has an unknown value", "one of debug, info, warn, error")),
+        _ => Err(ParseProblem::new("has an unknown value", "one of debug, info, warn, error")),
     }
 }
 

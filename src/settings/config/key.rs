@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 /// What a key's value must look like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ValueKind {
     /// What Go's `strconv.ParseBool` accepts.
     Bool,
     /// A decimal number in these bounds.
@@ -49,7 +49,7 @@ pub enum Kind {
     Secret,
 }
 
-impl Kind {
+impl ValueKind {
     /// Bounds of a port that a server listens on.
     pub const PORT: Self = Self::Int(1, 65_535);
 
@@ -96,7 +96,7 @@ pub enum Repeat {
 
 /// Which program acts on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum KeyRole {
     /// This daemon only.
     Ours,
     /// This daemon and K3s.
@@ -170,7 +170,7 @@ impl Group {
 
 /// One row.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct ConfigKey {
     /// Long flag and key in the file.
     pub name: &'static str,
     /// One-letter flag.
@@ -178,7 +178,7 @@ pub struct Key {
     /// Environment variables, the strongest first.
     pub environment: &'static [&'static str],
     /// Form of a value.
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// Whether there may be several.
     pub repeat: Repeat,
     /// Default as it would be written, items separated by commas; empty: none.
@@ -190,7 +190,7 @@ pub struct Key {
     /// Must be equal on all servers.
     pub critical: bool,
     /// Which program acts on it.
-    pub role: Role,
+    pub role: KeyRole,
     /// Whether `k3s agent` takes it, too.
     pub agent: bool,
     /// Left out of `--help`.
@@ -199,9 +199,14 @@ pub struct Key {
     pub help: &'static str,
 }
 
-impl Key {
+impl ConfigKey {
     /// A key with the commonest attributes: once, visible, for K3s.
-    pub const fn new(name: &'static str, kind: Kind, group: Group, help: &'static str) -> Self {
+    pub const fn new(
+        name: &'static str,
+        kind: ValueKind,
+        group: Group,
+        help: &'static str,
+    ) -> Self {
         Self {
             name,
             short: None,
@@ -212,7 +217,7 @@ impl Key {
             default_note: "",
             group,
             critical: false,
-            role: Role::Upstream,
+            role: KeyRole::Upstream,
             agent: false,
             hidden: false,
             help,
@@ -278,21 +283,21 @@ impl Key {
     /// Acted on by this daemon only.
     #[must_use]
     pub const fn ours(mut self) -> Self {
-        self.role = Role::Ours;
+        self.role = KeyRole::Ours;
         self
     }
 
     /// Acted on here and in K3s.
     #[must_use]
     pub const fn both(mut self) -> Self {
-        self.role = Role::Both;
+        self.role = KeyRole::Both;
         self
     }
 
     /// An old name.
     #[must_use]
     pub const fn renamed(mut self, new: &'static str) -> Self {
-        self.role = Role::Renamed(new);
+        self.role = KeyRole::Renamed(new);
         self.hidden = true;
         self
     }
@@ -313,11 +318,11 @@ impl Key {
     pub fn is_used(&self) -> bool {
         // As in K3s, a datastore starts without its place in S3.
         let is_needed = !self.name.starts_with("etcd-s3");
-        is_needed && (self.critical || !matches!(self.role, Role::Upstream))
+        is_needed && (self.critical || !matches!(self.role, KeyRole::Upstream))
     }
 
     /// Whether its value may not be shown.
     pub const fn is_secret(&self) -> bool {
-        matches!(self.kind, Kind::Secret)
+        matches!(self.kind, ValueKind::Secret)
     }
 }

@@ -7,50 +7,50 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::cidr::Cidr;
-use super::key::Kind;
+use super::key::ValueKind;
 use super::keys::COMPONENTS;
 use super::primitives::{decimal, without_zeros};
-use super::problem::Severity;
-use super::schedule::Schedule;
+use super::problem::ProblemSeverity;
+use super::schedule::CronSchedule;
 use super::suggest;
 use super::upgrades;
 use super::url::ServerUrl;
 
-pub use super::primitives::{Wrong, boolean, duration, integer};
+pub use super::primitives::{ParseProblem, boolean, duration, integer};
 
 /// Checks one item of a value.
-pub fn check(kind: Kind, text: &str) -> Result<(), Wrong> {
+pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
     match kind {
-        Kind::Bool => boolean(text).map(drop),
-        Kind::Int(min, max) => integer(text, min, max).map(drop),
-        Kind::Duration => duration(text).map(drop),
-        Kind::OneOf(words) => one_of(text, words),
-        Kind::Cidr => network(text),
-        Kind::Address => address(text).map(drop),
-        Kind::SocketAddress => socket_address(text).map(drop),
-        Kind::PortRange => port_range(text).map(drop),
-        Kind::Domain => domain(text),
-        Kind::Host => host(text),
-        Kind::Label => label(text),
-        Kind::Registry => registry(text),
-        Kind::Component => component(text),
-        Kind::ServerUrl => ServerUrl::parse(text).map(drop),
-        Kind::Argument => argument(text).map(drop),
-        Kind::Schedule => Schedule::parse(text).map(drop),
-        Kind::Window => upgrades::window_or_never(text),
-        Kind::Mirror => upgrades::mirror(text),
-        Kind::Secret => secret(text),
-        Kind::Text | Kind::Path => plain(text),
+        ValueKind::Bool => boolean(text).map(drop),
+        ValueKind::Int(min, max) => integer(text, min, max).map(drop),
+        ValueKind::Duration => duration(text).map(drop),
+        ValueKind::OneOf(words) => one_of(text, words),
+        ValueKind::Cidr => network(text),
+        ValueKind::Address => address(text).map(drop),
+        ValueKind::SocketAddress => socket_address(text).map(drop),
+        ValueKind::PortRange => port_range(text).map(drop),
+        ValueKind::Domain => domain(text),
+        ValueKind::Host => host(text),
+        ValueKind::Label => label(text),
+        ValueKind::Registry => registry(text),
+        ValueKind::Component => component(text),
+        ValueKind::ServerUrl => ServerUrl::parse(text).map(drop),
+        ValueKind::Argument => argument(text).map(drop),
+        ValueKind::Schedule => CronSchedule::parse(text).map(drop),
+        ValueKind::Window => upgrades::window_or_never(text),
+        ValueKind::Mirror => upgrades::mirror(text),
+        ValueKind::Secret => secret(text),
+        ValueKind::Text | ValueKind::Path => plain(text),
     }
 }
 
 /// An IP address in its usual form. Not one with zeros before its numbers, which some programs take
 /// as octal.
-pub fn address(text: &str) -> Result<IpAddr, Wrong> {
+pub fn address(text: &str) -> Result<IpAddr, ParseProblem> {
     text.parse().map_err(|_| {
         let expected = "an address such as 192.168.1.10 or fd00::10";
         let meant = host_in(text).filter(|host| host.parse::<IpAddr>().is_ok());
-        Wrong::new("is not an IP address", expected).maybe(meant)
+        ParseProblem::new("is not an IP address", expected).maybe(meant)
     })
 }
 
@@ -70,7 +70,7 @@ fn host_in(text: &str) -> Option<String> {
 
 /// What `tls-san` takes and a certificate can hold: an address, a name, or `*.` and a name.
 /// Something of digits and dots only is a mistyped address, not a name.
-fn host(text: &str) -> Result<(), Wrong> {
+fn host(text: &str) -> Result<(), ParseProblem> {
     let is_part = |part: &str| {
         (1..=63).contains(&part.len())
             && part.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
@@ -89,24 +89,24 @@ fn host(text: &str) -> Result<(), Wrong> {
     }
     let expected = "a name or an address alone, such as pi.example.net or 192.168.1.10";
     let meant = host_in(text).filter(|host| is_host(host));
-    Err(Wrong::new("is not a name that a certificate can have", expected).maybe(meant))
+    Err(ParseProblem::new("is not a name that a certificate can have", expected).maybe(meant))
 }
 
 /// A network in CIDR notation.
-fn network(text: &str) -> Result<(), Wrong> {
+fn network(text: &str) -> Result<(), ParseProblem> {
     let network = Cidr::parse(text)?;
     let written = text.split('/').next().and_then(|address| address.parse::<IpAddr>().ok());
     if written == Some(network.address()) {
         return Ok(());
     }
     let right = network.to_string();
-    Err(Wrong::new("names its network by an address inside of it", right.clone())
+    Err(ParseProblem::new("names its network by an address inside of it", right.clone())
         .value(right)
-        .tolerated(Severity::Note))
+        .tolerated(ProblemSeverity::Note))
 }
 
 /// An IP address with a port; port 0 lets the kernel choose.
-pub fn socket_address(text: &str) -> Result<SocketAddr, Wrong> {
+pub fn socket_address(text: &str) -> Result<SocketAddr, ParseProblem> {
     text.parse().map_err(|_| {
         let bare = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
         let meant = bare.rsplit_once(':').and_then(|(host, port)| {
@@ -118,12 +118,12 @@ pub fn socket_address(text: &str) -> Result<SocketAddr, Wrong> {
             Some(format!("{host}:{port}").parse::<SocketAddr>().ok()?.to_string())
         });
         let expected = "IP:PORT, such as 127.0.0.1:2379 or [::1]:2379";
-        Wrong::new("is not an address with a port", expected).maybe(meant)
+        ParseProblem::new("is not an address with a port", expected).maybe(meant)
     })
 }
 
 /// `first-last`, `first+more` or one port, as Kubernetes reads it.
-pub fn port_range(text: &str) -> Result<(u16, u16), Wrong> {
+pub fn port_range(text: &str) -> Result<(u16, u16), ParseProblem> {
     parse_port_range(text).ok_or_else(|| {
         let digits = |c: char| !c.is_ascii_digit();
         let numbers: Vec<&str> = text.split(digits).filter(|part| !part.is_empty()).collect();
@@ -133,7 +133,7 @@ pub fn port_range(text: &str) -> Result<(u16, u16), Wrong> {
                 .find(|way| parse_port_range(way).is_some()),
             _ => None,
         };
-        Wrong::new("is not a range of ports", "FIRST-LAST, such as 30000-32767").maybe(meant)
+        ParseProblem::new("is not a range of ports", "FIRST-LAST, such as 30000-32767").maybe(meant)
     })
 }
 
@@ -148,11 +148,11 @@ fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     (first <= last).then_some((first, last))
 }
 
-fn one_of(text: &str, words: &[&str]) -> Result<(), Wrong> {
+fn one_of(text: &str, words: &[&str]) -> Result<(), ParseProblem> {
     if words.contains(&text) {
         return Ok(());
     }
-    let wrong = Wrong::new("has an unknown value", format!("one of {}", words.join(", ")));
+    let wrong = ParseProblem::new("has an unknown value", format!("one of {}", words.join(", ")));
     let longer = || words.iter().copied().find(|word| !text.is_empty() && word.starts_with(text));
     Err(match suggest::nearest(text, words.iter().copied()).or_else(longer) {
         Some(word) => wrong.value(word),
@@ -177,13 +177,13 @@ const NOT_COMPONENTS: &[(&str, &str)] = &[
 
 /// Besides the packaged components K3s takes the names of one's own files in its manifests, so
 /// hardly anything is surely wrong.
-fn component(text: &str) -> Result<(), Wrong> {
+fn component(text: &str) -> Result<(), ParseProblem> {
     if COMPONENTS.contains(&text) {
         return Ok(());
     }
     let wrong = |what| {
         let expected = format!("one of {}, or an add-on of your own", COMPONENTS.join(", "));
-        Wrong::new(what, expected).tolerated(Severity::Warning)
+        ParseProblem::new(what, expected).tolerated(ProblemSeverity::Warning)
     };
     if let Some((_, advice)) = NOT_COMPONENTS.iter().find(|(name, _)| *name == text) {
         return Err(wrong("names an unknown component").advice(advice));
@@ -205,35 +205,35 @@ fn is_label(text: &str) -> bool {
         && !text.ends_with('-')
 }
 
-fn domain(text: &str) -> Result<(), Wrong> {
+fn domain(text: &str) -> Result<(), ParseProblem> {
     if text.len() <= 253 && text.split('.').all(is_label) {
         return Ok(());
     }
-    let wrong = Wrong::new(
+    let wrong = ParseProblem::new(
         "is not a domain",
         "lower-case letters, digits, `-` and `.`, such as cluster.local",
     )
-    .tolerated(Severity::Warning);
+    .tolerated(ProblemSeverity::Warning);
     let lower = text.to_ascii_lowercase();
     let lower = lower.trim_end_matches('.');
     Err(if lower != text && domain(lower).is_ok() { wrong.value(lower) } else { wrong })
 }
 
-fn label(text: &str) -> Result<(), Wrong> {
+fn label(text: &str) -> Result<(), ParseProblem> {
     if is_label(text) {
         return Ok(());
     }
-    let wrong = Wrong::new("is not a name", "lower-case letters, digits and `-`")
-        .tolerated(Severity::Warning);
+    let wrong = ParseProblem::new("is not a name", "lower-case letters, digits and `-`")
+        .tolerated(ProblemSeverity::Warning);
     let lower = text.to_ascii_lowercase();
     Err(if is_label(&lower) { wrong.value(lower) } else { wrong })
 }
 
 /// What may stand before the name of an image.
-fn registry(text: &str) -> Result<(), Wrong> {
+fn registry(text: &str) -> Result<(), ParseProblem> {
     let wrong = || {
-        Wrong::new("is not a registry", "HOST[:PORT][/PATH], such as registry.example:5000")
-            .tolerated(Severity::Warning)
+        ParseProblem::new("is not a registry", "HOST[:PORT][/PATH], such as registry.example:5000")
+            .tolerated(ProblemSeverity::Warning)
     };
     if let Some((_, rest)) = text.split_once("://") {
         let bare = rest.trim_end_matches('/');
@@ -251,30 +251,31 @@ fn registry(text: &str) -> Result<(), Wrong> {
 }
 
 /// `name=value`; the value may be empty or missing, as for a switch.
-pub fn argument(text: &str) -> Result<(&str, Option<&str>), Wrong> {
+pub fn argument(text: &str) -> Result<(&str, Option<&str>), ParseProblem> {
     let text = text.trim_start_matches('-');
     let (name, value) = match text.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (text, None),
     };
     if name.is_empty() || name.contains(char::is_whitespace) {
-        let wrong = Wrong::new("is not an argument", "NAME=VALUE");
+        let wrong = ParseProblem::new("is not an argument", "NAME=VALUE");
         return Err(wrong.advice("write the name of a setting, `=` and its value"));
     }
     Ok((name, value))
 }
 
-fn secret(text: &str) -> Result<(), Wrong> {
+fn secret(text: &str) -> Result<(), ParseProblem> {
     if text.contains(char::is_control) {
-        let wrong = Wrong::new("holds a line break or control character", "one line of text");
+        let wrong =
+            ParseProblem::new("holds a line break or control character", "one line of text");
         return Err(wrong.advice("write it on one line, in quotes"));
     }
     Ok(())
 }
 
-fn plain(text: &str) -> Result<(), Wrong> {
+fn plain(text: &str) -> Result<(), ParseProblem> {
     if text.contains('\0') {
-        return Err(Wrong::new("holds a zero byte", "text"));
+        return Err(ParseProblem::new("holds a zero byte", "text"));
     }
     Ok(())
 }

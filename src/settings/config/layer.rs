@@ -11,13 +11,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::key::{Key, Kind, Repeat, Role};
+use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
 use super::keys;
-use super::origin::{Origin, Position};
-use super::problem::{Problem, Problems, Severity};
+use super::origin::{Origin, TextPosition};
+use super::problem::{Problem, ProblemSeverity, Problems};
 use super::scalar;
 use super::unknown::Said;
-use super::yaml::{self, Entry, Scalar, Value};
+use super::yaml::{self, Scalar, YamlEntry, YamlValue};
 
 /// One value with the place it came from.
 #[derive(Clone, PartialEq, Eq)]
@@ -39,13 +39,13 @@ impl fmt::Debug for Item {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     /// The key, old names already followed.
-    pub key: &'static Key,
+    pub key: &'static ConfigKey,
     /// Whether earlier values stay (`key+`).
     pub append: bool,
     /// The values.
     pub items: Vec<Item>,
     /// Where the key stands.
-    pub position: Position,
+    pub position: TextPosition,
 }
 
 /// A file that could be read: its assignments in order.
@@ -113,7 +113,7 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
 }
 
 /// The row of an entry's key, or a warning.
-fn known(entry: &Entry, said: &mut Said) -> Option<&'static Key> {
+fn known(entry: &YamlEntry, said: &mut Said) -> Option<&'static ConfigKey> {
     let origin = Origin::File(entry.position.clone());
     let Some(key) = keys::find_any(&entry.name) else {
         said.no_key(entry);
@@ -127,7 +127,7 @@ fn known(entry: &Entry, said: &mut Said) -> Option<&'static Key> {
         return None;
     }
     let target = keys::resolve(key);
-    if let Role::Renamed(new) = key.role {
+    if let KeyRole::Renamed(new) = key.role {
         said.warnings.push(
             Problem::warning(origin, format!("{} is an old name", key.name))
                 .fix(format!("write `{new}`")),
@@ -137,19 +137,19 @@ fn known(entry: &Entry, said: &mut Said) -> Option<&'static Key> {
 }
 
 /// The values of an entry; `None` when there is an error among them.
-fn items(key: &'static Key, entry: &Entry, problems: &mut Problems) -> Option<Vec<Item>> {
+fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) -> Option<Vec<Item>> {
     let at_key = Origin::File(entry.position.clone());
     let scalars = match &entry.value {
-        Value::Mapping(_) => {
+        YamlValue::Mapping(_) => {
             problems.push(wrong_form(key, at_key, "a mapping"));
             return None;
         }
-        Value::Unusable(form) => {
+        YamlValue::Unusable(form) => {
             problems.push(wrong_form(key, at_key, form));
             return None;
         }
-        Value::One(scalar) => std::slice::from_ref(scalar),
-        Value::List(scalars) => scalars.as_slice(),
+        YamlValue::One(scalar) => std::slice::from_ref(scalar),
+        YamlValue::List(scalars) => scalars.as_slice(),
     };
     if !key.is_list() && 1 < scalars.len() {
         problems.push(
@@ -164,7 +164,8 @@ fn items(key: &'static Key, entry: &Entry, problems: &mut Problems) -> Option<Ve
     for scalar in scalars {
         let origin = Origin::File(scalar.position.clone());
         let (text, problem) = text(key, scalar);
-        all_right &= problem.as_ref().is_none_or(|problem| problem.severity != Severity::Error);
+        all_right &=
+            problem.as_ref().is_none_or(|problem| problem.severity != ProblemSeverity::Error);
         problems.extend(problem);
         items.extend(split(key, &text).map(|text| Item { text, origin: origin.clone() }));
     }
@@ -172,7 +173,7 @@ fn items(key: &'static Key, entry: &Entry, problems: &mut Problems) -> Option<Ve
 }
 
 /// Splits a value where the key says so; empty pieces of lists mean nothing.
-pub fn split(key: &Key, text: &str) -> impl Iterator<Item = String> {
+pub fn split(key: &ConfigKey, text: &str) -> impl Iterator<Item = String> {
     let pieces: Vec<String> = match key.repeat {
         Repeat::Once => vec![text.to_owned()],
         Repeat::Many if text.is_empty() => Vec::new(),
@@ -188,11 +189,11 @@ pub fn split(key: &Key, text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Something where values should be. K3s makes nonsense of it and hands that on.
-fn wrong_form(key: &Key, origin: Origin, form: &str) -> Problem {
-    let severity = if key.is_used() { Severity::Error } else { Severity::Warning };
+fn wrong_form(key: &ConfigKey, origin: Origin, form: &str) -> Problem {
+    let severity = if key.is_used() { ProblemSeverity::Error } else { ProblemSeverity::Warning };
     let (expected, fix) = match (key.is_list(), key.kind) {
         (false, _) => ("one value", format!("write `{}: VALUE` on one line", key.name)),
-        (true, Kind::Argument) => (
+        (true, ValueKind::Argument) => (
             "a value or a list of values",
             "write each as `- NAME=VALUE`, with an equals sign".to_owned(),
         ),
@@ -206,20 +207,20 @@ fn wrong_form(key: &Key, origin: Origin, form: &str) -> Problem {
 }
 
 /// The text that K3s would work with, and what is to be said about it.
-fn text(key: &Key, scalar: &Scalar) -> (String, Option<Problem>) {
+fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
     if scalar.quoted {
         return (scalar.text.trim().to_owned(), None);
     }
     if scalar::is_null(&scalar.text) {
         return (String::new(), None);
     }
-    if key.kind == Kind::Bool
+    if key.kind == ValueKind::Bool
         && let Some(value) = scalar::boolean(&scalar.text)
     {
         return (value.to_string(), None);
     }
     // Numbers are checked digit by digit later, with a message of their own.
-    if matches!(key.kind, Kind::Bool | Kind::Int(..)) {
+    if matches!(key.kind, ValueKind::Bool | ValueKind::Int(..)) {
         return (scalar.text.clone(), None);
     }
     let Some(reading) = scalar::upstream_reading(&scalar.text) else {
@@ -229,7 +230,8 @@ fn text(key: &Key, scalar: &Scalar) -> (String, Option<Problem>) {
     let problem = Problem::error(origin, format!("{} is ambiguous without quotes", key.name));
     let problem = if key.is_secret() {
         // A wrong guess would be another secret than that of the other servers.
-        let severity = if key.is_used() { Severity::Error } else { Severity::Warning };
+        let severity =
+            if key.is_used() { ProblemSeverity::Error } else { ProblemSeverity::Warning };
         problem
             .at(severity)
             .found(
@@ -239,7 +241,7 @@ fn text(key: &Key, scalar: &Scalar) -> (String, Option<Problem>) {
             .fix(format!("put the value of `{}` in double quotes", key.name))
     } else {
         problem
-            .at(Severity::Warning)
+            .at(ProblemSeverity::Warning)
             .found(format!("{}, which K3s reads as {reading}", scalar.text))
             .expected("text in quotes")
             .fix(format!("write \"{}\", or \"{reading}\" if that is what you mean", scalar.text))

@@ -7,23 +7,23 @@
 
 use std::collections::BTreeMap;
 
-use super::key::Key;
+use super::key::ConfigKey;
 use super::keys::KEYS;
 use super::layer::{self, Item, Layer};
 use super::origin::Origin;
 
 /// One argument of the command line.
 #[derive(Clone, Debug)]
-pub struct Given {
+pub struct CommandLineArgument {
     /// Which key.
-    pub key: &'static Key,
+    pub key: &'static ConfigKey,
     /// Its values, in order.
     pub items: Vec<Item>,
 }
 
-impl Given {
+impl CommandLineArgument {
     /// An argument as typed.
-    pub fn new(key: &'static Key, text: &str) -> Self {
+    pub fn new(key: &'static ConfigKey, text: &str) -> Self {
         let items = layer::split(key, text)
             .map(|text| Item { text, origin: Origin::CommandLine })
             .collect();
@@ -42,7 +42,11 @@ pub struct Settings {
 
 impl Settings {
     /// Merges. Later files win over earlier ones.
-    pub fn merge(files: &[Layer], command_line: &[Given], environment: &Variables) -> Self {
+    pub fn merge(
+        files: &[Layer],
+        command_line: &[CommandLineArgument],
+        environment: &Variables,
+    ) -> Self {
         let mut items: BTreeMap<&'static str, Vec<Item>> = BTreeMap::new();
         for assignment in files.iter().flat_map(|file| &file.assignments) {
             let values = items.entry(assignment.key.name).or_default();
@@ -88,12 +92,12 @@ impl Settings {
     }
 
     /// Rows that the configuration sets, in the order of the table.
-    pub fn set(&self) -> impl Iterator<Item = (&'static Key, &[Item])> {
+    pub fn set(&self) -> impl Iterator<Item = (&'static ConfigKey, &[Item])> {
         KEYS.iter().map(|key| (key, self.items(key.name))).filter(|(_, items)| !items.is_empty())
     }
 }
 
-fn from_environment(key: &'static Key, environment: &Variables) -> Vec<Item> {
+fn from_environment(key: &'static ConfigKey, environment: &Variables) -> Vec<Item> {
     for name in key.environment {
         let Some(text) = environment.get(*name).filter(|text| !text.is_empty()) else {
             continue;
@@ -122,8 +126,10 @@ mod tests {
                 layer
             })
             .collect();
-        let arguments: Vec<Given> =
-            arguments.iter().map(|(key, text)| Given::new(find(key).unwrap(), text)).collect();
+        let arguments: Vec<CommandLineArgument> = arguments
+            .iter()
+            .map(|(key, text)| CommandLineArgument::new(find(key).unwrap(), text))
+            .collect();
         let variables =
             variables.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
         Settings::merge(&files, &arguments, &variables)

@@ -60,28 +60,29 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 pub use address::{Interfaces, address_of_interface, global_addresses, needs_scope};
-pub use backups::{Backups, is_file_name};
+pub use backups::{BackupSettings, is_file_name};
 pub use cidr::{Cidr, Family, default_dns};
 pub use cluster_address::usable_as_cluster_address;
-pub use dropins::{Paths, Source};
+pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
-pub use key::{Group, Key, Kind, Repeat, Role};
+pub use key::{ConfigKey, Group, KeyRole, Repeat, ValueKind};
 pub use layer::{Assignment, Item, Layer, read as read_layer};
-pub use merge::{Given, Settings, Variables};
+pub use merge::{CommandLineArgument, Settings, Variables};
 pub use odd::{disguised, is_unfilled};
-pub use origin::{Origin, Position};
-pub use problem::{Problem, Problems, Severity};
+pub use origin::{Origin, TextPosition};
+pub use problem::{Problem, ProblemSeverity, Problems};
 pub use receivers::{MessageFormat, Receiver};
 pub use s3::{S3, S3Error, S3Texts};
 pub use scalar::upstream_reading;
-pub use schedule::Schedule;
+pub use schedule::CronSchedule;
 pub use secret::{REDACTED, Secret};
 pub use suggest::nearest;
 pub use text::{NoText, decode as decode_text};
 pub use upgrades::Window;
 pub use url::{PEER_PORT, ServerUrl};
 pub use values::{
-    DatastoreArgument, Listen, Network, Passthrough, Start, StorageMedium, TokenSource, Values,
+    ClusterNetworks, DatastoreArgument, Listen, Passthrough, StartMode, StorageMedium, TokenSource,
+    Values,
 };
 
 /// What was found out about this host, for defaults.
@@ -101,18 +102,18 @@ pub struct Host {
 
 /// Everything a configuration is made of. Not `Debug`: variables and arguments may be secret.
 #[derive(Clone)]
-pub struct Request {
+pub struct ConfigSources {
     /// Arguments, in order.
-    pub command_line: Vec<Given>,
+    pub command_line: Vec<CommandLineArgument>,
     /// Environment.
     pub environment: Variables,
     /// Host.
     pub host: Host,
     /// Where files are looked for.
-    pub paths: Paths,
+    pub paths: ConfigPaths,
 }
 
-impl Default for Paths {
+impl Default for ConfigPaths {
     /// The paths of an installed system.
     fn default() -> Self {
         Self {
@@ -196,7 +197,7 @@ impl Config {
     pub fn joining(&self, server: ServerUrl) -> Self {
         let mut joining = self.clone();
         joining.settings.unset("cluster-init");
-        joining.values.start = Start::Join(server);
+        joining.values.start = StartMode::Join(server);
         joining
     }
 
@@ -231,7 +232,7 @@ impl Config {
 /// What to do on a server where nothing is configured.
 pub const FIRST_STEPS: &str = "nothing is configured yet. In /etc/k3s/config.yaml write, on the first server, `cluster-init: true`; on every other one `server: https://ADDRESS:6443` with the first one's address, and `token: TEXT` with what `k3s-server token --show` prints there. Then run `systemctl start k3s-server`";
 
-impl fmt::Debug for Request {
+impl fmt::Debug for ConfigSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Request").finish_non_exhaustive()
     }
@@ -245,35 +246,35 @@ pub struct Loaded {
     /// Sorted.
     pub problems: Problems,
     /// What it was made of, to make it again.
-    pub request: Request,
+    pub request: ConfigSources,
 }
 
 /// Reads the files that apply and checks everything.
-pub fn load(request: &Request) -> Result<Loaded, Problems> {
+pub fn load(request: &ConfigSources) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     resolve(&sources, problems, request)
 }
 
 /// The file for the settings that are carried over from K3s; `None` if no files are read.
-pub fn carried_file(request: &Request) -> Option<PathBuf> {
+pub fn carried_file(request: &ConfigSources) -> Option<PathBuf> {
     dropins::carried(&request.command_line, &request.environment, &request.paths)
 }
 
 /// As [`load`], with this text in the place of the [`carried_file`].
-pub fn load_carrying(request: &Request, text: &str) -> Result<Loaded, Problems> {
+pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<Loaded, Problems> {
     let (mut sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     let name = carried_file(request).unwrap_or_default().display().to_string();
     sources.retain(|source| source.name != name);
     if !text.is_empty() {
-        sources.insert(0, Source { name, bytes: text.into(), mode: 0o640 });
+        sources.insert(0, SourceFile { name, bytes: text.into(), mode: 0o640 });
     }
     resolve(&sources, problems, request)
 }
 
 /// What is written, without a check: also of K3s' own files.
-pub fn written(request: &Request) -> Settings {
+pub fn written(request: &ConfigSources) -> Settings {
     let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
     let layers: Vec<_> = sources.iter().map(|one| read_layer(&one.name, &one.bytes).0).collect();
     Settings::merge(&layers, &request.command_line, &request.environment)
@@ -281,25 +282,25 @@ pub fn written(request: &Request) -> Settings {
 
 /// Checks texts that were already read. Pure.
 pub fn resolve(
-    sources: &[Source],
+    sources: &[SourceFile],
     problems: Problems,
-    request: &Request,
+    request: &ConfigSources,
 ) -> Result<Loaded, Problems> {
     resolve_sparing(sources, problems, request, false)
 }
 
 /// As [`load`], for the daemon and the commands that work on a running cluster: a wrong value of a
 /// key that cannot endanger data is a warning. [`Config::unread`] names those keys.
-pub fn load_to_run(request: &Request) -> Result<Loaded, Problems> {
+pub fn load_to_run(request: &ConfigSources) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     resolve_sparing(&sources, problems, request, true)
 }
 
 fn resolve_sparing(
-    sources: &[Source],
+    sources: &[SourceFile],
     mut problems: Problems,
-    request: &Request,
+    request: &ConfigSources,
     spares: bool,
 ) -> Result<Loaded, Problems> {
     let mut layers = Vec::new();
@@ -319,7 +320,7 @@ fn resolve_sparing(
     if spares && (problems.has_errors() || found.has_errors()) {
         let written = settings.clone();
         problems = spare::leave_out(&problems, &written, &mut settings, &mut unread, |_| true);
-        let is_error = |problem: &Problem| problem.severity == Severity::Error;
+        let is_error = |problem: &Problem| problem.severity == ProblemSeverity::Error;
         let mut spared = spare::leave_out(&found, &written, &mut settings, &mut unread, is_error);
         if !spared.has_errors() {
             (values, found) = validate::validate(&settings, &request.host);
@@ -349,7 +350,7 @@ pub fn parse_text(name: &str, bytes: &[u8]) -> Result<(Layer, Problems), Problem
 }
 
 /// A secret in a file that every user of the host can read.
-fn readable_secret(source: &Source, layer: &Layer) -> Option<Problem> {
+fn readable_secret(source: &SourceFile, layer: &Layer) -> Option<Problem> {
     const READABLE_BY_OTHERS: u32 = 0o004;
     const PERMISSIONS: u32 = 0o7777;
     if source.mode & READABLE_BY_OTHERS == 0 {

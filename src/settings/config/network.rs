@@ -9,12 +9,12 @@ use super::check::Check;
 use super::cidr::{Cidr, Family, default_dns};
 use super::origin::Origin;
 use super::problem::Problem;
-use super::values::Network;
+use super::values::ClusterNetworks;
 use super::{Host, kinds};
 
 impl Check<'_> {
     /// Networks with their defaults, and the rules between them.
-    pub(super) fn network(&mut self, host: &Host) -> Network {
+    pub(super) fn network(&mut self, host: &Host) -> ClusterNetworks {
         let first = self.node_ips(host).first().copied();
         let six = self.addresses("node-ip").first().is_some_and(IpAddr::is_ipv6);
         self.networks_of_ipv6_host(host);
@@ -36,7 +36,7 @@ impl Check<'_> {
         } else {
             self.addresses("cluster-dns")
         };
-        Network { cluster_cidrs, service_cidrs, cluster_dns }
+        ClusterNetworks { cluster_cidrs, service_cidrs, cluster_dns }
     }
 
     /// K3s would choose IPv6 networks on such a host. Here only what is written decides: the

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// A place in a file, counted from 1 as editors do. Columns count characters, not bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position {
+pub struct TextPosition {
     /// The file as it was named when it was opened.
     pub file: Arc<str>,
     /// Line.
@@ -14,7 +14,7 @@ pub struct Position {
     pub column: usize,
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for TextPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}", self.file, self.line, self.column)
     }
@@ -24,7 +24,7 @@ impl fmt::Display for Position {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// A line of a configuration file.
-    File(Position),
+    File(TextPosition),
     /// An argument.
     CommandLine,
     /// An environment variable.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::problem::Severity;
+use super::problem::ProblemSeverity;
 
 /// Why a text is not a value of its kind. Completed by the caller with key and place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrong {
+pub struct ParseProblem {
     /// Predicate to follow the key: "is not a number".
     pub what: &'static str,
     /// What would have been right.
@@ -16,17 +16,17 @@ pub struct Wrong {
     /// What else to do, when it is not a value.
     pub advice: Option<&'static str>,
     /// An error, unless K3s starts with it.
-    pub severity: Severity,
+    pub severity: ProblemSeverity,
 }
 
-impl Wrong {
+impl ParseProblem {
     pub(super) fn new(what: &'static str, expected: impl Into<String>) -> Self {
-        let severity = Severity::Error;
+        let severity = ProblemSeverity::Error;
         Self { what, expected: expected.into(), value: None, advice: None, severity }
     }
 
     /// K3s starts with it, and this daemon does too.
-    pub(super) const fn tolerated(mut self, severity: Severity) -> Self {
+    pub(super) const fn tolerated(mut self, severity: ProblemSeverity) -> Self {
         self.severity = severity;
         self
     }
@@ -49,7 +49,7 @@ impl Wrong {
 }
 
 /// As Go's `strconv.ParseBool`.
-pub fn boolean(text: &str) -> Result<bool, Wrong> {
+pub fn boolean(text: &str) -> Result<bool, ParseProblem> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -59,15 +59,15 @@ pub fn boolean(text: &str) -> Result<bool, Wrong> {
                 "false" | "no" | "n" | "off" | "disabled" => Some("false".to_owned()),
                 _ => None,
             };
-            Err(Wrong::new("is not a boolean", "true or false").maybe(meant))
+            Err(ParseProblem::new("is not a boolean", "true or false").maybe(meant))
         }
     }
 }
 
 /// A decimal number.
-pub fn integer(text: &str, min: i64, max: i64) -> Result<i64, Wrong> {
+pub fn integer(text: &str, min: i64, max: i64) -> Result<i64, ParseProblem> {
     let range = min..=max;
-    let wrong = |what| Wrong::new(what, format!("a decimal number from {min} to {max}"));
+    let wrong = |what| ParseProblem::new(what, format!("a decimal number from {min} to {max}"));
     let Some(number) = decimal(text) else {
         // `06443` and `1_000` are numbers to people.
         let digits = text.replace(['_', ' ', ','], "");
@@ -85,7 +85,7 @@ pub(super) fn decimal(text: &str) -> Option<i64> {
 }
 
 /// As Go's `time.ParseDuration`, without a sign: `250ms`, `1.5h`, `1h30m`, `0`.
-pub fn duration(text: &str) -> Result<Duration, Wrong> {
+pub fn duration(text: &str) -> Result<Duration, ParseProblem> {
     parse_duration(text).ok_or_else(|| {
         let expected = "a number with a unit, such as 250ms, 30s, 5m or 1h30m";
         let plain = text.replace(' ', "").to_ascii_lowercase();
@@ -96,7 +96,7 @@ pub fn duration(text: &str) -> Result<Duration, Wrong> {
             days.map(|days| format!("{}h", u64::from(days) * 24)),
         ];
         let meant = ways.into_iter().flatten().find(|way| parse_duration(way).is_some());
-        Wrong::new("is not a duration", expected).maybe(meant)
+        ParseProblem::new("is not a duration", expected).maybe(meant)
     })
 }
 

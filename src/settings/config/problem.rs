@@ -12,7 +12,7 @@ use super::secret::REDACTED;
 
 /// What a problem means for the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
+pub enum ProblemSeverity {
     /// The server does not start.
     Error,
     /// The server starts; the operator should look.
@@ -21,7 +21,7 @@ pub enum Severity {
     Note,
 }
 
-impl Severity {
+impl ProblemSeverity {
     /// Lower-case name, as printed and as in JSON.
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,7 +36,7 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// What it means.
-    pub severity: Severity,
+    pub severity: ProblemSeverity,
     /// Where.
     pub origin: Origin,
     /// What is wrong, beginning with the key where there is one.
@@ -52,26 +52,26 @@ pub struct Problem {
 impl Problem {
     /// A problem that stops the start.
     pub fn error(origin: Origin, what: impl Into<String>) -> Self {
-        Self::new(Severity::Error, origin, what)
+        Self::new(ProblemSeverity::Error, origin, what)
     }
 
     /// A problem that does not.
     pub fn warning(origin: Origin, what: impl Into<String>) -> Self {
-        Self::new(Severity::Warning, origin, what)
+        Self::new(ProblemSeverity::Warning, origin, what)
     }
 
     /// Something worth knowing.
     pub fn note(origin: Origin, what: impl Into<String>) -> Self {
-        Self::new(Severity::Note, origin, what)
+        Self::new(ProblemSeverity::Note, origin, what)
     }
 
-    fn new(severity: Severity, origin: Origin, what: impl Into<String>) -> Self {
+    fn new(severity: ProblemSeverity, origin: Origin, what: impl Into<String>) -> Self {
         Self { severity, origin, what: what.into(), found: None, expected: None, fix: None }
     }
 
     /// The same, meaning something else for the start.
     #[must_use]
-    pub fn at(mut self, severity: Severity) -> Self {
+    pub fn at(mut self, severity: ProblemSeverity) -> Self {
         self.severity = severity;
         self
     }
@@ -143,7 +143,7 @@ impl fmt::Display for Problem {
         if self.origin != Origin::Default {
             write!(f, "{}: ", self.origin)?;
         }
-        if self.severity != Severity::Error {
+        if self.severity != ProblemSeverity::Error {
             write!(f, "{}: ", self.severity.name())?;
         }
         f.write_str(&self.what)?;
@@ -182,7 +182,7 @@ impl Problems {
 
     /// Whether the server must not start.
     pub fn has_errors(&self) -> bool {
-        self.0.iter().any(|problem| problem.severity == Severity::Error)
+        self.0.iter().any(|problem| problem.severity == ProblemSeverity::Error)
     }
 
     /// Whether there is nothing to say.
@@ -259,12 +259,12 @@ mod tests {
         let mut problems = Problems::default();
         let odd = Problem::warning(Origin::CommandLine, "x is odd").found("y");
         problems.push(odd.clone());
-        problems.push(odd.clone().at(Severity::Error));
+        problems.push(odd.clone().at(ProblemSeverity::Error));
         problems.push(odd.clone().found("z"));
 
         let sorted = problems.sorted();
         let severities: Vec<_> = sorted.iter().map(|problem| problem.severity).collect();
-        assert_eq!(severities, [Severity::Error, Severity::Warning]);
+        assert_eq!(severities, [ProblemSeverity::Error, ProblemSeverity::Warning]);
     }
 
     #[test]

@@ -13,8 +13,8 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
 
-use super::primitives::{self, Wrong};
-use super::problem::Severity;
+use super::primitives::{self, ParseProblem};
+use super::problem::ProblemSeverity;
 
 /// 29 February comes every four years, but for most turns of a century.
 const DAYS_MAX: u32 = 366 * 8;
@@ -40,7 +40,7 @@ const EXPECTED: &str = "minute, hour, day of the month, month and day of the wee
 
 /// When backups are due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Schedule(Kind);
+pub struct CronSchedule(Kind);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
@@ -87,11 +87,11 @@ const BOUNDS: [Bounds; 5] = [
     },
 ];
 
-impl Schedule {
+impl CronSchedule {
     /// Reads one.
-    pub fn parse(text: &str) -> Result<Self, Wrong> {
+    pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         parse(text).map_err(|expected| {
-            let wrong = Wrong::new(WRONG, expected).tolerated(Severity::Warning);
+            let wrong = ParseProblem::new(WRONG, expected).tolerated(ProblemSeverity::Warning);
             match meant(text) {
                 Some(meant) => wrong.value(format!("\"{meant}\"")),
                 None => wrong.advice("write `etcd-snapshot-schedule-cron: \"0 */12 * * *\"` for every noon and midnight"),
@@ -120,7 +120,7 @@ impl Schedule {
     }
 }
 
-fn parse(text: &str) -> Result<Schedule, String> {
+fn parse(text: &str) -> Result<CronSchedule, String> {
     let (zone, text) = match text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ=")) {
         None => (None, text),
         Some(rest) => {
@@ -135,7 +135,7 @@ fn parse(text: &str) -> Result<Schedule, String> {
     if let Some(pause) = text.strip_prefix("@every ") {
         let pause = primitives::duration(pause.trim()).map_err(|wrong| wrong.expected)?;
         // As K3s: whole seconds, and at least one.
-        return Ok(Schedule(Kind::Every(Duration::from_secs(pause.as_secs().max(1)))));
+        return Ok(CronSchedule(Kind::Every(Duration::from_secs(pause.as_secs().max(1)))));
     }
     let text = match WORDS.iter().find(|(word, _)| *word == text) {
         Some((_, fields)) => fields,
@@ -150,7 +150,7 @@ fn parse(text: &str) -> Result<Schedule, String> {
     if fields.after(begin).is_none() {
         return Err("a day that there is, unlike 31 February".to_owned());
     }
-    Ok(Schedule(Kind::At(fields, zone)))
+    Ok(CronSchedule(Kind::At(fields, zone)))
 }
 
 /// What is meant by a schedule of another kind, or by one whose stars a shell script has escaped.
@@ -259,7 +259,7 @@ mod tests {
     }
 
     fn next(schedule: &str, from: &str, times: usize) -> Vec<String> {
-        let schedule = Schedule::parse(schedule).unwrap();
+        let schedule = CronSchedule::parse(schedule).unwrap();
         let mut time = at(from);
         let mut next = || {
             time = schedule.after(time).unwrap();
@@ -350,11 +350,11 @@ mod tests {
             ("@every day", "a number with a unit", None),
             ("CRON_TZ=Mars/Base 0 0 * * *", "time zone", None),
         ] {
-            let wrong = Schedule::parse(text).unwrap_err();
+            let wrong = CronSchedule::parse(text).unwrap_err();
             assert!(wrong.expected.contains(expected), "{text}: {wrong:?}");
             assert_eq!(
                 (wrong.value.as_deref(), wrong.severity),
-                (meant, Severity::Warning),
+                (meant, ProblemSeverity::Warning),
                 "{text}"
             );
         }

@@ -14,7 +14,7 @@
 //!
 //! - Nothing from behind a key is repeated: it may be a secret.
 
-use super::key::Key;
+use super::key::ConfigKey;
 use super::keys::{KEYS, find_any};
 
 /// What the YAML reader said. Lines and columns count from 1.
@@ -168,7 +168,7 @@ fn odd_character(line: &str) -> Option<Found> {
 }
 
 /// The row of a key, as it is or as its environment variable.
-fn key_of(name: &str) -> Option<&'static Key> {
+fn key_of(name: &str) -> Option<&'static ConfigKey> {
     let variable = || KEYS.iter().find(|key| key.environment.contains(&name));
     find_any(name).or_else(variable)
 }

@@ -1,9 +1,9 @@
 //! Decides which wrong values must not stop the datastore. A line that was edited months ago counts
 //! at the next boot, on every server that has it.
 
-use super::key::{Key, Role};
+use super::key::{ConfigKey, KeyRole};
 use super::merge::Settings;
-use super::problem::{Problem, Problems, Severity};
+use super::problem::{Problem, ProblemSeverity, Problems};
 use super::{keys, kinds};
 
 /// Keys that this program reads, and whose defaults harm no data. Not among them: whatever says who
@@ -32,14 +32,14 @@ const S3: &str = "etcd-s3";
 
 /// The key that an error is about, if the datastore can do without it. K3s still gets its own keys
 /// as they are written, and judges them itself.
-fn harmless(problem: &Problem, written: &Settings) -> Option<&'static Key> {
+fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey> {
     let named = problem.what.split([' ', ':']).next().and_then(keys::find);
     let placed =
         || written.set().find(|(_, items)| items.iter().any(|it| it.origin == problem.origin));
     let key = named.or_else(|| Some(placed()?.0))?;
     let is_unreadable =
         written.items(key.name).iter().any(|it| kinds::check(key.kind, &it.text).is_err());
-    let is_theirs = key.role == Role::Upstream && !key.critical && is_unreadable;
+    let is_theirs = key.role == KeyRole::Upstream && !key.critical && is_unreadable;
     (is_theirs || HARMLESS.contains(&key.name) || key.name.starts_with(S3)).then_some(key)
 }
 
@@ -55,13 +55,13 @@ pub(super) fn leave_out(
     let mut left = Problems::default();
     for mut problem in problems.iter().filter(|problem| wanted(problem)).cloned() {
         if let Some(key) =
-            harmless(&problem, written).filter(|_| problem.severity == Severity::Error)
+            harmless(&problem, written).filter(|_| problem.severity == ProblemSeverity::Error)
         {
             let goes =
                 |name: &str| name == key.name || (name.starts_with(S3) && key.name.starts_with(S3));
             keys::KEYS.iter().filter(|it| goes(it.name)).for_each(|it| settings.unset(it.name));
             unread.extend((!unread.contains(&key.name)).then_some(key.name));
-            problem.severity = Severity::Warning;
+            problem.severity = ProblemSeverity::Warning;
             problem.what.push_str("; k3s-server runs without it");
         }
         left.push(problem);
@@ -71,22 +71,24 @@ pub(super) fn leave_out(
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Host, Paths, Request, Source, Variables, resolve_sparing};
+    use super::super::{ConfigPaths, ConfigSources, Host, SourceFile, Variables, resolve_sparing};
     use super::*;
 
     fn unread(line: &str) -> Option<Vec<&'static str>> {
         let bytes = format!("cluster-init: true\n{line}\n").into();
-        let file = Source { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
+        let file = SourceFile { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
         let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
         let (command_line, environment) = (Vec::new(), Variables::new());
-        let request = Request { command_line, environment, host, paths: Paths::default() };
+        let request =
+            ConfigSources { command_line, environment, host, paths: ConfigPaths::default() };
         let loaded = resolve_sparing(&[file], Problems::default(), &request, true).ok()?;
         Some(loaded.config.unread().to_vec())
     }
 
     #[test]
     fn only_these_keys_stop_the_datastore_with_a_value_that_cannot_be_read() {
-        let stops = |key: &&Key| unread(&format!("{}: \"no such ; value\"", key.name)).is_none();
+        let stops =
+            |key: &&ConfigKey| unread(&format!("{}: \"no such ; value\"", key.name)).is_none();
         let fatal = keys::KEYS.iter().filter(|key| !key.critical).filter(stops);
         let fatal: Vec<_> = fatal.map(|key| key.name).collect();
         expect_test::expect![[r#"

@@ -10,9 +10,9 @@
 use super::founding;
 use super::keys::{KEYS, RETIRED, find_any};
 use super::origin::Origin;
-use super::problem::{Problem, Problems, Severity};
+use super::problem::{Problem, ProblemSeverity, Problems};
 use super::suggest;
-use super::yaml::{Entry, Scalar, Value};
+use super::yaml::{Scalar, YamlEntry, YamlValue};
 
 /// What was said about lines without effect.
 #[derive(Debug, Default)]
@@ -26,13 +26,13 @@ pub(super) struct Said {
 impl Said {
     fn say(&mut self, problem: Problem, is_doubt: bool) {
         if is_doubt {
-            self.doubts.push(problem.clone().at(Severity::Error));
+            self.doubts.push(problem.clone().at(ProblemSeverity::Error));
         }
         self.warnings.push(problem);
     }
 
     /// An entry whose name is no key.
-    pub(super) fn no_key(&mut self, entry: &Entry) {
+    pub(super) fn no_key(&mut self, entry: &YamlEntry) {
         let origin = Origin::File(entry.position.clone());
         if entry.name == "<<" {
             return self.merge(origin, &entry.value);
@@ -42,7 +42,7 @@ impl Said {
             return;
         }
         self.say(of_name(origin, &entry.name), founding::meant(&entry.name).is_some());
-        if let Value::Mapping(keys) = &entry.value {
+        if let YamlValue::Mapping(keys) = &entry.value {
             self.inside(&entry.name, keys);
         }
     }
@@ -58,8 +58,8 @@ impl Said {
     }
 
     /// `<<: *common`. K3s' reader forgets what it merges.
-    fn merge(&mut self, origin: Origin, value: &Value) {
-        let keys = if let Value::Mapping(keys) = value { keys.as_slice() } else { &[] };
+    fn merge(&mut self, origin: Origin, value: &YamlValue) {
+        let keys = if let YamlValue::Mapping(keys) = value { keys.as_slice() } else { &[] };
         let names: Vec<_> = keys.iter().map(|key| format!("`{}`", shown(&key.text))).collect();
         let fix = match names.as_slice() {
             [] => "write the lines that it refers to themselves".to_owned(),
@@ -70,7 +70,7 @@ impl Said {
     }
 
     /// What stands behind a line `---`.
-    pub(super) fn behind(&mut self, entries: &[Entry]) {
+    pub(super) fn behind(&mut self, entries: &[YamlEntry]) {
         let Some(first) = entries.first() else { return };
         let what = "what stands behind the line `---` is not read, as in K3s";
         let problem = Problem::warning(Origin::File(first.position.clone()), what)

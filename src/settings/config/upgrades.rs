@@ -2,21 +2,21 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::primitives::Wrong;
-use super::schedule::Schedule;
+use super::primitives::ParseProblem;
+use super::schedule::CronSchedule;
 
 const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\", \"03:00\" for \
                         every day, \"Sat,Sun 03:00 Europe/Berlin\", or never";
 
 /// The times of the week at which an upgrade may begin, in this host's time zone or a named one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Window(Schedule);
+pub struct Window(CronSchedule);
 
 impl Window {
     /// Reads `[DAYS] HH:MM [ZONE]`.
-    pub fn parse(text: &str) -> Result<Self, Wrong> {
-        let schedule = as_cron(text).and_then(|cron| Schedule::parse(&cron).ok());
-        schedule.map(Self).ok_or_else(|| Wrong::new("is not a time of the week", EXPECTED))
+    pub fn parse(text: &str) -> Result<Self, ParseProblem> {
+        let schedule = as_cron(text).and_then(|cron| CronSchedule::parse(&cron).ok());
+        schedule.map(Self).ok_or_else(|| ParseProblem::new("is not a time of the week", EXPECTED))
     }
 
     /// When it has opened, if that was less than `length` ago.
@@ -61,13 +61,13 @@ fn across_sunday(days: &str) -> String {
 }
 
 /// Checks a value of `auto-upgrade`: a window, or a word for none.
-pub(super) fn window_or_never(text: &str) -> Result<(), Wrong> {
+pub(super) fn window_or_never(text: &str) -> Result<(), ParseProblem> {
     let is_off = ["never", "false", "no", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_off { Ok(()) } else { Window::parse(text).map(drop) }
 }
 
 /// A web server's directory. Without a password: the value is shown like any other.
-pub(super) fn mirror(text: &str) -> Result<(), Wrong> {
+pub(super) fn mirror(text: &str) -> Result<(), ParseProblem> {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_plain = |c: char| c.is_ascii_graphic() && !"@?#".contains(c);
     if rest.and_then(|rest| rest.split('/').next()).is_some_and(|host| !host.is_empty())
@@ -75,7 +75,7 @@ pub(super) fn mirror(text: &str) -> Result<(), Wrong> {
     {
         return Ok(());
     }
-    Err(Wrong::new("is not the URL of a directory", "a URL such as https://mirror.lan/k3s"))
+    Err(ParseProblem::new("is not the URL of a directory", "a URL such as https://mirror.lan/k3s"))
 }
 
 #[cfg(test)]

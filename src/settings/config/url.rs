@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::primitives::{Wrong, integer, without_zeros};
+use super::primitives::{ParseProblem, integer, without_zeros};
 
 /// Port of the K3s supervisor. In a `server` URL it only says "this is a K3s server".
 pub const SUPERVISOR_PORT: u16 = 6443;
@@ -23,8 +23,8 @@ pub struct ServerUrl {
 
 impl ServerUrl {
     /// Reads the URL. Only HTTPS, because the token's pin of the certificate authority needs it.
-    pub fn parse(text: &str) -> Result<Self, Wrong> {
-        let wrong = || Wrong::new("is not the URL of a server", "https://HOST:6443");
+    pub fn parse(text: &str) -> Result<Self, ParseProblem> {
+        let wrong = || ParseProblem::new("is not the URL of a server", "https://HOST:6443");
         let Some((scheme, rest)) = text.split_once("://") else {
             let with_scheme = format!("https://{text}");
             return Err(if Self::parse(&with_scheme).is_ok() {
@@ -35,7 +35,7 @@ impl ServerUrl {
         };
         if scheme != "https" {
             let secure = format!("https://{rest}");
-            let wrong = Wrong::new("does not use https", "https://HOST:6443");
+            let wrong = ParseProblem::new("does not use https", "https://HOST:6443");
             return Err(if Self::parse(&secure).is_ok() { wrong.value(secure) } else { wrong });
         }
         let authority = rest.strip_suffix('/').unwrap_or(rest);
@@ -51,7 +51,7 @@ impl ServerUrl {
         if url.address().is_none() && ends_in_number(&url.host) {
             // The resolver takes `192.168.001.010` as octal and `10.1` as 10.0.0.1.
             let meant = Self { host: without_zeros(&url.host), port };
-            let wrong = Wrong::new(
+            let wrong = ParseProblem::new(
                 "names no address",
                 "four numbers from 0 to 255, without zeros before them",
             );

@@ -12,17 +12,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::check::Check;
-use super::key::{Key, Kind, Repeat, Role};
+use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
 use super::keys::KEYS;
-use super::kinds::{self, Wrong};
+use super::kinds::{self, ParseProblem};
 use super::layer::Item;
 use super::merge::Settings;
 use super::odd;
 use super::origin::Origin;
-use super::problem::{Problem, Problems, Severity};
+use super::problem::{Problem, ProblemSeverity, Problems};
 use super::secret::Secret;
 use super::url::{CLIENT_PORT, ServerUrl};
-use super::values::{Listen, Passthrough, Start, StorageMedium, TokenSource, Values};
+use super::values::{Listen, Passthrough, StartMode, StorageMedium, TokenSource, Values};
 use super::{Host, etcd_args};
 
 /// Longest linger: lease clients give up after 5 to 10 s.
@@ -94,7 +94,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
 }
 
 pub(super) fn passthrough(settings: &Settings) -> Passthrough {
-    let theirs = |role| matches!(role, Role::Both | Role::Upstream);
+    let theirs = |role| matches!(role, KeyRole::Both | KeyRole::Upstream);
     let texts = |items: &[Item]| items.iter().map(|item| item.text.clone()).collect();
     Passthrough(
         settings
@@ -131,7 +131,10 @@ impl Check<'_> {
                     Err(wrong) => Some(problem(key, item, wrong)),
                     Ok(()) => unseen(key, item),
                 };
-                if problem.as_ref().is_some_and(|problem| problem.severity == Severity::Error) {
+                if problem
+                    .as_ref()
+                    .is_some_and(|problem| problem.severity == ProblemSeverity::Error)
+                {
                     self.wrong.insert(key.name);
                 }
                 self.problems.extend(problem);
@@ -215,7 +218,7 @@ impl Check<'_> {
             return "localhost".to_owned();
         };
         let is_usable = |kind| kinds::check(kind, &name).is_ok();
-        if !is_usable(Kind::Domain) || !is_usable(Kind::Host) {
+        if !is_usable(ValueKind::Domain) || !is_usable(ValueKind::Host) {
             self.problems.push(
                 Problem::error(
                     self.settings.origin("node-name"),
@@ -272,7 +275,7 @@ impl Check<'_> {
 
     /// Which of the ways to begin was asked for. What contradicts it may be ignored: that depends
     /// on the disk.
-    fn start(&mut self) -> Start {
+    fn start(&mut self) -> StartMode {
         let init = self.boolean("cluster-init");
         let reset = self.boolean("cluster-reset");
         let server = self.settings.one("server").and_then(|item| {
@@ -303,12 +306,12 @@ impl Check<'_> {
                     Problem::error(origin, "server and cluster-reset contradict each other: a reset keeps this server only")
                         .fix("remove `server` while resetting"),
                 );
-                Start::Standalone
+                StartMode::Standalone
             }
-            (Some((url, _)), false, _) => Start::Join(url),
-            (None, true, _) => Start::Reset { restore },
-            (None, false, true) => Start::Found,
-            (None, false, false) => Start::Standalone,
+            (Some((url, _)), false, _) => StartMode::Join(url),
+            (None, true, _) => StartMode::Reset { restore },
+            (None, false, true) => StartMode::Found,
+            (None, false, false) => StartMode::Standalone,
         }
     }
 
@@ -351,20 +354,20 @@ impl Check<'_> {
 
 /// An empty value means "not set" where there is nothing to fall back to. K3s cannot begin with an
 /// empty number or switch.
-fn empty(key: &Key) -> Result<(), Wrong> {
+fn empty(key: &ConfigKey) -> Result<(), ParseProblem> {
     if key.default.is_empty() {
         return Ok(());
     }
-    let ends_k3s = matches!(key.kind, Kind::Bool | Kind::Int(..) | Kind::Duration);
-    let severity = if ends_k3s { Severity::Error } else { Severity::Warning };
-    Err(Wrong::new("is empty", "a value")
+    let ends_k3s = matches!(key.kind, ValueKind::Bool | ValueKind::Int(..) | ValueKind::Duration);
+    let severity = if ends_k3s { ProblemSeverity::Error } else { ProblemSeverity::Warning };
+    Err(ParseProblem::new("is empty", "a value")
         .advice("remove the line to get the default")
         .tolerated(severity))
 }
 
-fn problem(key: &Key, item: &Item, wrong: Wrong) -> Problem {
+fn problem(key: &ConfigKey, item: &Item, wrong: ParseProblem) -> Problem {
     let severity =
-        if key.is_used() { wrong.severity } else { wrong.severity.max(Severity::Warning) };
+        if key.is_used() { wrong.severity } else { wrong.severity.max(ProblemSeverity::Warning) };
     let mut problem = Problem::error(item.origin.clone(), format!("{} {}", key.name, wrong.what))
         .at(severity)
         .expected(wrong.expected);
@@ -388,7 +391,7 @@ fn problem(key: &Key, item: &Item, wrong: Wrong) -> Problem {
 const UNFILLED: &str = "write the value itself: nothing fills in variables here";
 
 /// The right value inside of a wrong one: without quotes that are none, or several in one.
-fn meant(key: &Key, text: &str) -> Option<String> {
+fn meant(key: &ConfigKey, text: &str) -> Option<String> {
     let is_right = |text: &str| kinds::check(key.kind, text).is_ok();
     let clean = odd::cleaned(text);
     let words: Vec<&str> = clean
@@ -406,7 +409,7 @@ fn meant(key: &Key, text: &str) -> Option<String> {
 
 /// Something in a value that is right as far as its kind goes, and that its writer did not see or
 /// did not mean. What is wrong with a token is said where it is used.
-fn unseen(key: &Key, item: &Item) -> Option<Problem> {
+fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
     if key.name == "token" || key.name == "datastore-endpoint" {
         return None;
     }
@@ -423,7 +426,7 @@ fn unseen(key: &Key, item: &Item) -> Option<Problem> {
 }
 
 /// How to write the right value in the place of the wrong one.
-fn written(key: &Key, item: &Item, value: &str) -> String {
+fn written(key: &ConfigKey, item: &Item, value: &str) -> String {
     match &item.origin {
         Origin::File(_) if key.is_list() && value.contains(',') => {
             format!("write `{}: [{}]`", key.name, value.replace(',', ", "))
@@ -435,7 +438,7 @@ fn written(key: &Key, item: &Item, value: &str) -> String {
     }
 }
 
-fn advice_for_secret(key: &Key) -> String {
+fn advice_for_secret(key: &ConfigKey) -> String {
     let file_key = format!("{}-file", key.name);
     let file = KEYS.iter().find(|other| other.name == file_key);
     match (file, key.environment.first()) {

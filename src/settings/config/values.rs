@@ -5,17 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::backups::Backups;
+use super::backups::BackupSettings;
 use super::cidr::Cidr;
 use super::etcd_args::EtcdOptions;
-use super::key::Key;
+use super::key::ConfigKey;
 use super::origin::Origin;
 use super::secret::Secret;
 use super::url::ServerUrl;
 
 /// What this server shall be at its first start. Later starts continue what is on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartMode {
     /// Nothing said: continue, or bootstrap a cluster of one.
     Standalone,
     /// `cluster-init`: continue, or bootstrap a cluster that others may join.
@@ -99,7 +99,7 @@ pub enum StorageMedium {
 
 /// Networks of the cluster, defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Network {
+pub struct ClusterNetworks {
     /// `cluster-cidr`, in order.
     pub cluster_cidrs: Vec<Cidr>,
     /// `service-cidr`, in order.
@@ -110,11 +110,11 @@ pub struct Network {
 
 /// Keys of K3s that the configuration sets, in the order of the table.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Passthrough(pub(super) Vec<(&'static Key, Vec<String>)>);
+pub struct Passthrough(pub(super) Vec<(&'static ConfigKey, Vec<String>)>);
 
 impl Passthrough {
-    /// Key and values. The values may be secret: [`Key::is_secret`].
-    pub fn iter(&self) -> impl Iterator<Item = (&'static Key, &[String])> {
+    /// Key and values. The values may be secret: [`ConfigKey::is_secret`].
+    pub fn iter(&self) -> impl Iterator<Item = (&'static ConfigKey, &[String])> {
         self.0.iter().map(|(key, values)| (*key, values.as_slice()))
     }
 }
@@ -143,7 +143,7 @@ pub struct Values {
     /// More names for certificates.
     pub tls_sans: Vec<String>,
     /// What to be.
-    pub start: Start,
+    pub start: StartMode,
     /// That the data is or was elsewhere: `datastore-endpoint`, unless it names this daemon, and
     /// what belongs to it.
     pub datastore_arguments: Vec<DatastoreArgument>,
@@ -164,9 +164,9 @@ pub struct Values {
     /// What the datastore lives on.
     pub storage_medium: StorageMedium,
     /// Networks.
-    pub network: Network,
+    pub network: ClusterNetworks,
     /// Backups.
-    pub backups: Backups,
+    pub backups: BackupSettings,
     /// Log more.
     pub debug: bool,
     /// What K3s is to be told.

@@ -24,7 +24,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::origin::{Origin, Position};
+use super::origin::{Origin, TextPosition};
 use super::problem::{Problem, Problems};
 use super::slips::{self, Complaint};
 use super::text;
@@ -50,7 +50,7 @@ pub struct Scalar {
     /// Whether it stood in quotes or in a block.
     pub quoted: bool,
     /// Where it begins.
-    pub position: Position,
+    pub position: TextPosition,
 }
 
 impl fmt::Debug for Scalar {
@@ -62,7 +62,7 @@ impl fmt::Debug for Scalar {
 
 /// What a key was given.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Value {
+pub enum YamlValue {
     /// One scalar; an empty one for "nothing".
     One(Scalar),
     /// A list of scalars.
@@ -75,30 +75,30 @@ pub enum Value {
 
 /// One `key: value` of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct YamlEntry {
     /// The key without a `+` at its end.
     pub name: String,
     /// Whether there was one.
     pub append: bool,
     /// Where the key begins.
-    pub position: Position,
+    pub position: TextPosition,
     /// What it was given.
-    pub value: Value,
+    pub value: YamlValue,
 }
 
 /// A file that could be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Content {
+pub struct YamlDocument {
     /// What counts.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<YamlEntry>,
     /// What stands behind a line `---` and does not count.
-    pub behind: Vec<Entry>,
+    pub behind: Vec<YamlEntry>,
 }
 
 /// Reads the text of a file. The name is used in messages only.
-pub fn parse(name: &str, bytes: &[u8]) -> Result<Content, Problems> {
+pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
     let file: Arc<str> = Arc::from(name);
-    let at = |line, column| Origin::File(Position { file: Arc::clone(&file), line, column });
+    let at = |line, column| Origin::File(TextPosition { file: Arc::clone(&file), line, column });
     if FILE_BYTES_MAX < bytes.len() {
         return Err(Problem::error(at(1, 1), "the file is too large")
             .found(format!("{} bytes", bytes.len()))
@@ -116,7 +116,7 @@ pub fn parse(name: &str, bytes: &[u8]) -> Result<Content, Problems> {
     let entries = document.entries(0)?;
     // What K3s never reads cannot prevent a start.
     let behind = document.entries(1).unwrap_or_default();
-    Ok(Content { entries, behind })
+    Ok(YamlDocument { entries, behind })
 }
 
 struct Document<'a> {
@@ -161,7 +161,7 @@ impl<'a> Document<'a> {
 
     /// The keys of one of the documents that lines of `---` make of a file; none if there are not
     /// so many.
-    fn entries(&self, index: usize) -> Result<Vec<Entry>, Problems> {
+    fn entries(&self, index: usize) -> Result<Vec<YamlEntry>, Problems> {
         let Some(form) =
             self.read(index, FormSeed { nodes: &mut 0, bytes: &ByteCount::default() })?
         else {
@@ -209,7 +209,7 @@ impl<'a> Document<'a> {
 
     fn slip(&self, slip: slips::Slip) -> Problem {
         let file = Arc::clone(self.file);
-        let position = Position { file, line: slip.line, column: slip.column };
+        let position = TextPosition { file, line: slip.line, column: slip.column };
         Problem::error(Origin::File(position), format!("not readable as YAML: {}", slip.what))
             .fix(slip.fix)
     }
@@ -231,10 +231,10 @@ impl<'a> Document<'a> {
         Origin::File(self.position(offset))
     }
 
-    fn position(&self, offset: usize) -> Position {
+    fn position(&self, offset: usize) -> TextPosition {
         let line = self.line_starts.partition_point(|start| *start <= offset).max(1);
         let before = self.text.get(self.line_starts[line - 1]..offset).unwrap_or_default();
-        Position { file: Arc::clone(self.file), line, column: before.chars().count() + 1 }
+        TextPosition { file: Arc::clone(self.file), line, column: before.chars().count() + 1 }
     }
 
     /// Where a borrowed text lies in the input.
@@ -245,7 +245,7 @@ impl<'a> Document<'a> {
 
     /// A scalar from its text; one the parser had to rewrite (escapes, blocks) takes the place of
     /// its key.
-    fn scalar(&self, text: &Text<'_>, otherwise: &Position) -> Scalar {
+    fn scalar(&self, text: &Text<'_>, otherwise: &TextPosition) -> Scalar {
         let offset = match text {
             Text::Borrowed(part) => self.offset_of(part),
             Text::Owned(_) => None,
@@ -452,24 +452,24 @@ struct TextsSeed<'a> {
 }
 
 impl<'de> DeserializeSeed<'de> for TextsSeed<'_> {
-    type Value = Vec<Entry>;
+    type Value = Vec<YamlEntry>;
 
     fn deserialize<D: de::Deserializer<'de>>(
         self,
         deserializer: D,
-    ) -> Result<Vec<Entry>, D::Error> {
+    ) -> Result<Vec<YamlEntry>, D::Error> {
         deserializer.deserialize_map(self)
     }
 }
 
 impl<'de> Visitor<'de> for TextsSeed<'_> {
-    type Value = Vec<Entry>;
+    type Value = Vec<YamlEntry>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("keys with values")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Vec<Entry>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Vec<YamlEntry>, A::Error> {
         let start = self.document.position(0);
         let mut entries = Vec::with_capacity(self.pairs.len());
         for (key, value) in self.pairs {
@@ -489,7 +489,7 @@ impl<'de> Visitor<'de> for TextsSeed<'_> {
                 Some(bare) => (bare.to_owned(), true),
                 None => (name.text, false),
             };
-            entries.push(Entry { name: bare, append, position: name.position, value });
+            entries.push(YamlEntry { name: bare, append, position: name.position, value });
         }
         while access.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
         Ok(entries)
@@ -500,41 +500,41 @@ impl<'de> Visitor<'de> for TextsSeed<'_> {
 struct ValueSeed<'a> {
     document: &'a Document<'a>,
     form: &'a Form,
-    key: &'a Position,
+    key: &'a TextPosition,
 }
 
 impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
-    type Value = Value;
+    type Value = YamlValue;
 
-    fn deserialize<D: de::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+    fn deserialize<D: de::Deserializer<'de>>(self, deserializer: D) -> Result<YamlValue, D::Error> {
         let seed = TextSeed(&self.document.bytes);
         match self.form {
             Form::Scalar(_) => {
                 let text = seed.deserialize(deserializer)?;
-                Ok(Value::One(self.document.scalar(&text, self.key)))
+                Ok(YamlValue::One(self.document.scalar(&text, self.key)))
             }
             Form::List(items) if items.iter().all(|item| matches!(item, Form::Scalar(_))) => {
                 let texts = deserializer.deserialize_seq(TextsVisitor(seed))?;
-                Ok(Value::List(
+                Ok(YamlValue::List(
                     texts.iter().map(|text| self.document.scalar(text, self.key)).collect(),
                 ))
             }
             Form::List(_) => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(Value::Unusable("a list inside a list, or a mapping"))
+                Ok(YamlValue::Unusable("a list inside a list, or a mapping"))
             }
             Form::Map(pairs) if pairs.iter().all(|(key, _)| matches!(key, Form::Scalar(_))) => {
                 let keys = deserializer.deserialize_map(TextsVisitor(seed))?;
                 let scalar = |key| self.document.scalar(key, self.key);
-                Ok(Value::Mapping(keys.iter().map(scalar).collect()))
+                Ok(YamlValue::Mapping(keys.iter().map(scalar).collect()))
             }
             Form::Map(_) => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(Value::Unusable("the braces of a template that was not filled in"))
+                Ok(YamlValue::Unusable("the braces of a template that was not filled in"))
             }
             Form::Tagged => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(Value::Unusable(self.form.name()))
+                Ok(YamlValue::Unusable(self.form.name()))
             }
         }
     }
@@ -568,16 +568,16 @@ impl<'de> Visitor<'de> for TextsVisitor<'_> {
 mod tests {
     use super::*;
 
-    fn parse_ok(text: &str) -> Vec<Entry> {
+    fn parse_ok(text: &str) -> Vec<YamlEntry> {
         parse("f", text.as_bytes()).unwrap().entries
     }
 
-    fn place(position: &Position) -> (usize, usize) {
+    fn place(position: &TextPosition) -> (usize, usize) {
         (position.line, position.column)
     }
 
-    fn one(entry: &Entry) -> (&str, bool, (usize, usize)) {
-        let Value::One(scalar) = &entry.value else { panic!("{entry:?}") };
+    fn one(entry: &YamlEntry) -> (&str, bool, (usize, usize)) {
+        let YamlValue::One(scalar) = &entry.value else { panic!("{entry:?}") };
         (&scalar.text, scalar.quoted, place(&scalar.position))
     }
 
@@ -591,11 +591,11 @@ mod tests {
         assert_eq!(one(&entries[0]), ("0644", false, (2, 4)));
         assert_eq!(place(&entries[1].position), (3, 1));
         assert_eq!(one(&entries[1]), ("x y", true, (3, 8)));
-        let Value::List(items) = &entries[2].value else { panic!() };
+        let YamlValue::List(items) = &entries[2].value else { panic!() };
         assert_eq!(place(&items[0].position), (5, 5));
         assert_eq!((place(&items[1].position), items[1].quoted), ((5, 8), true));
         assert_eq!((entries[3].name.as_str(), entries[3].append), ("l", true));
-        let Value::List(items) = &entries[3].value else { panic!() };
+        let YamlValue::List(items) = &entries[3].value else { panic!() };
         assert_eq!((items[0].text.as_str(), place(&items[0].position)), ("1e10", (7, 3)));
         assert_eq!((items[1].text.as_str(), place(&items[1].position)), ("two", (8, 5)));
     }
@@ -671,9 +671,9 @@ mod tests {
         let entries = parse_ok("b: [[1]]\nc: !odd 1\nd: !odd [1]\ne: {{ x }}\na: {x: 1, y: [2]}\n");
 
         for entry in &entries[..4] {
-            assert!(matches!(entry.value, Value::Unusable(_)), "{entry:?}");
+            assert!(matches!(entry.value, YamlValue::Unusable(_)), "{entry:?}");
         }
-        let Value::Mapping(keys) = &entries[4].value else { panic!("{:?}", entries[4]) };
+        let YamlValue::Mapping(keys) = &entries[4].value else { panic!("{:?}", entries[4]) };
         let keys: Vec<_> =
             keys.iter().map(|key| (key.text.as_str(), place(&key.position))).collect();
         assert_eq!(keys, [("x", (5, 5)), ("y", (5, 11))]);
@@ -682,8 +682,8 @@ mod tests {
     #[test]
     fn what_follows_the_first_document_is_told_apart() {
         let read = |text: &str| {
-            let Content { entries, behind } = parse("f", text.as_bytes()).unwrap();
-            let names = |entries: Vec<Entry>| {
+            let YamlDocument { entries, behind } = parse("f", text.as_bytes()).unwrap();
+            let names = |entries: Vec<YamlEntry>| {
                 entries.into_iter().map(|entry| entry.name).collect::<String>()
             };
             (names(entries), names(behind))

@@ -9,11 +9,14 @@ use std::time::SystemTime;
 use thiserror::Error;
 
 use crate::config::keys::find;
-use crate::config::{Given, Host, Paths, Problems, Request, Severity, nearest, resolve};
+use crate::config::{
+    CommandLineArgument, ConfigPaths, ConfigSources, Host, ProblemSeverity, Problems, nearest,
+    resolve,
+};
 
 use super::compare::{ClusterFlags, CriticalFlags};
-use super::flag::{Change, Flag};
-use super::value::Value;
+use super::flag::{Changeability, Flag};
+use super::value::FlagValue;
 
 /// A record in which one flag has a new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +26,9 @@ pub struct Changed {
     /// Which flag.
     pub flag: Flag,
     /// What it was.
-    pub old: Value,
+    pub old: FlagValue,
     /// What it is.
-    pub new: Value,
+    pub new: FlagValue,
 }
 
 /// Why a flag keeps its value.
@@ -56,7 +59,7 @@ pub enum ChangeRefused {
         /// The flag.
         flag: Flag,
         /// Its value.
-        value: Value,
+        value: FlagValue,
     },
 }
 
@@ -80,7 +83,7 @@ pub fn change(
         let nearest = nearest(name, Flag::ALL.into_iter().map(Flag::name));
         return Err(ChangeRefused::Unknown { name: printable(name), nearest });
     };
-    if let Change::Never(reason) = flag.change() {
+    if let Changeability::Never(reason) = flag.change() {
         return Err(ChangeRefused::Never { flag, reason });
     }
     let wanted = values(record, flag, text).map_err(ChangeRefused::Invalid)?;
@@ -100,25 +103,24 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
     let given = |(other, value): (Flag, String)| {
         let text = if other == flag { text.trim().to_owned() } else { value };
         let key = find(other.name()).filter(|_| !text.is_empty())?;
-        Some(Given::new(key, &text))
+        Some(CommandLineArgument::new(key, &text))
     };
     let texts = record.sides().map(|(flag, side)| (flag, side.value().text()));
-    let request = Request {
+    let request = ConfigSources {
         command_line: texts.filter_map(given).collect(),
         environment: BTreeMap::new(),
         host: Host::default(),
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
     let loaded = resolve(&[], Problems::default(), &request)?;
     // A file with such a value starts a server, as in K3s. Here the operator sees the answer, and
     // can write it right.
     let own = format!("{flag} ");
-    let doubtful = loaded
-        .problems
-        .iter()
-        .filter(|problem| problem.severity == Severity::Warning && problem.what.starts_with(&own));
+    let doubtful = loaded.problems.iter().filter(|problem| {
+        problem.severity == ProblemSeverity::Warning && problem.what.starts_with(&own)
+    });
     let mut refused = Problems::default();
-    refused.extend(doubtful.map(|problem| problem.clone().at(Severity::Error)));
+    refused.extend(doubtful.map(|problem| problem.clone().at(ProblemSeverity::Error)));
     if refused.is_empty() { Ok(CriticalFlags::of(&loaded.config)) } else { Err(refused) }
 }
 
@@ -193,8 +195,8 @@ mod tests {
         ] {
             let flag = Flag::of_name(name).unwrap();
             match (flag.change(), set(&record(""), name, text)) {
-                (Change::WithRestart, Ok(changed)) => assert_ne!(changed.old, changed.new),
-                (Change::Never(reason), Err(error @ ChangeRefused::Never { .. })) => {
+                (Changeability::WithRestart, Ok(changed)) => assert_ne!(changed.old, changed.new),
+                (Changeability::Never(reason), Err(error @ ChangeRefused::Never { .. })) => {
                     assert!(error.to_string().contains(reason), "{error}");
                 }
                 (change, result) => panic!("{name}: {change:?} {result:?}"),

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::config::{Config, Origin, default_dns};
 
 use super::flag::Flag;
-use super::value::Value;
+use super::value::FlagValue;
 use k3s_server_base::types::unix_seconds;
 
 /// Proof that a server's flags are those of its cluster. Made by [`CriticalFlags::found`],
@@ -19,14 +19,14 @@ pub struct MatchedFlags(());
 /// This server's flags, with the place each was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CriticalFlags {
-    entries: BTreeMap<Flag, (Value, Origin)>,
+    entries: BTreeMap<Flag, (FlagValue, Origin)>,
 }
 
 /// One flag as the cluster has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recorded {
+pub struct RecordedFlag {
     /// The value.
-    pub value: Value,
+    pub value: FlagValue,
     /// When it was set, by the clock of the server that set it, in whole seconds.
     pub since: SystemTime,
     /// Name of the server that set it.
@@ -36,12 +36,12 @@ pub struct Recorded {
 /// Values that a flag had before it was changed on purpose. A server whose configuration still has
 /// one of them may start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Former {
+pub struct PreviousValues {
     /// When the value that replaced them was set. If the flag has a later one, a release that does
     /// not know of former values has changed it, and these are not what it had before.
     pub(super) until: SystemTime,
     /// Oldest first.
-    pub(super) values: Vec<Value>,
+    pub(super) values: Vec<FlagValue>,
 }
 
 /// Former values kept of one flag.
@@ -50,8 +50,8 @@ const FORMER_MAX: usize = 8;
 /// The cluster's flags, as replicated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterFlags {
-    pub(super) entries: BTreeMap<Flag, Recorded>,
-    pub(super) former: BTreeMap<Flag, Former>,
+    pub(super) entries: BTreeMap<Flag, RecordedFlag>,
+    pub(super) former: BTreeMap<Flag, PreviousValues>,
     /// Flags of a later version: number and bytes, kept as they are.
     pub(super) unknown: BTreeMap<u8, Vec<u8>>,
 }
@@ -60,14 +60,14 @@ pub struct ClusterFlags {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterSide {
     /// It was set.
-    Recorded(Recorded),
+    Recorded(RecordedFlag),
     /// The record is older than the flag, which was then at its default.
-    Default(Value),
+    Default(FlagValue),
 }
 
 impl ClusterSide {
     /// The value that this server must have.
-    pub const fn value(&self) -> &Value {
+    pub const fn value(&self) -> &FlagValue {
         match self {
             Self::Recorded(recorded) => &recorded.value,
             Self::Default(value) => value,
@@ -85,11 +85,11 @@ impl ClusterSide {
 
 /// One flag that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mismatch {
+pub struct FlagMismatch {
     /// Which.
     pub flag: Flag,
     /// The value here.
-    pub here: Value,
+    pub here: FlagValue,
     /// Where it was written here.
     pub origin: Origin,
     /// The cluster's.
@@ -98,26 +98,26 @@ pub struct Mismatch {
     pub outdated: bool,
 }
 
-impl Mismatch {
+impl FlagMismatch {
     /// Whether it is gone once another one is mended: a `cluster-dns` that is written on neither
     /// side follows `service-cidr`, which then differs too.
     fn follows(&self, cluster: &ClusterFlags) -> bool {
-        let Some(Value::Networks(services)) = cluster.value(Flag::ServiceCidr) else {
+        let Some(FlagValue::Networks(services)) = cluster.value(Flag::ServiceCidr) else {
             return false;
         };
         self.flag == Flag::ClusterDns
             && self.origin == Origin::Default
-            && *self.cluster.value() == Value::Addresses(default_dns(&services))
+            && *self.cluster.value() == FlagValue::Addresses(default_dns(&services))
     }
 }
 
 /// All flags that differ; at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mismatches(pub(super) Vec<Mismatch>);
+pub struct Mismatches(pub(super) Vec<FlagMismatch>);
 
 impl Mismatches {
     /// In the order of [`Flag::ALL`].
-    pub fn iter(&self) -> std::slice::Iter<'_, Mismatch> {
+    pub fn iter(&self) -> std::slice::Iter<'_, FlagMismatch> {
         self.0.iter()
     }
 
@@ -132,12 +132,12 @@ impl std::error::Error for Mismatches {}
 impl CriticalFlags {
     /// The flags of a configuration, defaults filled in.
     pub fn of(config: &Config) -> Self {
-        let entry = |flag: Flag| (flag, (Value::of(flag, config), config.origin(flag.name())));
+        let entry = |flag: Flag| (flag, (FlagValue::of(flag, config), config.origin(flag.name())));
         Self { entries: Flag::ALL.into_iter().map(entry).collect() }
     }
 
     /// The value of a flag.
-    pub fn value(&self, flag: Flag) -> Option<&Value> {
+    pub fn value(&self, flag: Flag) -> Option<&FlagValue> {
         self.entries.get(&flag).map(|(value, _)| value)
     }
 
@@ -162,9 +162,9 @@ impl CriticalFlags {
 
     /// Compares with the record of a cluster.
     pub fn matches(&self, cluster: &ClusterFlags) -> Result<MatchedFlags, Mismatches> {
-        let differs = |(flag, (here, origin)): (&Flag, &(Value, Origin))| {
+        let differs = |(flag, (here, origin)): (&Flag, &(FlagValue, Origin))| {
             let side = cluster.side(*flag)?;
-            (side.value() != here).then(|| Mismatch {
+            (side.value() != here).then(|| FlagMismatch {
                 flag: *flag,
                 here: here.clone(),
                 origin: origin.clone(),
@@ -172,7 +172,7 @@ impl CriticalFlags {
                 outdated: cluster.had(*flag, here),
             })
         };
-        let mismatches: Vec<Mismatch> = self
+        let mismatches: Vec<FlagMismatch> = self
             .entries
             .iter()
             .filter_map(differs)
@@ -185,13 +185,13 @@ impl CriticalFlags {
 impl ClusterFlags {
     /// Sets a flag. The time is kept in whole seconds, so that a record equals what was read back
     /// from it.
-    pub fn set(&mut self, flag: Flag, value: Value, since: SystemTime, node_name: &str) {
+    pub fn set(&mut self, flag: Flag, value: FlagValue, since: SystemTime, node_name: &str) {
         let since = whole_seconds(since);
-        self.entries.insert(flag, Recorded { value, since, set_by: node_name.to_owned() });
+        self.entries.insert(flag, RecordedFlag { value, since, set_by: node_name.to_owned() });
     }
 
     /// Sets a flag on purpose, and remembers what it was.
-    pub fn change(&mut self, flag: Flag, value: Value, since: SystemTime, node_name: &str) {
+    pub fn change(&mut self, flag: Flag, value: FlagValue, since: SystemTime, node_name: &str) {
         let known = self.former.remove(&flag).filter(|former| self.is_known(flag, former));
         let mut values = known.map(|former| former.values).unwrap_or_default();
         values.extend(self.value(flag));
@@ -200,29 +200,29 @@ impl ClusterFlags {
         self.set(flag, value, since, node_name);
         if !values.is_empty() {
             let until = whole_seconds(since);
-            self.former.insert(flag, Former { until, values });
+            self.former.insert(flag, PreviousValues { until, values });
         }
     }
 
     /// Whether these were the values until the present one was set.
-    fn is_known(&self, flag: Flag, former: &Former) -> bool {
+    fn is_known(&self, flag: Flag, former: &PreviousValues) -> bool {
         self.recorded(flag).is_some_and(|recorded| recorded.since == former.until)
     }
 
     /// Whether a flag had this value before it was changed on purpose.
-    fn had(&self, flag: Flag, value: &Value) -> bool {
+    fn had(&self, flag: Flag, value: &FlagValue) -> bool {
         let former = self.former.get(&flag).filter(|former| self.is_known(flag, former));
         former.is_some_and(|former| former.values.contains(value))
     }
 
     /// A flag, if it was recorded.
-    pub fn recorded(&self, flag: Flag) -> Option<&Recorded> {
+    pub fn recorded(&self, flag: Flag) -> Option<&RecordedFlag> {
         self.entries.get(&flag)
     }
 
     /// The value of a flag, its default filled in. `None` only for a network that an incomplete
     /// record lacks.
-    pub fn value(&self, flag: Flag) -> Option<Value> {
+    pub fn value(&self, flag: Flag) -> Option<FlagValue> {
         self.side(flag).map(|side| side.value().clone())
     }
 
@@ -246,7 +246,7 @@ impl ClusterFlags {
     fn side(&self, flag: Flag) -> Option<ClusterSide> {
         match self.entries.get(&flag) {
             Some(recorded) => Some(ClusterSide::Recorded(recorded.clone())),
-            None => Value::default_of(flag).map(ClusterSide::Default),
+            None => FlagValue::default_of(flag).map(ClusterSide::Default),
         }
     }
 }
@@ -385,14 +385,14 @@ mod tests {
         let mismatches = flags("supervisor-metrics: true\n").matches(&old).unwrap_err();
         let only: Vec<_> = mismatches.iter().collect();
         assert_eq!(only.len(), 1);
-        assert_eq!(only[0].cluster, ClusterSide::Default(Value::Switch(false)));
+        assert_eq!(only[0].cluster, ClusterSide::Default(FlagValue::Switch(false)));
     }
 
     #[test]
     fn values_from_before_a_change_on_purpose_are_known_and_others_are_not() {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let set =
-            |words: &[&str]| Value::Set(words.iter().map(|word| (*word).to_owned()).collect());
+            |words: &[&str]| FlagValue::Set(words.iter().map(|word| (*word).to_owned()).collect());
         let mut record = cluster("");
         record.change(Flag::Disable, set(&["traefik"]), at(60), "pi-2");
         record.change(Flag::Disable, set(&["servicelb"]), at(90), "pi-2");
@@ -420,7 +420,7 @@ mod tests {
     fn only_the_last_former_values_are_kept() {
         let mut record = cluster("");
         for number in 0..20 {
-            let value = Value::Text(format!("r{number}.example"));
+            let value = FlagValue::Text(format!("r{number}.example"));
             record.change(Flag::SystemDefaultRegistry, value, UNIX_EPOCH, "pi-1");
         }
         assert_eq!(record.former[&Flag::SystemDefaultRegistry].values.len(), FORMER_MAX);

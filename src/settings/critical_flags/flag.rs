@@ -52,7 +52,7 @@ pub enum Flag {
 
 /// Whether a living cluster can get another value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum Changeability {
     /// Yes, by a replicated operation and a restart of every server.
     WithRestart,
     /// No, and why.
@@ -139,19 +139,19 @@ impl Flag {
     }
 
     /// Whether a living cluster can get another value.
-    pub const fn change(self) -> Change {
+    pub const fn change(self) -> Changeability {
         match self {
-            Self::ClusterCidr => {
-                Change::Never("every node keeps the pod network it was given when it registered")
-            }
+            Self::ClusterCidr => Changeability::Never(
+                "every node keeps the pod network it was given when it registered",
+            ),
             Self::ServiceCidr => {
-                Change::Never("existing services keep addresses of the old network")
+                Changeability::Never("existing services keep addresses of the old network")
             }
-            Self::ClusterDns => {
-                Change::Never("running pods keep the old DNS address, and so does the DNS service")
-            }
+            Self::ClusterDns => Changeability::Never(
+                "running pods keep the old DNS address, and so does the DNS service",
+            ),
             Self::ClusterDomain => {
-                Change::Never("running pods and certificates keep the old domain")
+                Changeability::Never("running pods and certificates keep the old domain")
             }
             Self::Disable
             | Self::DisableCloudController
@@ -169,7 +169,7 @@ impl Flag {
             | Self::ServicelbNamespace
             | Self::SupervisorMetrics
             | Self::SystemDefaultRegistry
-            | Self::CriticalExtraConfig => Change::WithRestart,
+            | Self::CriticalExtraConfig => Changeability::WithRestart,
         }
     }
 }

@@ -30,9 +30,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::config::Cidr;
 
-use super::compare::{ClusterFlags, Former, Recorded};
+use super::compare::{ClusterFlags, PreviousValues, RecordedFlag};
 use super::flag::Flag;
-use super::value::Value;
+use super::value::FlagValue;
 use k3s_server_base::types::unix_seconds;
 
 const VERSION: u8 = 1;
@@ -48,7 +48,7 @@ const FAMILY_V6: u8 = 6;
 
 /// Why bytes are not a record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
+pub enum FlagsDecodeError {
     /// Written by a later version.
     #[error(
         "record of the critical flags has an unknown version: found {found}, expected {VERSION}"
@@ -65,8 +65,8 @@ pub enum DecodeError {
     },
 }
 
-const fn damaged(what: &'static str) -> DecodeError {
-    DecodeError::Damaged { what }
+const fn damaged(what: &'static str) -> FlagsDecodeError {
+    FlagsDecodeError::Damaged { what }
 }
 
 impl ClusterFlags {
@@ -91,11 +91,11 @@ impl ClusterFlags {
     }
 
     /// Reads a record back.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, FlagsDecodeError> {
         let mut rest = Rest(bytes);
         let version = rest.byte()?;
         if version != VERSION {
-            return Err(DecodeError::Version { found: version });
+            return Err(FlagsDecodeError::Version { found: version });
         }
         let count = rest.count()?;
         let mut flags = Self::default();
@@ -120,41 +120,41 @@ impl ClusterFlags {
     }
 }
 
-fn encode_body(recorded: &Recorded) -> Vec<u8> {
+fn encode_body(recorded: &RecordedFlag) -> Vec<u8> {
     let mut bytes = unix_seconds(recorded.since).to_le_bytes().to_vec();
     put_bytes(&mut bytes, recorded.set_by.as_bytes());
     put_value(&mut bytes, &recorded.value);
     bytes
 }
 
-fn encode_former(former: &Former) -> Vec<u8> {
+fn encode_former(former: &PreviousValues) -> Vec<u8> {
     let mut bytes = unix_seconds(former.until).to_le_bytes().to_vec();
     bytes.push(small_count(former.values.len()));
     former.values.iter().for_each(|value| put_value(&mut bytes, value));
     bytes
 }
 
-fn put_value(bytes: &mut Vec<u8>, value: &Value) {
+fn put_value(bytes: &mut Vec<u8>, value: &FlagValue) {
     match value {
-        Value::Switch(on) => bytes.extend([SWITCH, u8::from(*on)]),
-        Value::Text(text) => {
+        FlagValue::Switch(on) => bytes.extend([SWITCH, u8::from(*on)]),
+        FlagValue::Text(text) => {
             bytes.push(TEXT);
             put_bytes(bytes, text.as_bytes());
         }
-        Value::Networks(networks) => {
+        FlagValue::Networks(networks) => {
             bytes.extend([NETWORKS, small_count(networks.len())]);
             for network in networks {
                 put_address(bytes, network.address());
                 bytes.push(network.prefix());
             }
         }
-        Value::Addresses(addresses) => {
+        FlagValue::Addresses(addresses) => {
             bytes.extend([ADDRESSES, small_count(addresses.len())]);
             for address in addresses {
                 put_address(bytes, *address);
             }
         }
-        Value::Set(words) => {
+        FlagValue::Set(words) => {
             bytes.push(SET);
             bytes.extend(u16::try_from(words.len()).unwrap_or(u16::MAX).to_le_bytes());
             for word in words {
@@ -164,14 +164,14 @@ fn put_value(bytes: &mut Vec<u8>, value: &Value) {
     }
 }
 
-fn decode_body(bytes: &[u8]) -> Result<Recorded, DecodeError> {
+fn decode_body(bytes: &[u8]) -> Result<RecordedFlag, FlagsDecodeError> {
     let mut rest = Rest(bytes);
     let (since, set_by, value) = (rest.time()?, rest.text()?, rest.value()?);
     rest.end()?;
-    Ok(Recorded { value, since, set_by })
+    Ok(RecordedFlag { value, since, set_by })
 }
 
-fn decode_former(bytes: &[u8]) -> Result<Former, DecodeError> {
+fn decode_former(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
     let mut rest = Rest(bytes);
     let (until, count) = (rest.time()?, rest.byte()?);
     if count == 0 {
@@ -179,7 +179,7 @@ fn decode_former(bytes: &[u8]) -> Result<Former, DecodeError> {
     }
     let values: Result<_, _> = (0..count).map(|_| rest.value()).collect();
     rest.end()?;
-    Ok(Former { until, values: values? })
+    Ok(PreviousValues { until, values: values? })
 }
 
 /// Networks and addresses are at most a handful: validation allows two networks.
@@ -211,35 +211,35 @@ fn put_address(bytes: &mut Vec<u8>, address: IpAddr) {
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], FlagsDecodeError> {
         let (part, rest) = self.0.split_at_checked(count).ok_or(damaged("it ends too early"))?;
         self.0 = rest;
         Ok(part)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], FlagsDecodeError> {
         self.take(N)?.try_into().map_err(|_| damaged("it ends too early"))
     }
 
-    fn byte(&mut self) -> Result<u8, DecodeError> {
+    fn byte(&mut self) -> Result<u8, FlagsDecodeError> {
         let [byte] = self.array()?;
         Ok(byte)
     }
 
-    fn count(&mut self) -> Result<u16, DecodeError> {
+    fn count(&mut self) -> Result<u16, FlagsDecodeError> {
         Ok(u16::from_le_bytes(self.array()?))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
+    fn bytes(&mut self) -> Result<&'a [u8], FlagsDecodeError> {
         let length = u32::from_le_bytes(self.array()?);
         self.take(usize::try_from(length).map_err(|_| damaged("length"))?)
     }
 
-    fn text(&mut self) -> Result<String, DecodeError> {
+    fn text(&mut self) -> Result<String, FlagsDecodeError> {
         String::from_utf8(self.bytes()?.to_vec()).map_err(|_| damaged("text is not UTF-8"))
     }
 
-    fn address(&mut self) -> Result<IpAddr, DecodeError> {
+    fn address(&mut self) -> Result<IpAddr, FlagsDecodeError> {
         match self.byte()? {
             FAMILY_V4 => Ok(IpAddr::V4(Ipv4Addr::from(self.array::<4>()?))),
             FAMILY_V6 => Ok(IpAddr::V6(Ipv6Addr::from(self.array::<16>()?))),
@@ -247,33 +247,33 @@ impl<'a> Rest<'a> {
         }
     }
 
-    fn network(&mut self) -> Result<Cidr, DecodeError> {
+    fn network(&mut self) -> Result<Cidr, FlagsDecodeError> {
         let address = self.address()?;
         Cidr::new(address, self.byte()?).ok_or(damaged("network"))
     }
 
-    fn time(&mut self) -> Result<SystemTime, DecodeError> {
+    fn time(&mut self) -> Result<SystemTime, FlagsDecodeError> {
         let seconds = u64::from_le_bytes(self.array()?);
         UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).ok_or(damaged("time"))
     }
 
-    fn value(&mut self) -> Result<Value, DecodeError> {
+    fn value(&mut self) -> Result<FlagValue, FlagsDecodeError> {
         Ok(match self.byte()? {
             SWITCH => match self.byte()? {
-                0 => Value::Switch(false),
-                1 => Value::Switch(true),
+                0 => FlagValue::Switch(false),
+                1 => FlagValue::Switch(true),
                 _ => return Err(damaged("switch")),
             },
-            TEXT => Value::Text(self.text()?),
+            TEXT => FlagValue::Text(self.text()?),
             NETWORKS => {
                 let count = self.byte()?;
                 let networks: Result<_, _> = (0..count).map(|_| self.network()).collect();
-                Value::Networks(networks?)
+                FlagValue::Networks(networks?)
             }
             ADDRESSES => {
                 let count = self.byte()?;
                 let addresses: Result<_, _> = (0..count).map(|_| self.address()).collect();
-                Value::Addresses(addresses?)
+                FlagValue::Addresses(addresses?)
             }
             SET => {
                 let count = self.count()?;
@@ -285,13 +285,13 @@ impl<'a> Rest<'a> {
                     }
                     words.insert(word);
                 }
-                Value::Set(words)
+                FlagValue::Set(words)
             }
             _ => return Err(damaged("kind of value")),
         })
     }
 
-    fn end(&self) -> Result<(), DecodeError> {
+    fn end(&self) -> Result<(), FlagsDecodeError> {
         if self.0.is_empty() { Ok(()) } else { Err(damaged("it goes on after its end")) }
     }
 }
@@ -326,14 +326,14 @@ mod tests {
         let at = UNIX_EPOCH + Duration::from_secs(0x0102_0304);
         flags.set(
             Flag::ClusterCidr,
-            Value::Networks(vec![Cidr::parse("10.42.0.0/16").unwrap()]),
+            FlagValue::Networks(vec![Cidr::parse("10.42.0.0/16").unwrap()]),
             at,
             "a",
         );
-        flags.set(Flag::ClusterDns, Value::Addresses(vec!["::1".parse().unwrap()]), at, "");
-        flags.set(Flag::ClusterDomain, Value::Text("c.l".to_owned()), at, "");
-        flags.set(Flag::Disable, Value::Set(["x".to_owned()].into()), at, "");
-        flags.set(Flag::SecretsEncryption, Value::Switch(true), at, "");
+        flags.set(Flag::ClusterDns, FlagValue::Addresses(vec!["::1".parse().unwrap()]), at, "");
+        flags.set(Flag::ClusterDomain, FlagValue::Text("c.l".to_owned()), at, "");
+        flags.set(Flag::Disable, FlagValue::Set(["x".to_owned()].into()), at, "");
+        flags.set(Flag::SecretsEncryption, FlagValue::Switch(true), at, "");
         let hex: String = flags.encode().iter().map(|byte| format!("{byte:02x}")).collect();
 
         assert_eq!(
@@ -389,7 +389,7 @@ mod tests {
     fn former_values_are_an_entry_that_older_releases_keep() {
         let at = UNIX_EPOCH + Duration::from_secs(0x0102_0304);
         let mut flags = ClusterFlags::default();
-        flags.change(Flag::SecretsEncryption, Value::Switch(true), at, "a");
+        flags.change(Flag::SecretsEncryption, FlagValue::Switch(true), at, "a");
         let hex: String = flags.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         let now = concat!("0f", "0f000000", "0403020100000000", "01000000", "61", "01", "01");
         let before = concat!("8f", "0b000000", "0403020100000000", "01", "01", "00");
@@ -404,14 +404,14 @@ mod tests {
         let mut read = ClusterFlags::decode(&later.encode()).unwrap();
 
         assert_eq!(read.unknown_count(), 1);
-        read.set(Flag::Disable, Value::Set(BTreeSet::new()), UNIX_EPOCH, "pi-2");
+        read.set(Flag::Disable, FlagValue::Set(BTreeSet::new()), UNIX_EPOCH, "pi-2");
         assert_eq!(ClusterFlags::decode(&read.encode()).unwrap().unknown, later.unknown);
     }
 
     #[test]
     fn every_cut_and_every_changed_byte_is_harmless() {
         let mut record = record(DUAL);
-        record.change(Flag::Disable, Value::Set(BTreeSet::new()), UNIX_EPOCH, "pi-2");
+        record.change(Flag::Disable, FlagValue::Set(BTreeSet::new()), UNIX_EPOCH, "pi-2");
         let bytes = record.encode();
         for end in 0..bytes.len() {
             assert!(ClusterFlags::decode(&bytes[..end]).is_err(), "cut at {end}");
@@ -432,9 +432,9 @@ mod tests {
 
     #[test]
     fn other_versions_are_named() {
-        assert_eq!(ClusterFlags::decode(&[9, 0, 0]), Err(DecodeError::Version { found: 9 }));
+        assert_eq!(ClusterFlags::decode(&[9, 0, 0]), Err(FlagsDecodeError::Version { found: 9 }));
         assert_eq!(
-            DecodeError::Version { found: 9 }.to_string(),
+            FlagsDecodeError::Version { found: 9 }.to_string(),
             "record of the critical flags has an unknown version: found 9, expected 1"
         );
     }

@@ -28,7 +28,7 @@ use k3s_server_base::proto::node::admit_reply::Result as Answer;
 
 use super::compare::{ClusterFlags, CriticalFlags, MatchedFlags, Mismatches};
 use super::flag::Flag;
-use super::format::DecodeError;
+use super::format::FlagsDecodeError;
 
 /// Why a server may not take part.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum FlagsError {
     Differ(#[from] Mismatches),
     /// The cluster's record cannot be read.
     #[error(transparent)]
-    Record(#[from] DecodeError),
+    Record(#[from] FlagsDecodeError),
     /// The cluster is being bootstrapped, and its first server has not come to that yet.
     #[error("the cluster has not recorded its critical flags yet")]
     Unrecorded,
@@ -54,10 +54,10 @@ impl FlagsError {
     pub const fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Differ(_) => None,
-            Self::Record(DecodeError::Version { .. }) => {
+            Self::Record(FlagsDecodeError::Version { .. }) => {
                 Some("the cluster runs a newer release; install it on this server too")
             }
-            Self::Record(DecodeError::Damaged { .. }) => {
+            Self::Record(FlagsDecodeError::Damaged { .. }) => {
                 Some("with other servers running, remove this node and join it again")
             }
             Self::Unrecorded => Some("wait until the first server is ready, then start this one"),
@@ -135,9 +135,9 @@ pub enum NotAdmitted {
     /// For the joiner, as it stands.
     Answer(AdmitReply),
     /// The joiner's flags cannot be read.
-    Malformed(DecodeError),
+    Malformed(FlagsDecodeError),
     /// Our own record cannot be read.
-    Damaged(DecodeError),
+    Damaged(FlagsDecodeError),
 }
 
 /// Compares a joiner's flags with the leader's record.
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn member_starts_with_what_the_cluster_had_before_a_change_and_a_joiner_does_not() {
         let mut changed = ClusterFlags::decode(&record("")).unwrap();
-        let value = crate::critical_flags::Value::Set(["traefik".to_owned()].into());
+        let value = crate::critical_flags::FlagValue::Set(["traefik".to_owned()].into());
         changed.change(Flag::Disable, value, UNIX_EPOCH + Duration::from_secs(9), "pi-2");
         let changed: Bytes = changed.encode().into();
 

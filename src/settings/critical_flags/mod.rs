@@ -39,29 +39,33 @@ mod ways_tests;
 
 pub use change::{ChangeRefused, Changed, change};
 pub use compare::{
-    ClusterFlags, ClusterSide, CriticalFlags, Former, MatchedFlags, Mismatch, Mismatches, Recorded,
+    ClusterFlags, ClusterSide, CriticalFlags, FlagMismatch, MatchedFlags, Mismatches,
+    PreviousValues, RecordedFlag,
 };
-pub use flag::{Change, Flag};
-pub use format::DecodeError;
+pub use flag::{Changeability, Flag};
+pub use format::FlagsDecodeError;
 pub use matching::FlagsError;
 pub use render::{date, day, line};
-pub use value::Value;
+pub use value::FlagValue;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Host, Loaded, Paths, Problems, Request, Source, resolve};
+    use crate::config::{ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve};
 
     /// A configuration file with this text.
     pub(super) fn loaded(text: &str) -> Result<Loaded, Problems> {
-        let request = Request {
+        let request = ConfigSources {
             command_line: Vec::new(),
             environment: std::collections::BTreeMap::new(),
             host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
-            paths: Paths::default(),
+            paths: ConfigPaths::default(),
         };
-        let source =
-            Source { name: "config.yaml".to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o600 };
+        let source = SourceFile {
+            name: "config.yaml".to_owned(),
+            bytes: text.as_bytes().to_vec(),
+            mode: 0o600,
+        };
         resolve(&[source], Problems::default(), &request)
     }
 

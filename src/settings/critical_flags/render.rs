@@ -12,11 +12,11 @@ use time::OffsetDateTime;
 use crate::config::{Origin, upstream_reading};
 use k3s_server_base::wrap::hanging;
 
-use super::compare::{ClusterSide, Mismatch, Mismatches};
+use super::compare::{ClusterSide, FlagMismatch, Mismatches};
 use super::flag::Flag;
-use super::value::Value;
+use super::value::FlagValue;
 
-impl Mismatch {
+impl FlagMismatch {
     /// The line to write into the configuration file, or what to do instead.
     pub fn line(&self) -> String {
         line(self.flag, self.cluster.value())
@@ -56,19 +56,22 @@ impl ClusterSide {
 }
 
 /// The line of a configuration file that gives a flag this value.
-pub fn line(flag: Flag, value: &Value) -> String {
+pub fn line(flag: Flag, value: &FlagValue) -> String {
     if value.is_empty() {
         return format!("# no `{flag}`: remove it");
     }
     match value {
-        Value::Set(words) => {
+        FlagValue::Set(words) => {
             format!("{flag}: [{}]", words.iter().cloned().collect::<Vec<_>>().join(", "))
         }
-        Value::Text(text) if !is_plain(text) => format!("{flag}: {}", quoted(text)),
-        Value::Networks(_) | Value::Addresses(_) if !is_plain(&value.text()) => {
+        FlagValue::Text(text) if !is_plain(text) => format!("{flag}: {}", quoted(text)),
+        FlagValue::Networks(_) | FlagValue::Addresses(_) if !is_plain(&value.text()) => {
             format!("{flag}: {}", quoted(&value.text()))
         }
-        Value::Switch(_) | Value::Text(_) | Value::Networks(_) | Value::Addresses(_) => {
+        FlagValue::Switch(_)
+        | FlagValue::Text(_)
+        | FlagValue::Networks(_)
+        | FlagValue::Addresses(_) => {
             format!("{flag}: {}", value.text())
         }
     }
@@ -120,7 +123,7 @@ impl fmt::Display for Mismatches {
 impl Mismatches {
     fn fix(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let in_files =
-            |mismatch: &&Mismatch| matches!(mismatch.origin, Origin::File(_) | Origin::Default);
+            |mismatch: &&FlagMismatch| matches!(mismatch.origin, Origin::File(_) | Origin::Default);
         if self.0.iter().any(|mismatch| in_files(&mismatch)) {
             writeln!(f, "  fix: in the configuration file of this server write")?;
             for mismatch in self.0.iter().filter(in_files) {

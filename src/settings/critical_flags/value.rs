@@ -11,7 +11,7 @@ use super::flag::Flag;
 
 /// What a flag is set to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Value {
+pub enum FlagValue {
     /// On or off.
     Switch(bool),
     /// A word. Empty: not set.
@@ -24,7 +24,7 @@ pub enum Value {
     Set(BTreeSet<String>),
 }
 
-impl Value {
+impl FlagValue {
     /// The value of a flag in a configuration, default filled in.
     pub fn of(flag: Flag, config: &Config) -> Self {
         match flag {
@@ -117,7 +117,7 @@ impl Value {
     }
 }
 
-impl fmt::Display for Value {
+impl fmt::Display for FlagValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {
             return f.write_str("(none)");

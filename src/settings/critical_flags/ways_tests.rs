@@ -234,7 +234,7 @@ fn check(name: &str, moving: &[&str], here: &str, there: &str, same: bool) {
     }
     // The family of the host's own address is the one thing a line about networks cannot change.
     let names: Vec<&str> = names.into_iter().chain(["node-ip"]).collect();
-    let lines: Vec<String> = mismatches.iter().map(super::Mismatch::line).collect();
+    let lines: Vec<String> = mismatches.iter().map(super::FlagMismatch::line).collect();
     let corrected = corrected(&here_text, &names, &lines);
     assert!(matching::against(&flags(&corrected), &record.encode()).is_ok(), "{pair}\n{corrected}");
 }

@@ -1,6 +1,6 @@
 //! Puts and deletes, alone and inside a transaction.
 
-use crate::mvcc::{KeyRange, View, WriteTxn};
+use crate::mvcc::{KeyRange, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::LeaseId;
 
@@ -34,7 +34,7 @@ pub(super) fn put_checked(
     };
     txn.put(&request.key, value, lease)?;
     Ok(pb::PutResponse {
-        header: inner_header(View::revision(txn)),
+        header: inner_header(StoreView::revision(txn)),
         prev_kv: old.filter(|_| request.prev_kv),
     })
 }
@@ -52,32 +52,35 @@ pub(super) fn delete_inner(
     request: &pb::DeleteRangeRequest,
 ) -> Step<pb::DeleteRangeResponse> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let prev_kvs =
-        if request.prev_kv { txn.scan(&range, View::revision(txn), None)?.kvs } else { Vec::new() };
+    let prev_kvs = if request.prev_kv {
+        txn.scan(&range, StoreView::revision(txn), None)?.kvs
+    } else {
+        Vec::new()
+    };
     let deleted = txn.delete_range(&range)?;
     Ok(pb::DeleteRangeResponse {
-        header: inner_header(View::revision(txn)),
+        header: inner_header(StoreView::revision(txn)),
         deleted: i64::try_from(deleted).unwrap_or(i64::MAX),
         prev_kvs,
     })
 }
 
 /// What a put inside a transaction needs, checked against the state before the transaction.
-pub(super) fn check_put(view: &impl View, request: &pb::PutRequest) -> Step<()> {
+pub(super) fn check_put(view: &impl StoreView, request: &pb::PutRequest) -> Step<()> {
     if request.ignore_value || request.ignore_lease {
         require_key(view, request)?;
     }
     require_lease(view, request.lease)
 }
 
-fn require_key(view: &impl View, request: &pb::PutRequest) -> Step<()> {
+fn require_key(view: &impl StoreView, request: &pb::PutRequest) -> Step<()> {
     match view.entry(&request.key, view.revision())? {
         Some(_) => Ok(()),
         None => Err(Refusal::KeyNotFound.into()),
     }
 }
 
-fn require_lease(view: &impl View, lease: i64) -> Step<()> {
+fn require_lease(view: &impl StoreView, lease: i64) -> Step<()> {
     if lease == 0 || view.lease(LeaseId::new(lease))?.is_some() {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Grants, revocations and checkpoints of leases. When a lease ends is decided elsewhere and
 //! arrives as a revocation.
 
-use crate::mvcc::{LeaseRecord, View, WriteTxn};
+use crate::mvcc::{LeaseRecord, StoreView, WriteTxn};
 use k3s_server_base::limits::LEASE_TTL_SECS_MAX;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::LeaseId;

@@ -5,11 +5,11 @@ use std::thread;
 
 use bytes::Bytes;
 
-use crate::mvcc::{ReadTxn, Stored};
+use crate::mvcc::{ReadTxn, StoredValue};
 use k3s_server_base::proto::etcdserverpb as pb;
 
 use super::range::{Chosen, Found, choose, known};
-use super::{Counting, Room, Step, Stop};
+use super::{Counting, ResponseBudget, Step, Stop};
 
 /// Answers are made in pieces of about this size, so that their memory is given back while they are
 /// sent.
@@ -44,7 +44,7 @@ pub(super) fn list(
     request: &pb::RangeRequest,
     counting: Counting,
     half_max: usize,
-    room: &(impl Room + Sync),
+    room: &(impl ResponseBudget + Sync),
 ) -> Step<List> {
     let known = known(view, request, counting)?;
     let Chosen { found, more, count } = choose(view, request, known, room)?;
@@ -90,11 +90,11 @@ fn encode(
     keys_only: bool,
     found: &[Found],
     bytes_max: usize,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<Encoded> {
     let (mut pieces, mut bytes_left) = (Vec::new(), bytes_max);
     for (keys, Found { key, entry, .. }) in found.iter().enumerate() {
-        let mut add = |stored: &Stored<'_>| {
+        let mut add = |stored: &StoredValue<'_>| {
             let length = stored.encoded_len();
             let bytes = 1 + prost::length_delimiter_len(length) + length;
             if 0 < keys && bytes_left < bytes {
@@ -108,7 +108,7 @@ fn encode(
             Ok(true)
         };
         let fits = if keys_only {
-            add(&Stored { key, value: &[], entry })?
+            add(&StoredValue { key, value: &[], entry })?
         } else {
             view.look(key, entry, add)??
         };
@@ -122,7 +122,7 @@ fn encode(
 /// Appends one key of those that are left, which takes so many bytes. A new piece has room for as
 /// many like it as it can take.
 fn append(
-    stored: &Stored<'_>,
+    stored: &StoredValue<'_>,
     length: usize,
     bytes: usize,
     left: usize,

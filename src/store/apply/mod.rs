@@ -7,7 +7,7 @@
 //! # Shape
 //!
 //! [`apply`] runs inside [`crate::mvcc::Store::write`], one call per committed entry, many calls
-//! per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`]; each asks a [`Room`]
+//! per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`]; each asks a [`ResponseBudget`]
 //! before its answer grows. Replies carry no header of their own; the answers inside a transaction
 //! do, with the revision only, as etcd's do.
 //!
@@ -41,7 +41,7 @@ mod tests;
 use thiserror::Error;
 
 use crate::command::Command;
-use crate::mvcc::{ReadTxn, RevisionError, RevisionEvents, StoreError, View, WriteTxn};
+use crate::mvcc::{ReadTxn, RevisionError, RevisionEvents, StoreError, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node::ClusterReply;
 use k3s_server_base::types::{LeaseId, LogId, Revision};
@@ -51,7 +51,7 @@ pub use known_nodes::KnownNodes;
 pub use list::List;
 pub use operations::Operations;
 pub use range::{Counted, Counting, has_filters, has_natural_order};
-pub use room::{Room, Unbounded};
+pub use room::{ResponseBudget, Unbounded};
 
 /// A definite "no" that changed nothing. Mapped to etcd's status code and text in `etcd::error`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,30 +171,30 @@ impl From<RevisionError> for Stop {
 }
 
 /// Sorts the kinds of "no" into the two levels of a result.
-fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, ReadError> {
+fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     match step {
         Ok(value) => Ok(Ok(value)),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
-        Err(Stop::Failed(error)) => Err(ReadError::Store(error)),
-        Err(Stop::NoRoom) => Err(ReadError::NoRoom),
+        Err(Stop::Failed(error)) => Err(QueryError::Store(error)),
+        Err(Stop::NoRoom) => Err(QueryError::NoRoom),
     }
 }
 
 /// [`settle`] for a step that reserved no room.
 fn settle_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
     settle(step).map_err(|error| match error {
-        ReadError::Store(error) => error,
-        ReadError::NoRoom => unreachable!("an unbounded room is never full"),
+        QueryError::Store(error) => error,
+        QueryError::NoRoom => unreachable!("an unbounded room is never full"),
     })
 }
 
 /// Why there is no answer to a read.
 #[derive(Debug, Error)]
-pub enum ReadError {
+pub enum QueryError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The [`Room`] did not let the answer grow.
+    /// The [`ResponseBudget`] did not let the answer grow.
     #[error("no room for the answer")]
     NoRoom,
 }
@@ -208,7 +208,7 @@ pub fn apply(txn: &mut WriteTxn<'_>, id: LogId, command: &Command) -> Result<App
     let events = txn.end_revision();
     debug_assert!(reply.is_ok() || events.is_none(), "a refused command changed keys");
     txn.set_applied(id);
-    let outcome = Outcome { revision: View::revision(txn), reply };
+    let outcome = Outcome { revision: StoreView::revision(txn), reply };
     Ok(Applied { outcome, events, leases })
 }
 
@@ -248,8 +248,8 @@ pub fn range_within(
     view: &ReadTxn,
     request: &pb::RangeRequest,
     counting: Counting,
-    room: &impl Room,
-) -> Result<Result<pb::RangeResponse, Refusal>, ReadError> {
+    room: &impl ResponseBudget,
+) -> Result<Result<pb::RangeResponse, Refusal>, QueryError> {
     let known = range::known(view, request, counting);
     let answer = known.and_then(|known| range::range(view, request, known, room));
     settle(answer.map(without_header))
@@ -261,8 +261,8 @@ pub fn list_within(
     request: &pb::RangeRequest,
     counting: Counting,
     half_max: usize,
-    room: &(impl Room + Sync),
-) -> Result<Result<List, Refusal>, ReadError> {
+    room: &(impl ResponseBudget + Sync),
+) -> Result<Result<List, Refusal>, QueryError> {
     settle(list::list(view, request, counting, half_max, room))
 }
 
@@ -282,8 +282,8 @@ pub fn read_only_txn(
 pub fn read_only_txn_within(
     view: &ReadTxn,
     request: &pb::TxnRequest,
-    room: &impl Room,
-) -> Result<Result<pb::TxnResponse, Refusal>, ReadError> {
+    room: &impl ResponseBudget,
+) -> Result<Result<pb::TxnResponse, Refusal>, QueryError> {
     settle(txn::read(view, request, room))
 }
 

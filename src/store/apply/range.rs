@@ -9,12 +9,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::mvcc::{Entry, KeyRange, ReadTxn, View};
+use crate::mvcc::{KeyEntry, KeyRange, ReadTxn, StoreView};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::Revision;
 
-use super::{Room, Step, Stop, inner_header};
+use super::{ResponseBudget, Step, Stop, inner_header};
 
 /// What a key costs beside its own bytes, as [`Found`] and in the answer.
 const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
@@ -45,7 +45,7 @@ const KEYS_PER_CHANGE: usize = 4;
 /// One key of the answer, as far as it is known.
 pub(super) struct Found {
     pub(super) key: Bytes,
-    pub(super) entry: Entry,
+    pub(super) entry: KeyEntry,
     /// Fetched early only to sort by it.
     value: Bytes,
 }
@@ -76,10 +76,10 @@ pub(super) struct Chosen {
 }
 
 pub(super) fn range(
-    view: &impl View,
+    view: &impl StoreView,
     request: &pb::RangeRequest,
     known: Option<i64>,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<pb::RangeResponse> {
     let Chosen { found, more, count } = choose(view, request, known, room)?;
     let kvs = found
@@ -91,10 +91,10 @@ pub(super) fn range(
 
 /// Finds the keys that are answered, in order, and counts the range unless that is [`known`].
 pub(super) fn choose(
-    view: &impl View,
+    view: &impl StoreView,
     request: &pb::RangeRequest,
     known: Option<i64>,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<Chosen> {
     let at = view.resolve(request.revision)?;
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
@@ -111,12 +111,12 @@ pub(super) fn choose(
 /// Keys that pass the filters, no more than can be needed, and the count of all in the range if it
 /// is not known.
 fn collect(
-    view: &impl View,
+    view: &impl StoreView,
     request: &pb::RangeRequest,
     keys: &KeyRange,
     at: Revision,
     known: Option<i64>,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<(Vec<Found>, i64)> {
     let most = if request.count_only { 0 } else { fetched_max(request) };
     if let Some(count) = known.filter(|_| most == 0) {
@@ -164,7 +164,7 @@ pub const fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-const fn passes(request: &pb::RangeRequest, entry: &Entry) -> bool {
+const fn passes(request: &pb::RangeRequest, entry: &KeyEntry) -> bool {
     within(entry.at.main, request.min_mod_revision, request.max_mod_revision)
         && within(entry.create, request.min_create_revision, request.max_create_revision)
 }
@@ -205,10 +205,10 @@ fn sort(request: &pb::RangeRequest, found: &mut [Found]) {
 }
 
 fn answer(
-    view: &impl View,
+    view: &impl StoreView,
     request: &pb::RangeRequest,
     found: Found,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<KeyValue> {
     if request.keys_only {
         let Found { key, entry, .. } = found;

@@ -2,7 +2,7 @@
 //! be refused.
 
 /// Where an answer is put together.
-pub trait Room {
+pub trait ResponseBudget {
     /// Whether there is room for so many bytes more. After a "no" the answer is dropped.
     fn keep(&self, bytes: usize) -> bool;
 }
@@ -11,7 +11,7 @@ pub trait Room {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unbounded;
 
-impl Room for Unbounded {
+impl ResponseBudget for Unbounded {
     fn keep(&self, _bytes: usize) -> bool {
         true
     }

@@ -17,13 +17,14 @@ use prost::Message as _;
 use tempfile::TempDir;
 
 use super::*;
-use crate::mvcc::{DrainOn, Options, Store};
+use crate::mvcc::{DrainOn, Store, StoreOptions};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::testkit::wait;
 use k3s_server_base::types::{LogIndex, NodeId, Term};
 
-pub(super) const OPTIONS: Options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+pub(super) const OPTIONS: StoreOptions =
+    StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
 
 /// A store and the entries applied to it so far.
 pub(super) struct Machine {

@@ -17,16 +17,16 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use crate::mvcc::{Entry, KeyRange, ReadTxn, StoreError, View, WriteTxn};
+use crate::mvcc::{KeyEntry, KeyRange, ReadTxn, StoreError, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::mvccpb::KeyValue;
 
-use super::{Refusal, Room, Step, Unbounded, kv, range};
+use super::{Refusal, ResponseBudget, Step, Unbounded, kv, range};
 
 /// Carries out a transaction's operations: the writer, or a reader that knows no writes.
 trait Target {
-    type View: View;
-    type Room: Room;
+    type View: StoreView;
+    type Room: ResponseBudget;
 
     fn view(&self) -> &Self::View;
     /// Where the answer is put together.
@@ -65,7 +65,7 @@ pub(super) fn write(txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Step<pb
 pub(super) fn read(
     view: &ReadTxn,
     request: &pb::TxnRequest,
-    room: &impl Room,
+    room: &impl ResponseBudget,
 ) -> Step<pb::TxnResponse> {
     let path = Path::choose(view, request)?;
     path.check(view, &mut Vec::new())?;
@@ -86,7 +86,7 @@ enum Op<'a> {
 }
 
 impl<'a> Path<'a> {
-    fn choose(view: &impl View, request: &'a pb::TxnRequest) -> Step<Self> {
+    fn choose(view: &impl StoreView, request: &'a pb::TxnRequest) -> Step<Self> {
         let mut succeeded = true;
         for compare in &request.compare {
             succeeded = succeeded && holds(view, compare)?;
@@ -107,7 +107,7 @@ impl<'a> Path<'a> {
 
     /// The first thing wrong along the path, in its order. `deleted` is what operations before this
     /// path take away.
-    fn check(&self, view: &impl View, deleted: &mut Vec<KeyRange>) -> Step<()> {
+    fn check(&self, view: &impl StoreView, deleted: &mut Vec<KeyRange>) -> Step<()> {
         for op in &self.ops {
             match op {
                 Op::Range(request) => check_range(view, request)?,
@@ -152,7 +152,7 @@ impl<'a> Path<'a> {
 }
 
 /// Stricter than a range of its own: there, a negative revision means "newest".
-fn check_range(view: &impl View, request: &pb::RangeRequest) -> Step<()> {
+fn check_range(view: &impl StoreView, request: &pb::RangeRequest) -> Step<()> {
     if view.revision().get() < request.revision {
         return Err(Refusal::FutureRevision.into());
     }
@@ -164,7 +164,7 @@ fn check_range(view: &impl View, request: &pb::RangeRequest) -> Step<()> {
 
 /// Whether a comparison holds for every key of its range. Of no keys at all it holds as for one
 /// with nothing but zeros, except that a value is never compared with nothing.
-fn holds(view: &impl View, compare: &pb::Compare) -> Result<bool, StoreError> {
+fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreError> {
     let keys = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let by_value = compare.target == CompareTarget::Value as i32;
     let (mut any, mut all) = (false, true);
@@ -181,13 +181,13 @@ fn holds(view: &impl View, compare: &pb::Compare) -> Result<bool, StoreError> {
     if any {
         return Ok(all);
     }
-    let nothing = Entry { at: Default::default(), create: 0, version: 0, lease: 0 };
+    let nothing = KeyEntry { at: Default::default(), create: 0, version: 0, lease: 0 };
     Ok(!by_value && verdict(compare, ordering(compare, &nothing)))
 }
 
 /// How the key stands to the operand. A missing or ill-matched operand is zero; an unknown target
 /// is equal.
-fn ordering(compare: &pb::Compare, entry: &Entry) -> Ordering {
+fn ordering(compare: &pb::Compare, entry: &KeyEntry) -> Ordering {
     let (found, operand) = match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(operand))) => {
             (entry.version, *operand)
@@ -232,7 +232,7 @@ struct Reader<'a, R> {
     room: &'a R,
 }
 
-impl<R: Room> Target for Reader<'_, R> {
+impl<R: ResponseBudget> Target for Reader<'_, R> {
     type View = ReadTxn;
     type Room = R;
 

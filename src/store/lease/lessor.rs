@@ -7,14 +7,14 @@ use k3s_server_base::types::LeaseId;
 
 /// How the lessor behaves.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct LessorSettings {
     /// How often the remaining time of a long lease is written to the log.
     pub checkpoint_interval: Duration,
     /// How long an unanswered revocation may take before it is tried again.
     pub revoke_retry: Duration,
 }
 
-impl Default for Settings {
+impl Default for LessorSettings {
     fn default() -> Self {
         Self { checkpoint_interval: Duration::from_secs(300), revoke_retry: Duration::from_secs(3) }
     }
@@ -37,7 +37,7 @@ pub enum RenewError {
 
 /// A lease as the replicated state knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct ReplicatedLease {
     /// The lease.
     pub id: LeaseId,
     /// Seconds granted.
@@ -84,7 +84,7 @@ struct State {
 /// All leases, and on the leader their clocks.
 #[derive(Debug)]
 pub struct Lessor {
-    settings: Settings,
+    settings: LessorSettings,
     leader: bool,
     leases: HashMap<LeaseId, State>,
     expiries: BTreeSet<(Instant, LeaseId)>,
@@ -93,7 +93,7 @@ pub struct Lessor {
 
 impl Lessor {
     /// Starts empty, as a follower.
-    pub fn new(settings: Settings) -> Self {
+    pub fn new(settings: LessorSettings) -> Self {
         Self {
             settings,
             leader: false,
@@ -105,7 +105,7 @@ impl Lessor {
 
     /// Replaces everything by what the store says: at start and after a snapshot. On the leader the
     /// clocks start over.
-    pub fn restore(&mut self, now: Instant, records: impl IntoIterator<Item = Record>) {
+    pub fn restore(&mut self, now: Instant, records: impl IntoIterator<Item = ReplicatedLease>) {
         self.leases.clear();
         self.expiries.clear();
         self.checkpoints.clear();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     fn leader(now: Instant) -> Lessor {
-        let mut lessor = Lessor::new(Settings::default());
+        let mut lessor = Lessor::new(LessorSettings::default());
         lessor.promote(now, Duration::ZERO);
         lessor
     }
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn follower_expires_nothing_and_a_new_leader_starts_every_lease_afresh() {
         let start = Instant::now();
-        let mut lessor = Lessor::new(Settings::default());
+        let mut lessor = Lessor::new(LessorSettings::default());
         lessor.granted(start, A, 10);
         assert_eq!(lessor.renew(start, A), Err(RenewError::NotLeader));
         assert_eq!((lessor.wake_at(), lessor.lease(start, A)), (None, None));
@@ -474,8 +474,8 @@ mod tests {
         lessor.checkpointed(now, A, 700);
         lessor.checkpoints_ended([A], true);
 
-        let mut next = Lessor::new(Settings::default());
-        next.restore(now, [Record { id: A, ttl_secs: 1_000, checkpoint_secs: 700 }]);
+        let mut next = Lessor::new(LessorSettings::default());
+        next.restore(now, [ReplicatedLease { id: A, ttl_secs: 1_000, checkpoint_secs: 700 }]);
         next.promote(now, Duration::ZERO);
         let left = Lease { ttl_secs: 1_000, remaining_secs: 700 };
         assert_eq!(next.lease(now, A), Some(left));
@@ -500,8 +500,8 @@ mod tests {
     #[test]
     fn renewal_that_is_applied_after_the_start_gives_the_whole_time() {
         let start = Instant::now();
-        let mut lessor = Lessor::new(Settings::default());
-        lessor.restore(start, [Record { id: A, ttl_secs: 400, checkpoint_secs: 100 }]);
+        let mut lessor = Lessor::new(LessorSettings::default());
+        lessor.restore(start, [ReplicatedLease { id: A, ttl_secs: 400, checkpoint_secs: 100 }]);
         lessor.promote(start, Duration::ZERO);
         assert!(lessor.take_expired(start + secs(99), 9).is_empty());
         lessor.checkpointed(start + secs(1), A, 0);

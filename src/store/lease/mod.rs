@@ -28,4 +28,4 @@
 
 mod lessor;
 
-pub use lessor::{Lease, Lessor, Record, RenewError, Settings};
+pub use lessor::{Lease, Lessor, LessorSettings, RenewError, ReplicatedLease};

@@ -8,11 +8,11 @@
 //!
 //! - [`Ballast`]: the file. Really allocated, block by block, with bytes that no file system can
 //!   compress.
-//! - [`Rule`] (pure): from what is seen, whether to give it back or take it again, and whether
+//! - [`BallastRule`] (pure): from what is seen, whether to give it back or take it again, and whether
 //!   clients may put.
 //! - [`SpaceGuard`]: looks every second, and at once when the store starves. It tells the store
 //!   ([`Store::is_short_of_room`]), by which this node refuses puts at once; its owner raises and
-//!   clears the cluster's NOSPACE alarm as [`Space`] says, which takes its way through the log.
+//!   clears the cluster's NOSPACE alarm as [`SpaceState`] says, which takes its way through the log.
 //!
 //! # What happens on a full card
 //!
@@ -22,7 +22,7 @@
 //! 2. Something else takes the last block at once: the store *starves* ([`Store::starved`]). It
 //!    holds its writes in memory and goes on; the ballast is given back and the drain tries again.
 //!    Nothing is reopened, because nothing was lost: the same bytes go to the same places.
-//! 3. Even that is not enough: the store fails with [`super::Fault::Full`], and the *process* ends.
+//! 3. Even that is not enough: the store fails with [`super::FailureKind::Full`], and the *process* ends.
 //!    Opening the file again inside it would take the state back behind what openraft believes to
 //!    be applied, so all of raft would have to start again with it; that is what a start does, in
 //!    the same time. The next start opens a guard first, which gives the ballast back before the
@@ -83,7 +83,7 @@ impl Default for Sizes {
 
 /// What the card has room for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Space {
+pub enum SpaceState {
     /// Anything.
     #[default]
     Enough,
@@ -93,7 +93,7 @@ pub enum Space {
 
 /// What is known at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct SpaceObservation {
     /// Bytes that may be allocated.
     pub free: u64,
     /// Bytes the ballast holds.
@@ -104,7 +104,7 @@ pub struct Seen {
 
 /// What to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum BallastStep {
     /// Nothing.
     Rest,
     /// Give the ballast back.
@@ -115,37 +115,37 @@ pub enum Step {
 
 /// The decision.
 #[derive(Clone, Copy, Debug)]
-pub struct Rule {
+pub struct BallastRule {
     sizes: Sizes,
-    space: Space,
+    space: SpaceState,
 }
 
-impl Rule {
+impl BallastRule {
     /// Starts with the best hopes.
     pub const fn new(sizes: Sizes) -> Self {
-        Self { sizes, space: Space::Enough }
+        Self { sizes, space: SpaceState::Enough }
     }
 
     /// What the card has room for, as of the last step.
-    pub const fn space(&self) -> Space {
+    pub const fn space(&self) -> SpaceState {
         self.space
     }
 
     /// Takes notice of what is seen, and says what to do.
-    pub fn step(&mut self, seen: Seen) -> Step {
+    pub fn step(&mut self, seen: SpaceObservation) -> BallastStep {
         if seen.starved || seen.free < self.sizes.low {
-            self.space = Space::Low;
-            return if 0 < seen.held { Step::Release } else { Step::Rest };
+            self.space = SpaceState::Low;
+            return if 0 < seen.held { BallastStep::Release } else { BallastStep::Rest };
         }
         let missing = self.sizes.ballast.saturating_sub(seen.held);
         if seen.free < self.sizes.enough.saturating_add(missing) {
-            return Step::Rest;
+            return BallastStep::Rest;
         }
         if 0 < missing {
-            return Step::Take;
+            return BallastStep::Take;
         }
-        self.space = Space::Enough;
-        Step::Rest
+        self.space = SpaceState::Enough;
+        BallastStep::Rest
     }
 }
 
@@ -235,8 +235,8 @@ fn dir_of(path: &Path) -> &Path {
 pub struct SpaceGuard {
     env: Env,
     ballast: Ballast,
-    rule: Rule,
-    space: watch::Sender<Space>,
+    rule: BallastRule,
+    space: watch::Sender<SpaceState>,
     /// The last entry of the store when a piece of the ballast was taken.
     applied: Option<LogId>,
 }
@@ -248,20 +248,20 @@ impl SpaceGuard {
         let mut guard = Self {
             env: env.clone(),
             ballast: Ballast::open(env, ballast, sizes.ballast)?,
-            rule: Rule::new(sizes),
-            space: watch::Sender::new(Space::Enough),
+            rule: BallastRule::new(sizes),
+            space: watch::Sender::new(SpaceState::Enough),
             applied: None,
         };
         let step = guard.rule.step(guard.look(false)?);
         guard.space.send_replace(guard.rule.space());
-        if step == Step::Release {
+        if step == BallastStep::Release {
             guard.ballast.release()?;
         }
         Ok(guard)
     }
 
     /// What the card has room for, and every change of that.
-    pub fn space(&self) -> watch::Receiver<Space> {
+    pub fn space(&self) -> watch::Receiver<SpaceState> {
         self.space.subscribe()
     }
 
@@ -305,26 +305,26 @@ impl SpaceGuard {
         // Before giving back anything, which may take as long as the card likes.
         self.tell(store);
         match step {
-            Step::Rest => {}
-            Step::Release => {
+            BallastStep::Rest => {}
+            BallastStep::Release => {
                 self.ballast.release()?;
                 store.room_made();
             }
-            Step::Take => {
+            BallastStep::Take => {
                 let applied = store.read().ok().and_then(|view| view.applied());
                 let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
                 let chunks_max = match self.rule.space() {
                     // Clients may not put before it is whole.
-                    Space::Low => usize::MAX,
-                    Space::Enough if is_idle => CHUNKS_IDLE,
-                    Space::Enough => 1,
+                    SpaceState::Low => usize::MAX,
+                    SpaceState::Enough if is_idle => CHUNKS_IDLE,
+                    SpaceState::Enough => 1,
                 };
                 match self.ballast.extend(chunks_max).await {
                     // Another writer took the room first; the next look decides.
                     Err(error) if backend::is_full(&error) => {}
                     taken => {
                         taken?;
-                        let _: Step = self.rule.step(self.look(starved)?);
+                        let _: BallastStep = self.rule.step(self.look(starved)?);
                     }
                 }
             }
@@ -335,13 +335,13 @@ impl SpaceGuard {
 
     fn tell(&self, store: &Store) {
         let space = self.rule.space();
-        store.set_room_low(space == Space::Low);
+        store.set_room_low(space == SpaceState::Low);
         self.space.send_if_modified(|now| std::mem::replace(now, space) != space);
     }
 
-    fn look(&self, starved: bool) -> io::Result<Seen> {
+    fn look(&self, starved: bool) -> io::Result<SpaceObservation> {
         let free = self.env.disk.free_bytes(dir_of(&self.ballast.path))?;
-        Ok(Seen { free, held: self.ballast.held(), starved })
+        Ok(SpaceObservation { free, held: self.ballast.held(), starved })
     }
 }
 
@@ -353,11 +353,11 @@ mod tests {
 
     const SIZES: Sizes = Sizes { ballast: 32, low: 32, enough: 96 };
 
-    fn steps(seen: &[(u64, u64, bool)]) -> Vec<(Step, Space)> {
-        let mut rule = Rule::new(SIZES);
+    fn steps(seen: &[(u64, u64, bool)]) -> Vec<(BallastStep, SpaceState)> {
+        let mut rule = BallastRule::new(SIZES);
         seen.iter()
             .map(|(free, held, starved)| {
-                let seen = Seen { free: *free, held: *held, starved: *starved };
+                let seen = SpaceObservation { free: *free, held: *held, starved: *starved };
                 (rule.step(seen), rule.space())
             })
             .collect()
@@ -365,20 +365,20 @@ mod tests {
 
     #[test]
     fn ballast_is_taken_only_where_there_is_plenty_of_room() {
-        use Space::Enough;
+        use SpaceState::Enough;
         assert_eq!(
             steps(&[(127, 0, false), (128, 0, false)]),
-            [(Step::Rest, Enough), (Step::Take, Enough)]
+            [(BallastStep::Rest, Enough), (BallastStep::Take, Enough)]
         );
         assert_eq!(
             steps(&[(111, 16, false), (112, 16, false)]),
-            [(Step::Rest, Enough), (Step::Take, Enough)]
+            [(BallastStep::Rest, Enough), (BallastStep::Take, Enough)]
         );
     }
 
     #[test]
     fn ballast_is_given_back_on_a_full_card_and_does_not_flutter() {
-        use Space::{Enough, Low};
+        use SpaceState::{Enough, Low};
         let life = [
             (96, 32, false),
             (32, 32, false),
@@ -392,14 +392,14 @@ mod tests {
         assert_eq!(
             steps(&life),
             [
-                (Step::Rest, Enough),
-                (Step::Rest, Enough),
-                (Step::Release, Low),
-                (Step::Rest, Low),
-                (Step::Rest, Low),
-                (Step::Take, Low),
-                (Step::Rest, Low),
-                (Step::Rest, Enough),
+                (BallastStep::Rest, Enough),
+                (BallastStep::Rest, Enough),
+                (BallastStep::Release, Low),
+                (BallastStep::Rest, Low),
+                (BallastStep::Rest, Low),
+                (BallastStep::Take, Low),
+                (BallastStep::Rest, Low),
+                (BallastStep::Rest, Enough),
             ]
         );
     }
@@ -408,7 +408,7 @@ mod tests {
     fn starving_store_gets_the_ballast_whatever_the_file_system_says() {
         assert_eq!(
             steps(&[(1_000, 32, true), (1_000, 0, true)]),
-            [(Step::Release, Space::Low), (Step::Rest, Space::Low)]
+            [(BallastStep::Release, SpaceState::Low), (BallastStep::Rest, SpaceState::Low)]
         );
     }
 

@@ -21,7 +21,7 @@ use k3s_server_base::env::Clock;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::Revision;
 
-use super::format::{CurRecord, POSITION_BYTES, Position, RevRecord};
+use super::format::{CurRecord, POSITION_BYTES, RevRecord, RevisionPosition};
 use super::view::{RevKey, Slice};
 use super::{ReadTxn, RevisionError, StoreError, WriteTxn};
 
@@ -36,8 +36,8 @@ const REMOVED_MAX: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
 /// What one record of the window makes obsolete.
 struct Obsolete {
-    at: Position,
-    previous: Option<Position>,
+    at: RevisionPosition,
+    previous: Option<RevisionPosition>,
     /// Set for a tombstone that goes itself.
     buried: Option<Vec<u8>>,
 }
@@ -45,15 +45,15 @@ struct Obsolete {
 /// What the next records make obsolete, if the store is compacted to `to`.
 fn obsolete(
     rev: &impl ReadableTable<RevKey, Slice>,
-    from: Position,
+    from: RevisionPosition,
     to: i64,
     most: usize,
 ) -> Result<Vec<Obsolete>, StoreError> {
     let mut step = Vec::new();
-    let (start, end) = (from.to_key(), Position::new(to, u32::MAX).to_key());
+    let (start, end) = (from.to_key(), RevisionPosition::new(to, u32::MAX).to_key());
     for item in rev.range::<&[u8; POSITION_BYTES]>(&start..&end)?.take(most) {
         let (key, bytes) = item?;
-        let at = Position::from_key(key.value());
+        let at = RevisionPosition::from_key(key.value());
         let record = RevRecord::decode(at, bytes.value())?;
         let goes = record.tombstone && at.main < to;
         step.push(Obsolete {
@@ -87,7 +87,7 @@ impl ReadTxn {
     }
 
     fn read_ahead(&self, from: i64, to: Revision) -> Result<Revision, StoreError> {
-        let next = Position::new(from.max(0) + 1, 0);
+        let next = RevisionPosition::new(from.max(0) + 1, 0);
         let step = obsolete(&self.rev, next, to.get(), AHEAD_RECORDS)?;
         for record in &step {
             if let Some(previous) = &record.previous {
@@ -114,11 +114,11 @@ impl WriteTxn<'_> {
             return Ok(Err(RevisionError::Future));
         }
         // From the old revision itself, because a tombstone may have stayed there.
-        let mut next = Some(Position::new(self.head.compacted.max(0), 0));
+        let mut next = Some(RevisionPosition::new(self.head.compacted.max(0), 0));
         let mut removed = Vec::new();
         while let Some(from) = next {
             let step = obsolete(&self.rev, from, to.get(), STEP_RECORDS)?;
-            next = step.last().map(|last| Position::new(last.at.main, last.at.sub + 1));
+            next = step.last().map(|last| RevisionPosition::new(last.at.main, last.at.sub + 1));
             for record in &step {
                 self.forget(record, &mut removed)?;
             }
@@ -131,7 +131,11 @@ impl WriteTxn<'_> {
     }
 
     /// Adds to `removed` what a record makes obsolete.
-    fn forget(&mut self, record: &Obsolete, removed: &mut Vec<Position>) -> Result<(), StoreError> {
+    fn forget(
+        &mut self,
+        record: &Obsolete,
+        removed: &mut Vec<RevisionPosition>,
+    ) -> Result<(), StoreError> {
         removed.extend(record.previous);
         if is_planted(Mutant::CompactionRemovesLive) {
             removed.push(record.at);
@@ -149,7 +153,7 @@ impl WriteTxn<'_> {
 
     /// Removes records, of which some may be gone already or be there twice: a tombstone goes by
     /// itself and as the predecessor of the next record.
-    fn remove_revisions(&mut self, removed: &mut Vec<Position>) -> Result<(), StoreError> {
+    fn remove_revisions(&mut self, removed: &mut Vec<RevisionPosition>) -> Result<(), StoreError> {
         removed.sort_unstable();
         for at in removed.drain(..) {
             let len = self.rev.remove(&at.to_key())?.map(|record| record.value().len());

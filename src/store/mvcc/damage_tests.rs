@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use redb::ReadableTable;
 
-use super::format::Position;
+use super::format::RevisionPosition;
 use super::tests::wait;
 use super::*;
 use k3s_server_base::env::{Disk, Env, host};
 use k3s_server_base::testkit::FaultDisk;
-use k3s_server_base::testkit::disk::Failure::Eio;
-use k3s_server_base::testkit::disk::{Fault as DiskFault, Operation};
+use k3s_server_base::testkit::disk::FailureMode::Eio;
+use k3s_server_base::testkit::disk::{DiskOperation, Fault as DiskFault};
 
 pub(super) const MIB: u64 = 1 << 20;
 
@@ -22,8 +22,8 @@ pub(super) fn state() -> PathBuf {
     PathBuf::from("db/state.redb")
 }
 
-pub(super) fn options(drain: DrainOn) -> Options {
-    Options { cache_bytes: 128 << 10, drain }
+pub(super) fn options(drain: DrainOn) -> StoreOptions {
+    StoreOptions { cache_bytes: 128 << 10, drain }
 }
 
 pub(super) fn put(store: &Store, key: &str, value: &[u8]) {
@@ -85,7 +85,7 @@ fn bit_flipped_on_a_resting_card_is_reported_once_with_its_place() {
     assert!(error.is_damage(), "{error}");
     assert_eq!(later.to_string(), error.to_string());
     let failure = wait(failed);
-    let Failure::Damaged(damage) = &failure else { panic!("{failure}") };
+    let BackendFailure::Damaged(damage) = &failure else { panic!("{failure}") };
     assert!(
         places.iter().any(|at| (0..4096).contains(&(*at as i64 - damage.offset as i64))),
         "{damage} of {places:?}"
@@ -111,11 +111,17 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     blocks().for_each(|block| disk.flip_cached(path, block * 4096 + 77, 3));
     assert_eq!(read_everything(&store).unwrap(), before);
     // From the cache nothing can be read, from the card everything.
-    disk.fail(DiskFault { only: |kind| kind == Operation::Read, ..DiskFault::for_good(1, Eio) });
+    disk.fail(DiskFault {
+        only: |kind| kind == DiskOperation::Read,
+        ..DiskFault::for_good(1, Eio)
+    });
     store.close().await.unwrap();
     disk.restart();
     let store = open();
-    disk.fail(DiskFault { only: |kind| kind == Operation::Read, ..DiskFault::for_good(1, Eio) });
+    disk.fail(DiskFault {
+        only: |kind| kind == DiskOperation::Read,
+        ..DiskFault::for_good(1, Eio)
+    });
     assert_eq!(read_everything(&store).unwrap(), before);
     assert!(disk.has_failed());
 
@@ -153,7 +159,7 @@ async fn record_that_makes_no_sense_is_reported_by_readers_and_by_the_writer() {
 
         assert!(error.is_damage(), "{error}");
         let failure = failed.await;
-        assert!(matches!(failure, Failure::Record { table: "cur", .. }), "{failure}");
+        assert!(matches!(failure, BackendFailure::Record { table: "cur", .. }), "{failure}");
         assert_eq!(failure.to_string(), error.to_string());
     }
 }
@@ -166,7 +172,7 @@ async fn damage_in_a_replaced_file_concerns_only_its_readers() {
     let failed = store.failed();
     store
         .write(|txn| {
-            txn.rev.remove(&Position::new(2, 0).to_key())?;
+            txn.rev.remove(&RevisionPosition::new(2, 0).to_key())?;
             Ok(())
         })
         .unwrap();
@@ -194,13 +200,13 @@ async fn failure_of_the_new_file_is_told_to_who_asked_before_the_replacement() {
 
     store
         .write(|txn| {
-            txn.rev.remove(&Position::new(2, 0).to_key())?;
+            txn.rev.remove(&RevisionPosition::new(2, 0).to_key())?;
             Ok(())
         })
         .unwrap();
     store.read().unwrap().get(b"a", None).unwrap_err();
 
-    assert_eq!(failed.await.fault(), Fault::Damaged);
+    assert_eq!(failed.await.fault(), FailureKind::Damaged);
 }
 
 fn open_and_read(env: &Env) -> Result<Everything, StoreError> {

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Whatever makes the file useless, be it met by a reader, the writer or the drain, is told once
-//!   to the [`Reports`] the engine was opened with.
+//!   to the [`FailureReports`] the engine was opened with.
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -14,7 +14,7 @@ use redb::{Builder, Database, Durability, ReadTransaction, ReadableDatabase};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::BlockingDrop;
 
-use super::backend::{self, Backend, Drain, Epoch, Reports};
+use super::backend::{self, Backend, Epoch, FailureReports, WriteBehind};
 use super::format::{self, FORMAT_KEY, Head};
 use super::tables::{self, META};
 use super::{StoreError, WriteTxn};
@@ -36,7 +36,7 @@ pub enum DrainOn {
 
 /// How to open the store.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct StoreOptions {
     /// Page cache.
     pub cache_bytes: usize,
     /// What carries writes to the card.
@@ -124,7 +124,7 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-fn start(drain: Drain, on: DrainOn) -> Result<(), StoreError> {
+fn start(drain: WriteBehind, on: DrainOn) -> Result<(), StoreError> {
     match on {
         // Neither handle is needed: the drain reports through the backend, and ends when the
         // database closes.
@@ -138,10 +138,10 @@ impl Engine {
     pub(super) fn open(
         env: &Env,
         path: &Path,
-        options: &Options,
-        reports: &Reports,
+        options: &StoreOptions,
+        reports: &FailureReports,
     ) -> Result<Self, StoreError> {
-        let defaults = backend::Options::default();
+        let defaults = backend::BackendOptions::default();
         let (backend, drain) = Backend::open_reporting(env, path, defaults, reports.clone())?;
         start(drain, options.drain)?;
         let file = backend.clone();

@@ -4,7 +4,7 @@ use std::io;
 
 use thiserror::Error;
 
-use super::backend::{self, Failure, Fault, OpenError};
+use super::backend::{self, BackendFailure, FailureKind, StateOpenError};
 use k3s_server_base::types::LogId;
 
 /// The store failed underneath: nothing a client did.
@@ -35,10 +35,10 @@ pub enum StoreError {
     Closed,
     /// The file cannot be opened.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] StateOpenError),
     /// Writing to the card failed, or a block read from it is not what was written.
     #[error(transparent)]
-    Card(Failure),
+    Card(BackendFailure),
     /// The file was to be replaced, and a write came in meanwhile. Nothing was changed.
     #[error("state file was written while it was being replaced; nothing was changed, try again")]
     Overtaken,
@@ -64,16 +64,16 @@ pub enum StoreError {
 
 impl StoreError {
     /// What it means for the node; `None` if the store is as good as before.
-    pub fn fault(&self) -> Option<Fault> {
+    pub fn fault(&self) -> Option<FailureKind> {
         match self {
-            Self::Damaged { .. } => Some(Fault::Damaged),
+            Self::Damaged { .. } => Some(FailureKind::Damaged),
             Self::Card(failure) => Some(failure.fault()),
-            Self::Io(error) | Self::Open(OpenError::Io(error)) => {
-                Some(if backend::is_full(error) { Fault::Full } else { Fault::Card })
+            Self::Io(error) | Self::Open(StateOpenError::Io(error)) => {
+                Some(if backend::is_full(error) { FailureKind::Full } else { FailureKind::Card })
             }
-            Self::Open(OpenError::Length { .. } | OpenError::Root | OpenError::Map) => {
-                Some(Fault::Damaged)
-            }
+            Self::Open(
+                StateOpenError::Length { .. } | StateOpenError::Root | StateOpenError::Map,
+            ) => Some(FailureKind::Damaged),
             Self::Format { .. }
             | Self::Closed
             | Self::Overtaken
@@ -86,18 +86,20 @@ impl StoreError {
 
     /// Whether the card is full: deletes and compaction may help, a new card need not.
     pub fn is_no_space(&self) -> bool {
-        self.fault() == Some(Fault::Full)
+        self.fault() == Some(FailureKind::Full)
     }
 
     /// Whether stored bytes are not what was written: this node's copy must not be served any more.
     pub fn is_damage(&self) -> bool {
-        self.fault() == Some(Fault::Damaged)
+        self.fault() == Some(FailureKind::Damaged)
     }
 
     /// What has made the file useless, if this is about the file.
-    pub(super) fn failure(&self) -> Option<Failure> {
+    pub(super) fn failure(&self) -> Option<BackendFailure> {
         match self {
-            Self::Damaged { table, what } => Some(Failure::Record { table, what: what.clone() }),
+            Self::Damaged { table, what } => {
+                Some(BackendFailure::Record { table, what: what.clone() })
+            }
             Self::Card(failure) => Some(failure.clone()),
             Self::Format { .. }
             | Self::Io(_)
@@ -116,13 +118,13 @@ impl StoreError {
     }
 }
 
-impl From<Failure> for StoreError {
-    fn from(failure: Failure) -> Self {
+impl From<BackendFailure> for StoreError {
+    fn from(failure: BackendFailure) -> Self {
         match failure {
-            Failure::Record { table, what } => Self::Damaged { table, what },
-            card @ (Failure::Io { .. } | Failure::Damaged(_) | Failure::Abandoned) => {
-                Self::Card(card)
-            }
+            BackendFailure::Record { table, what } => Self::Damaged { table, what },
+            card @ (BackendFailure::Io { .. }
+            | BackendFailure::Damaged(_)
+            | BackendFailure::Abandoned) => Self::Card(card),
         }
     }
 }
@@ -132,7 +134,7 @@ impl From<redb::Error> for StoreError {
     fn from(error: redb::Error) -> Self {
         match error {
             redb::Error::Corrupted(what) => Self::damaged("file", what),
-            redb::Error::Io(error) => match Failure::inside(&error) {
+            redb::Error::Io(error) => match BackendFailure::inside(&error) {
                 Some(failure) => Self::Card(failure.clone()),
                 None => Self::Io(error),
             },

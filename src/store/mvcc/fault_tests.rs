@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::tests::wait;
 use super::*;
 use k3s_server_base::testkit::FaultDisk;
-use k3s_server_base::testkit::disk::{Failure, Fault, Operation};
+use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fault};
 
 /// What may need room on the card.
-fn allocates(operation: Operation) -> bool {
-    use Operation::{Open, Rename, SetLen, Sync, Write};
+fn allocates(operation: DiskOperation) -> bool {
+    use DiskOperation::{Open, Rename, SetLen, Sync, Write};
     matches!(operation, Open | Rename | Write | SetLen | Sync)
 }
 
@@ -37,7 +37,7 @@ struct Run {
 fn run(work: fn(&Store) -> Result<(), StoreError>, operations: u64) -> Run {
     let disk = FaultDisk::with_dir(Path::new("db"));
     let (env, path) = (disk.env(), Path::new("db/state.redb"));
-    let options = Options { cache_bytes: 64 << 10, drain: DrainOn::Thread };
+    let options = StoreOptions { cache_bytes: 64 << 10, drain: DrainOn::Thread };
     let store = Store::open(&env, path, &options).unwrap();
     write(&store, 0..40).unwrap();
     wait(store.checkpoint().unwrap().durable()).unwrap();
@@ -45,7 +45,7 @@ fn run(work: fn(&Store) -> Result<(), StoreError>, operations: u64) -> Run {
 
     disk.fail(Fault {
         only: allocates,
-        ..Fault::for_good(operations.saturating_add(1), Failure::Enospc)
+        ..Fault::for_good(operations.saturating_add(1), FailureMode::Enospc)
     });
     let result = work(&store);
     let survived = !disk.has_failed();

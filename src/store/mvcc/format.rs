@@ -74,7 +74,7 @@ impl Table {
 
 /// Where one change stands in history: the transaction, and its place in the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
+pub struct RevisionPosition {
     /// The revision.
     pub main: i64,
     /// Which change of that revision, from 0.
@@ -84,7 +84,7 @@ pub struct Position {
 /// Length of a `rev` key.
 pub(super) const POSITION_BYTES: usize = 12;
 
-impl Position {
+impl RevisionPosition {
     pub(super) const fn new(main: i64, sub: u32) -> Self {
         Self { main, sub }
     }
@@ -110,7 +110,7 @@ impl Position {
 pub(super) struct RevRecord<'a> {
     pub(super) tombstone: bool,
     /// The change of the same key before this one, whether or not it is still there.
-    pub(super) previous: Option<Position>,
+    pub(super) previous: Option<RevisionPosition>,
     pub(super) create: i64,
     pub(super) version: i64,
     pub(super) lease: i64,
@@ -121,7 +121,7 @@ pub(super) struct RevRecord<'a> {
 impl RevRecord<'_> {
     /// Whether the key did not exist just before: what came earlier belongs to another life of it.
     /// Not told by the version, which an imported key may not have.
-    pub(super) const fn begins_generation(&self, at: Position) -> bool {
+    pub(super) const fn begins_generation(&self, at: RevisionPosition) -> bool {
         !self.tombstone && self.create == at.main
     }
 
@@ -130,7 +130,7 @@ impl RevRecord<'_> {
     }
 
     /// Fills `buffer`, which is exactly [`Self::encoded_len`] long.
-    pub(super) fn encode(&self, at: Position, buffer: &mut [u8]) {
+    pub(super) fn encode(&self, at: RevisionPosition, buffer: &mut [u8]) {
         let previous = self.previous.unwrap_or_default();
         let mut out = Cursor::after_header(buffer);
         out.put(&[if self.tombstone { TOMBSTONE } else { 0 }]);
@@ -145,17 +145,17 @@ impl RevRecord<'_> {
         seal(Table::Rev, &at.to_key(), buffer);
     }
 
-    pub(super) fn decode(at: Position, bytes: &[u8]) -> Result<RevRecord<'_>, StoreError> {
+    pub(super) fn decode(at: RevisionPosition, bytes: &[u8]) -> Result<RevRecord<'_>, StoreError> {
         let key = at.to_key();
         let mut payload = Payload::open(Table::Rev, &key, bytes)?;
         let flags = payload.u8()?;
-        let previous = Position::new(payload.i64()?, payload.u32()?);
+        let previous = RevisionPosition::new(payload.i64()?, payload.u32()?);
         let (create, version, lease) = (payload.i64()?, payload.i64()?, payload.i64()?);
         let key_len = payload.u32()? as usize;
         let key = payload.take(key_len)?;
         Ok(RevRecord {
             tombstone: flags & TOMBSTONE != 0,
-            previous: (previous != Position::default()).then_some(previous),
+            previous: (previous != RevisionPosition::default()).then_some(previous),
             create,
             version,
             lease,
@@ -168,7 +168,7 @@ impl RevRecord<'_> {
 /// The newest change of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CurRecord {
-    pub(super) at: Position,
+    pub(super) at: RevisionPosition,
     pub(super) tombstone: bool,
     pub(super) create: i64,
     pub(super) version: i64,
@@ -195,7 +195,7 @@ impl CurRecord {
         let mut payload = Payload::open(Table::Cur, key, bytes)?;
         let record = Self {
             tombstone: payload.u8()? & TOMBSTONE != 0,
-            at: Position::new(payload.i64()?, payload.u32()?),
+            at: RevisionPosition::new(payload.i64()?, payload.u32()?),
             create: payload.i64()?,
             version: payload.i64()?,
             lease: payload.i64()?,
@@ -377,7 +377,7 @@ pub(super) fn check(table: Table, key: &[u8], bytes: &[u8]) -> Result<(), StoreE
     match table {
         Table::Rev => {
             let key = key.try_into().map_err(|_| damaged(table, key, "key has a wrong length"))?;
-            RevRecord::decode(Position::from_key(key), bytes).map(drop)
+            RevRecord::decode(RevisionPosition::from_key(key), bytes).map(drop)
         }
         Table::Cur => CurRecord::decode(key, bytes).map(drop),
         Table::Lease => LeaseValue::decode(key, bytes).map(drop),
@@ -508,12 +508,12 @@ impl<'a, 'k> Payload<'a, 'k> {
 mod tests {
     use super::*;
 
-    const AT: Position = Position::new(7, 1);
+    const AT: RevisionPosition = RevisionPosition::new(7, 1);
 
     fn rev() -> RevRecord<'static> {
         RevRecord {
             tombstone: false,
-            previous: Some(Position::new(5, 0)),
+            previous: Some(RevisionPosition::new(5, 0)),
             create: 3,
             version: 2,
             lease: 9,
@@ -555,7 +555,7 @@ mod tests {
         assert_eq!(Head::decode(&head().encode()).unwrap(), head());
         assert_eq!(Head::decode(&Head::default().encode()).unwrap(), Head::default());
         assert_eq!(alarm_from_key(&alarm_key(NodeId::new(8), 2)), Some((NodeId::new(8), 2)));
-        assert_eq!(Position::from_key(&AT.to_key()), AT);
+        assert_eq!(RevisionPosition::from_key(&AT.to_key()), AT);
     }
 
     /// Written by version 1 of the format; a change here is a change of every cluster's files.
@@ -605,7 +605,7 @@ mod tests {
 
     #[test]
     fn a_record_under_another_key_or_table_is_damage() {
-        assert!(RevRecord::decode(Position::new(7, 2), &encoded_rev()).is_err());
+        assert!(RevRecord::decode(RevisionPosition::new(7, 2), &encoded_rev()).is_err());
         assert!(CurRecord::decode(b"l", &cur().encode(b"k")).is_err());
         let elsewhere = encode_plain(Table::LeaseKey, b"k", b"");
         assert!(decode_plain(Table::Meta, b"k", &elsewhere).is_err());

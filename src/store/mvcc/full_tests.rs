@@ -8,16 +8,16 @@ use futures_util::FutureExt;
 use redb::StorageBackend;
 
 use super::backend::{self, Backend};
-use super::ballast::{Ballast, Sizes, Space, SpaceGuard};
+use super::ballast::{Ballast, Sizes, SpaceGuard, SpaceState};
 use super::tests::wait;
 use super::*;
 use k3s_server_base::env::{Disk, Env};
 use k3s_server_base::testkit::FaultDisk;
-use k3s_server_base::testkit::disk::{self, Operation};
+use k3s_server_base::testkit::disk::{self, DiskOperation};
 
 const MIB: u64 = 1 << 20;
 const SIZES: Sizes = Sizes { ballast: 2 * MIB, low: MIB, enough: 3 * MIB };
-const OPTIONS: Options = Options { cache_bytes: 256 << 10, drain: DrainOn::Task };
+const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 256 << 10, drain: DrainOn::Task };
 
 fn state() -> PathBuf {
     PathBuf::from("db/state.redb")
@@ -80,7 +80,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
     wait_until("the ballast is taken", || held() == SIZES.ballast).await;
 
     let mut keys = 0;
-    while *space.borrow() == Space::Enough {
+    while *space.borrow() == SpaceState::Enough {
         put(&store, keys);
         keys += 100;
         // On a full card this fails, and nothing is lost.
@@ -102,7 +102,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
         .unwrap();
     durable(&store).await.unwrap();
     store.defragment().await.unwrap();
-    wait_until("there is room again", || *space.borrow() == Space::Enough).await;
+    wait_until("there is room again", || *space.borrow() == SpaceState::Enough).await;
 
     assert_eq!(held(), SIZES.ballast);
     assert!(!store.is_short_of_room());
@@ -127,7 +127,7 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
     put(&store, 100);
     let error = durable(&store).await.unwrap_err();
 
-    assert_eq!(error.fault(), Some(Fault::Full), "{error}");
+    assert_eq!(error.fault(), Some(FailureKind::Full), "{error}");
     assert!(*store.starved().borrow());
     assert!(store.is_short_of_room(), "clients are told before anybody has looked at the card");
     put(&store, 200);
@@ -155,8 +155,8 @@ async fn puts_end_before_the_ballast_is_given_back() {
     let guard = SpaceGuard::open(&env, ballast(), SIZES).unwrap();
     let store = open(&env);
     disk.set_free(0);
-    let only = |operation| operation == Operation::Remove;
-    disk.fail(disk::Fault { only, ..disk::Fault::for_good(1, disk::Failure::Eio) });
+    let only = |operation| operation == DiskOperation::Remove;
+    disk.fail(disk::Fault { only, ..disk::Fault::for_good(1, disk::FailureMode::Eio) });
 
     let watching = tokio::spawn(guard.run(store.clone()));
     wait_until("puts end", || store.is_short_of_room()).await;
@@ -232,7 +232,7 @@ fn start_on_a_full_card_gives_the_ballast_back_first() {
 
     let guard = SpaceGuard::open(&env, ballast(), SIZES).unwrap();
 
-    assert_eq!(*guard.space().borrow(), Space::Low);
+    assert_eq!(*guard.space().borrow(), SpaceState::Low);
     assert_eq!(env.disk.free_bytes(ballast()).unwrap(), 3 * MIB - 4096);
 }
 
@@ -253,12 +253,12 @@ fn ballast_that_does_not_fit_leaves_nothing_behind() {
 #[test]
 fn full_card_is_a_failure_once_the_memory_for_writes_is_used_up() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
-    let options = backend::Options {
+    let options = backend::BackendOptions {
         held_bytes_max: 64 << 10,
         epoch_bytes_max: 32 << 10,
         starved_retry: Duration::from_millis(1),
         starved_max: 3,
-        ..backend::Options::default()
+        ..backend::BackendOptions::default()
     };
     let (backend, drain) = Backend::open(&disk.env(), &state(), options).unwrap();
     let thread = drain.spawn_thread().unwrap();
@@ -269,6 +269,6 @@ fn full_card_is_a_failure_once_the_memory_for_writes_is_used_up() {
 
     let error = written.unwrap_err();
     assert!(backend::is_full(&error), "{error}");
-    assert_eq!(thread.join().unwrap().unwrap_err().fault(), Fault::Full);
-    assert!(backend.failure().borrow().as_ref().is_some_and(Failure::is_full));
+    assert_eq!(thread.join().unwrap().unwrap_err().fault(), FailureKind::Full);
+    assert!(backend.failure().borrow().as_ref().is_some_and(BackendFailure::is_full));
 }

@@ -12,9 +12,9 @@ use sha2::{Digest, Sha256};
 
 use k3s_server_base::types::Revision;
 
-use super::format::{Position, RevRecord, Table};
+use super::format::{RevRecord, RevisionPosition, Table};
 use super::view;
-use super::{KeyRange, ReadTxn, RevisionError, StoreError, View};
+use super::{KeyRange, ReadTxn, RevisionError, StoreError, StoreView};
 
 /// What [`ReadTxn::hash_kv`] answers: the hash, the compacted revision (-1 before the first
 /// compaction, as etcd says), and the revision hashed.
@@ -93,7 +93,7 @@ impl ReadTxn {
         for position in live {
             let bytes = self.rev.get(&position.to_key())?;
             let bytes = bytes.ok_or_else(|| {
-                let Position { main, sub } = position;
+                let RevisionPosition { main, sub } = position;
                 StoreError::damaged(Table::Rev.name(), format!("revision {main}.{sub} is missing"))
             })?;
             let record = RevRecord::decode(position, bytes.value())?;
@@ -115,7 +115,7 @@ impl ReadTxn {
 }
 
 /// A put as etcd stores it: its key, then its value.
-fn etcd_bytes(at: Position, record: &RevRecord<'_>, buffer: &mut Vec<u8>) {
+fn etcd_bytes(at: RevisionPosition, record: &RevRecord<'_>, buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.extend_from_slice(&at.main.to_be_bytes());
     buffer.push(ETCD_SEPARATOR);

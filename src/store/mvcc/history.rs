@@ -15,12 +15,12 @@ use bytes::Bytes;
 
 use k3s_server_base::types::Revision;
 
-use super::format::{CurRecord, Position};
+use super::format::{CurRecord, RevisionPosition};
 use super::{StoreError, WriteTxn};
 
 /// One change of one key, as another datastore remembers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct KeyChange {
     /// Its revision.
     pub revision: i64,
     /// Which change of that revision, from 0.
@@ -28,12 +28,12 @@ pub struct Change {
     /// The key.
     pub key: Bytes,
     /// What it was written with; `None` if it was deleted.
-    pub written: Option<Written>,
+    pub written: Option<WrittenValue>,
 }
 
 /// What a key was written with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct WrittenValue {
     /// Revision in which the key was created.
     pub create: i64,
     /// Writes since then, the creation included; 1 where the datastore does not count them.
@@ -44,7 +44,7 @@ pub struct Written {
     pub value: Bytes,
 }
 
-impl Change {
+impl KeyChange {
     /// Length of key and value.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.written.as_ref().map_or(0, |written| written.value.len())
@@ -72,9 +72,9 @@ const HELD_BESIDE: usize = 128;
 
 impl Takeover {
     /// Takes over one change. `false`, and nothing is changed, if there is a later one already.
-    pub fn take(&mut self, txn: &mut WriteTxn<'_>, change: &Change) -> Result<bool, StoreError> {
-        let Change { revision, sub, key, written } = change;
-        let at = Position::new(*revision, *sub);
+    pub fn take(&mut self, txn: &mut WriteTxn<'_>, change: &KeyChange) -> Result<bool, StoreError> {
+        let KeyChange { revision, sub, key, written } = change;
+        let at = RevisionPosition::new(*revision, *sub);
         let held = self.newest.get_mut(&**key);
         let old = match &held {
             Some(held) => Some(**held),
@@ -83,8 +83,8 @@ impl Takeover {
         if *revision < txn.head.revision || old.is_some_and(|old| at <= old.at) {
             return Ok(false);
         }
-        let deleted = Written::default();
-        let Written { create, version, lease, value } = written.as_ref().unwrap_or(&deleted);
+        let deleted = WrittenValue::default();
+        let WrittenValue { create, version, lease, value } = written.as_ref().unwrap_or(&deleted);
         let (create, version, lease) = (*create, *version, *lease);
         let new = CurRecord { at, tombstone: written.is_none(), create, version, lease };
         txn.remember(key, value, &new, old)?;

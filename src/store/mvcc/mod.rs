@@ -10,7 +10,7 @@
 //!
 //! [`Store`] is a cheap handle. [`Store::read`] gives a [`ReadTxn`], one consistent moment that
 //! later writes do not disturb; [`Store::write`] runs a closure with the one [`WriteTxn`] and
-//! commits what it did, or nothing. [`View`] is what both can answer. Tables: `rev` (revision →
+//! commits what it did, or nothing. [`StoreView`] is what both can answer. Tables: `rev` (revision →
 //! record, linked to the key's previous revision), `cur` (key → newest revision), `lease`,
 //! `lease_key`, `meta`. [`backend`] is the file under redb: fsyncs that never wait for the card,
 //! and a checksum of every block. [`ballast`] keeps room on the card.
@@ -65,17 +65,17 @@ use bytes::Bytes;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_base::types::{LeaseId, Revision};
 
-pub use backend::{Failure, Fault, Scrubbed};
+pub use backend::{BackendFailure, FailureKind, Scrubbed};
 pub use dump::{DumpStream, DumpSummary};
-pub use engine::{DrainOn, Options};
+pub use engine::{DrainOn, StoreOptions};
 pub use error::StoreError;
-pub use format::Position;
+pub use format::RevisionPosition;
 pub use hash::{KvHash, StateHash};
-pub use history::{Change, Takeover, Written};
+pub use history::{KeyChange, Takeover, WrittenValue};
 pub use read::ReadTxn;
 pub use store::{Checkpoint, Received, Receiving, SCRUB_BLOCKS, Store};
-pub use stored::Stored;
-pub use view::{Entry, View, Visit};
+pub use stored::StoredValue;
+pub use view::{KeyEntry, KeyVisitor, StoreView};
 pub use write::WriteTxn;
 
 /// Why a revision cannot be read.

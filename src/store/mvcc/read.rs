@@ -10,13 +10,13 @@ use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_base::types::{ClusterId, LeaseId, LogId, LogIndex, NodeId, Revision};
 
 use super::engine::Engine;
-use super::format::{self, Head, LeaseValue, POSITION_BYTES, Position, RevRecord, Table};
+use super::format::{self, Head, LeaseValue, POSITION_BYTES, RevRecord, RevisionPosition, Table};
 use super::marks;
-use super::stored::Stored;
+use super::stored::StoredValue;
 use super::tables::{
     CUR, LEASE, LEASE_KEY, META, REV, alarms, lease_keys, membership, read_head, record,
 };
-use super::view::{self, Entry, Keys, RevKey, Slice, View, Visit};
+use super::view::{self, KeyEntry, KeyVisitor, Keys, RevKey, Slice, StoreView};
 use super::{Counts, KeyRange, LeaseRecord, RevisionEvents, StoreError};
 
 /// One consistent moment of the store. Later writes do not show, not even a defragmentation or a
@@ -71,17 +71,17 @@ impl ReadTxn {
 
     /// One key at a revision (`None`: the newest).
     pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<KeyValue>, StoreError> {
-        View::get(self, key, at)
+        StoreView::get(self, key, at)
     }
 
     /// Shows an entry of this view with its value, without a copy of it.
     pub fn look<T>(
         &self,
         key: &[u8],
-        entry: &Entry,
-        show: impl FnOnce(&Stored<'_>) -> T,
+        entry: &KeyEntry,
+        show: impl FnOnce(&StoredValue<'_>) -> T,
     ) -> Result<T, StoreError> {
-        let show = |record: &RevRecord<'_>| show(&Stored { key, value: record.value, entry });
+        let show = |record: &RevRecord<'_>| show(&StoredValue { key, value: record.value, entry });
         self.checked(|| self.keys().look(key, entry, show))
     }
 
@@ -127,12 +127,12 @@ impl ReadTxn {
         range: Option<&KeyRange>,
         bytes_max: usize,
     ) -> Result<(Vec<RevisionEvents>, Revision), StoreError> {
-        let start = Position::new(from.get().max(0), 0).to_key();
+        let start = RevisionPosition::new(from.get().max(0), 0).to_key();
         let mut found: Vec<RevisionEvents> = Vec::new();
         let (mut bytes_read, mut looked_at) = (0_usize, None);
         for item in self.rev.range::<&[u8; POSITION_BYTES]>(&start..)? {
             let (key, bytes) = item?;
-            let at = Position::from_key(key.value());
+            let at = RevisionPosition::from_key(key.value());
             if looked_at.is_some_and(|main| main < at.main) && bytes_max <= bytes_read {
                 return Ok((found, Revision::new(looked_at.unwrap_or(at.main))));
             }
@@ -237,7 +237,7 @@ impl ReadTxn {
     }
 }
 
-impl View for ReadTxn {
+impl StoreView for ReadTxn {
     fn revision(&self) -> Revision {
         Self::revision(self)
     }
@@ -246,7 +246,7 @@ impl View for ReadTxn {
         self.head.compacted
     }
 
-    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<Entry>, StoreError> {
+    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError> {
         self.checked(|| self.keys().entry(key, at))
     }
 
@@ -254,12 +254,12 @@ impl View for ReadTxn {
         &self,
         range: &KeyRange,
         at: Revision,
-        visit: &mut Visit<'_>,
+        visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         self.checked(|| self.keys().visit(range, at, visit))
     }
 
-    fn load(&self, key: &[u8], entry: &Entry) -> Result<KeyValue, StoreError> {
+    fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {
         self.checked(|| self.keys().load(key, entry))
     }
 
@@ -269,7 +269,7 @@ impl View for ReadTxn {
 }
 
 /// The event a record stands for: a deletion carries only its key and revision.
-pub(super) fn event(at: Position, record: &RevRecord<'_>) -> Event {
+pub(super) fn event(at: RevisionPosition, record: &RevRecord<'_>) -> Event {
     let kind = if record.tombstone { EventType::Delete } else { EventType::Put };
     Event { r#type: kind.into(), kv: Some(view::key_value(at.main, record)), prev_kv: None }
 }

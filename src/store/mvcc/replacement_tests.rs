@@ -10,7 +10,7 @@ use super::damage_tests::{MIB, options, put, state};
 use super::*;
 use k3s_server_base::env::Disk;
 use k3s_server_base::testkit::FaultDisk;
-use k3s_server_base::testkit::disk::Operation;
+use k3s_server_base::testkit::disk::DiskOperation;
 
 /// The old engine still has writes to do after its name was given to another file.
 #[test]
@@ -18,7 +18,8 @@ fn file_that_was_replaced_is_never_written_under_its_old_name() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let open = |path: &Path| {
-        let (backend, drain) = Backend::open(&env, path, backend::Options::default()).unwrap();
+        let (backend, drain) =
+            Backend::open(&env, path, backend::BackendOptions::default()).unwrap();
         (backend, drain.spawn_thread().unwrap())
     };
     let write = |backend: &Backend, rounds: u8| {
@@ -96,7 +97,7 @@ async fn reader_during_a_replacement_misses_no_write() {
         });
         write.unwrap();
 
-        let renames = |disk: &FaultDisk| disk.operations(|it| it == Operation::Rename);
+        let renames = |disk: &FaultDisk| disk.operations(|it| it == DiskOperation::Rename);
         let (before, seen, reading) = (renames(&disk), disk.clone(), store.clone());
         let reader = std::thread::spawn(move || {
             while renames(&seen) == before {

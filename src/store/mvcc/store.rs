@@ -28,9 +28,9 @@ use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::types::{ClusterId, LogId};
 
-use super::backend::{self, Epoch, Failure, Operation, Reports, Scrubbed};
+use super::backend::{self, BackendFailure, BackendOperation, Epoch, FailureReports, Scrubbed};
 use super::dump::{self, Loader, Pending, StreamReader};
-use super::engine::{Batch, Engine, Options};
+use super::engine::{Batch, Engine, StoreOptions};
 use super::format::Head;
 use super::{DumpSummary, ReadTxn, StoreError, StoreSize, WriteTxn};
 
@@ -50,7 +50,7 @@ pub struct Store {
 struct Inner {
     env: Env,
     path: PathBuf,
-    options: Options,
+    options: StoreOptions,
     /// Before `engine`, which is not to be closed under a batch.
     writer: Mutex<Writer>,
     /// `None` once closed.
@@ -64,7 +64,7 @@ struct Inner {
     /// Held while a snapshot is received, and until it is adopted or dropped.
     receiving: Arc<tokio::sync::Mutex<()>>,
     /// What whichever file is open tells of itself.
-    reports: Reports,
+    reports: FailureReports,
     /// [`Head::bytes`] after the last commit.
     bytes: AtomicU64,
     /// See [`Store::records_version`].
@@ -116,11 +116,11 @@ impl Checkpoint {
 
 impl Store {
     /// Opens the file, making it if it is not there. Reads and writes files, so it blocks.
-    pub fn open(env: &Env, path: &Path, options: &Options) -> Result<Self, StoreError> {
+    pub fn open(env: &Env, path: &Path, options: &StoreOptions) -> Result<Self, StoreError> {
         for leftover in [incoming_path(path), received_path(path)] {
             backend::remove(env, &leftover)?;
         }
-        let reports = Reports::default();
+        let reports = FailureReports::default();
         let engine = Engine::open(env, path, options, &reports)?;
         if !engine.is_founded()? {
             engine.found()?;
@@ -131,9 +131,9 @@ impl Store {
     fn with(
         env: &Env,
         path: &Path,
-        options: &Options,
+        options: &StoreOptions,
         engine: Engine,
-        reports: Reports,
+        reports: FailureReports,
     ) -> Result<Self, StoreError> {
         let head = engine.head()?;
         Ok(Self {
@@ -160,13 +160,13 @@ impl Store {
     pub async fn load_from(
         env: &Env,
         path: &Path,
-        options: &Options,
+        options: &StoreOptions,
         input: &mut (dyn Read + Send),
     ) -> Result<Self, StoreError> {
         build_beside(env, path, options, |engine| load(engine, input)).await?;
         blocking(|| {
             backend::install(env, &incoming_path(path), path)?;
-            let reports = Reports::default();
+            let reports = FailureReports::default();
             let engine = Engine::open(env, path, options, &reports)?;
             Self::with(env, path, options, engine, reports)
         })
@@ -428,7 +428,7 @@ impl Store {
 
     /// Completes when the file cannot be used any more, and says why. Never, if the store is closed
     /// or dropped before.
-    pub fn failed(&self) -> impl Future<Output = Failure> + Send + 'static {
+    pub fn failed(&self) -> impl Future<Output = BackendFailure> + Send + 'static {
         let mut failure = self.inner.reports.failure();
         async move {
             let first = match failure.wait_for(Option::is_some).await {
@@ -543,11 +543,11 @@ impl Store {
     }
 }
 
-fn replace_failure(error: &StoreError) -> Failure {
+fn replace_failure(error: &StoreError) -> BackendFailure {
     error.failure().unwrap_or_else(|| {
         let kind =
             if error.is_no_space() { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
-        Failure::io(Operation::Replace, io::Error::new(kind, error.to_string()))
+        BackendFailure::io(BackendOperation::Replace, io::Error::new(kind, error.to_string()))
     })
 }
 
@@ -671,18 +671,19 @@ impl Received {
     }
 }
 
-fn open_beside(env: &Env, path: &Path, options: &Options) -> Result<Engine, StoreError> {
+fn open_beside(env: &Env, path: &Path, options: &StoreOptions) -> Result<Engine, StoreError> {
     backend::remove(env, path)?;
     // What becomes of this file does not concern the owner of the open one.
-    let options = Options { cache_bytes: options.cache_bytes.min(FILL_CACHE_BYTES), ..*options };
-    Engine::open(env, path, &options, &Reports::default())
+    let options =
+        StoreOptions { cache_bytes: options.cache_bytes.min(FILL_CACHE_BYTES), ..*options };
+    Engine::open(env, path, &options, &FailureReports::default())
 }
 
 /// Builds a durable, closed file under another name.
 async fn build_beside<T>(
     env: &Env,
     path: &Path,
-    options: &Options,
+    options: &StoreOptions,
     build: impl FnOnce(&Engine) -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
     let incoming = incoming_path(path);

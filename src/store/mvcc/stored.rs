@@ -3,23 +3,23 @@
 use bytes::BufMut;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use super::view::Entry;
+use super::view::KeyEntry;
 
-/// What [`super::View::load`] would copy. The encoding is that of `mvccpb.KeyValue`.
+/// What [`super::StoreView::load`] would copy. The encoding is that of `mvccpb.KeyValue`.
 #[derive(Clone, Copy, Debug)]
-pub struct Stored<'a> {
+pub struct StoredValue<'a> {
     /// The key.
     pub key: &'a [u8],
     /// Its value, or nothing where only keys are wanted.
     pub value: &'a [u8],
     /// The rest.
-    pub entry: &'a Entry,
+    pub entry: &'a KeyEntry,
 }
 
-impl Stored<'_> {
+impl StoredValue<'_> {
     /// How long the encoding is.
     pub fn encoded_len(&self) -> usize {
-        let Entry { at, create, version, lease } = *self.entry;
+        let KeyEntry { at, create, version, lease } = *self.entry;
         let numbers = [create, at.main, version, lease].map(number_len);
         bytes_len(self.key) + bytes_len(self.value) + numbers.iter().sum::<usize>()
     }
@@ -72,7 +72,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::mvcc::Position;
+    use crate::mvcc::RevisionPosition;
     use k3s_server_base::proto::mvccpb::KeyValue;
 
     #[test]
@@ -80,9 +80,9 @@ mod tests {
         let long = vec![b'v'; 70_000];
         for (key, value) in [("k", &long[..]), ("/registry/pods/a", b"x"), ("k", b""), ("", b"")] {
             for number in [0, 1, 127, 128, 1 << 40, i64::MAX, -1] {
-                let at = Position::new(number, 7);
-                let entry = Entry { at, create: 5, version: number, lease: number };
-                let stored = Stored { key: key.as_bytes(), value, entry: &entry };
+                let at = RevisionPosition::new(number, 7);
+                let entry = KeyEntry { at, create: 5, version: number, lease: number };
+                let stored = StoredValue { key: key.as_bytes(), value, entry: &entry };
                 let mut bytes = Vec::new();
                 stored.encode(&mut bytes);
                 assert_eq!(bytes.len(), stored.encoded_len());

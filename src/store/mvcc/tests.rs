@@ -6,7 +6,7 @@ use bytes::Bytes;
 use redb::ReadableTable;
 use tempfile::TempDir;
 
-use super::format::{CurRecord, POSITION_BYTES, Position, RevRecord};
+use super::format::{CurRecord, POSITION_BYTES, RevRecord, RevisionPosition};
 use super::*;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::mvccpb::event::EventType;
@@ -21,7 +21,7 @@ mod reading;
 mod sending;
 mod writing;
 
-const OPTIONS: Options = Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
 
 struct Fixture {
     store: Store,
@@ -84,7 +84,7 @@ fn revisions_kept(store: &Store) -> Vec<i64> {
     read.rev
         .range::<&[u8; POSITION_BYTES]>(..)
         .unwrap()
-        .map(|item| Position::from_key(item.unwrap().0.value()).main)
+        .map(|item| RevisionPosition::from_key(item.unwrap().0.value()).main)
         .collect()
 }
 

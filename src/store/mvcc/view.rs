@@ -17,7 +17,9 @@ use redb::ReadableTable;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::types::{LeaseId, Revision};
 
-use super::format::{CurRecord, LeaseValue, POSITION_BYTES, Position, RevRecord, Table, lease_key};
+use super::format::{
+    CurRecord, LeaseValue, POSITION_BYTES, RevRecord, RevisionPosition, Table, lease_key,
+};
 use super::{KeyRange, LeaseRecord, RevisionError, Scan, StoreError};
 
 pub(super) type RevKey = &'static [u8; POSITION_BYTES];
@@ -25,9 +27,9 @@ pub(super) type Slice = &'static [u8];
 
 /// A key as it was at some revision, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct KeyEntry {
     /// Its last change.
-    pub at: Position,
+    pub at: RevisionPosition,
     /// Revision in which it was created.
     pub create: i64,
     /// Writes since then, the creation included.
@@ -37,10 +39,10 @@ pub struct Entry {
 }
 
 /// Sees one key after the other, until it breaks.
-pub type Visit<'a> = dyn FnMut(&[u8], &Entry) -> Result<ControlFlow<()>, StoreError> + 'a;
+pub type KeyVisitor<'a> = dyn FnMut(&[u8], &KeyEntry) -> Result<ControlFlow<()>, StoreError> + 'a;
 
 /// What a reader and the writer can both answer.
-pub trait View {
+pub trait StoreView {
     /// The newest revision this view shows.
     fn revision(&self) -> Revision;
 
@@ -48,7 +50,7 @@ pub trait View {
     fn compacted_raw(&self) -> i64;
 
     /// One key at a revision, without its value.
-    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<Entry>, StoreError>;
+    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError>;
 
     /// Calls `visit` for every key of the range that existed at `at`, in key order, until it
     /// breaks.
@@ -56,11 +58,11 @@ pub trait View {
         &self,
         range: &KeyRange,
         at: Revision,
-        visit: &mut Visit<'_>,
+        visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError>;
 
     /// Fetches the value of an entry of this view.
-    fn load(&self, key: &[u8], entry: &Entry) -> Result<KeyValue, StoreError>;
+    fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError>;
 
     /// One lease.
     fn lease(&self, id: LeaseId) -> Result<Option<LeaseRecord>, StoreError>;
@@ -126,7 +128,7 @@ where
         }
     }
 
-    pub(super) fn entry(&self, key: &[u8], at: Revision) -> Result<Option<Entry>, StoreError> {
+    pub(super) fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError> {
         match self.newest(key)? {
             Some(newest) => self.back_to(key, &newest, at),
             None => Ok(None),
@@ -139,9 +141,9 @@ where
         key: &[u8],
         newest: &CurRecord,
         at: Revision,
-    ) -> Result<Option<Entry>, StoreError> {
+    ) -> Result<Option<KeyEntry>, StoreError> {
         if newest.at.main <= at.get() {
-            return Ok((!newest.tombstone).then_some(Entry {
+            return Ok((!newest.tombstone).then_some(KeyEntry {
                 at: newest.at,
                 create: newest.create,
                 version: newest.version,
@@ -173,7 +175,7 @@ where
         &self,
         range: &KeyRange,
         at: Revision,
-        visit: &mut Visit<'_>,
+        visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = match range {
             KeyRange::One(key) => {
@@ -210,14 +212,14 @@ where
         if since < self.compacted || !is_short {
             return Ok(None);
         }
-        let [from, to] = [since, until].map(|main| Position::new(main, u32::MAX).to_key());
+        let [from, to] = [since, until].map(|main| RevisionPosition::new(main, u32::MAX).to_key());
         let mut growth = 0;
         for (nth, item) in self.rev.range::<&[u8; POSITION_BYTES]>(&from..&to)?.enumerate() {
             if changes_max <= nth {
                 return Ok(None);
             }
             let (at, bytes) = item?;
-            let at = Position::from_key(at.value());
+            let at = RevisionPosition::from_key(at.value());
             let record = RevRecord::decode(at, bytes.value())?;
             if range.contains(record.key) {
                 growth += i64::from(record.begins_generation(at)) - i64::from(record.tombstone);
@@ -226,7 +228,7 @@ where
         Ok(Some(growth))
     }
 
-    pub(super) fn load(&self, key: &[u8], entry: &Entry) -> Result<KeyValue, StoreError> {
+    pub(super) fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {
         self.look(key, entry, |record| key_value(entry.at.main, record))
     }
 
@@ -234,7 +236,7 @@ where
     pub(super) fn look<T>(
         &self,
         key: &[u8],
-        entry: &Entry,
+        entry: &KeyEntry,
         show: impl FnOnce(&RevRecord<'_>) -> T,
     ) -> Result<T, StoreError> {
         let bytes = self.rev.get(&entry.at.to_key())?.ok_or_else(|| missing(key, entry.at))?;
@@ -253,10 +255,11 @@ where
         revision: Revision,
     ) -> Result<Option<KeyValue>, StoreError> {
         let main = revision.get();
-        let bounds = Position::new(main, 0).to_key()..=Position::new(main, u32::MAX).to_key();
+        let bounds = RevisionPosition::new(main, 0).to_key()
+            ..=RevisionPosition::new(main, u32::MAX).to_key();
         for item in self.rev.range::<&[u8; POSITION_BYTES]>(&bounds.start()..=&bounds.end())? {
             let (at, bytes) = item?;
-            let at = Position::from_key(at.value());
+            let at = RevisionPosition::from_key(at.value());
             let record = RevRecord::decode(at, bytes.value())?;
             if record.key == key {
                 return match record.previous {
@@ -268,7 +271,7 @@ where
         Ok(None)
     }
 
-    fn live(&self, key: &[u8], at: Position) -> Result<Option<KeyValue>, StoreError> {
+    fn live(&self, key: &[u8], at: RevisionPosition) -> Result<Option<KeyValue>, StoreError> {
         let Some(bytes) = self.rev.get(&at.to_key())? else {
             return if at.main <= self.compacted { Ok(None) } else { Err(missing(key, at)) };
         };
@@ -280,7 +283,7 @@ where
     }
 
     /// What a walk back needs of one record.
-    fn link(&self, key: &[u8], at: Position) -> Result<Option<Link>, StoreError> {
+    fn link(&self, key: &[u8], at: RevisionPosition) -> Result<Option<Link>, StoreError> {
         let Some(bytes) = self.rev.get(&at.to_key())? else {
             return Ok(None);
         };
@@ -289,7 +292,7 @@ where
             return Err(damaged(key, at, "the record belongs to another key"));
         }
         Ok(Some(Link {
-            entry: Entry {
+            entry: KeyEntry {
                 at,
                 create: record.create,
                 version: record.version,
@@ -303,9 +306,9 @@ where
 }
 
 struct Link {
-    entry: Entry,
+    entry: KeyEntry,
     tombstone: bool,
-    previous: Option<Position>,
+    previous: Option<RevisionPosition>,
     begins_generation: bool,
 }
 
@@ -334,11 +337,11 @@ pub(super) fn lease(
     Ok(Some(LeaseRecord { id, ttl_secs: value.ttl_secs, remaining_secs: value.remaining_secs }))
 }
 
-fn missing(key: &[u8], at: Position) -> StoreError {
+fn missing(key: &[u8], at: RevisionPosition) -> StoreError {
     damaged(key, at, "the record is missing")
 }
 
-fn damaged(key: &[u8], at: Position, what: &str) -> StoreError {
+fn damaged(key: &[u8], at: RevisionPosition, what: &str) -> StoreError {
     StoreError::damaged(
         Table::Rev.name(),
         format!("revision {}.{} of key {}: {what}", at.main, at.sub, key.escape_ascii()),

@@ -19,11 +19,11 @@ use k3s_server_base::types::{ClusterId, LeaseId, LogId, NodeId, Revision};
 
 use super::format::{
     self, CurRecord, FORMAT_KEY, HEAD_KEY, Head, LeaseValue, MEMBERSHIP_KEY, POSITION_BYTES,
-    Position, RevRecord, Table,
+    RevRecord, RevisionPosition, Table,
 };
 use super::marks::Marks;
 use super::tables::{self, CUR, LEASE, LEASE_KEY, META, REV};
-use super::view::{self, Entry, Keys, RevKey, Slice, View, Visit};
+use super::view::{self, KeyEntry, KeyVisitor, Keys, RevKey, Slice, StoreView};
 use super::{KeyRange, LeaseRecord, RevisionEvents, StoreError};
 
 /// The one writer. What it did becomes visible as a whole when its closure succeeds, and is undone
@@ -131,7 +131,7 @@ impl<'txn> WriteTxn<'txn> {
     /// Deletes every key of the range, in key order, and says how many there were.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StoreError> {
         let mut doomed = Vec::new();
-        View::visit(self, range, View::revision(self), &mut |key, _| {
+        StoreView::visit(self, range, StoreView::revision(self), &mut |key, _| {
             doomed.push(Bytes::copy_from_slice(key));
             Ok(ControlFlow::Continue(()))
         })?;
@@ -249,11 +249,11 @@ impl<'txn> WriteTxn<'txn> {
         tables::record(&self.meta, name)
     }
 
-    fn next_position(&self) -> Position {
+    fn next_position(&self) -> RevisionPosition {
         let Ok(sub) = u32::try_from(self.changes.len()) else {
             unreachable!("a command is far smaller than four thousand million changes")
         };
-        Position::new(self.head.revision + 1, sub)
+        RevisionPosition::new(self.head.revision + 1, sub)
     }
 
     /// Writes a change into both tables.
@@ -329,7 +329,7 @@ impl<'txn> WriteTxn<'txn> {
     }
 }
 
-impl View for WriteTxn<'_> {
+impl StoreView for WriteTxn<'_> {
     /// Counts the command under way, once it has changed something.
     fn revision(&self) -> Revision {
         Revision::new(self.head.revision + i64::from(!self.changes.is_empty()))
@@ -339,7 +339,7 @@ impl View for WriteTxn<'_> {
         self.head.compacted
     }
 
-    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<Entry>, StoreError> {
+    fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError> {
         self.keys().entry(key, at)
     }
 
@@ -347,12 +347,12 @@ impl View for WriteTxn<'_> {
         &self,
         range: &KeyRange,
         at: Revision,
-        visit: &mut Visit<'_>,
+        visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         self.keys().visit(range, at, visit)
     }
 
-    fn load(&self, key: &[u8], entry: &Entry) -> Result<KeyValue, StoreError> {
+    fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {
         self.keys().load(key, entry)
     }
 

@@ -18,9 +18,9 @@
 //!
 //! An entry is answered when a quorum has it, and for that the leader's own card is one too many:
 //! its followers write the same entry at the same time. So while a majority of other cards answers
-//! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`Policy::grace`]).
+//! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`BatchPolicy::grace`]).
 //! Normally it hears within that time that they have the entry, and then its own copy has time
-//! ([`Policy::spared`]): most often something urgent takes it along. If they do not write in time,
+//! ([`BatchPolicy::spared`]): most often something urgent takes it along. If they do not write in time,
 //! this card does, and the client has waited for the grace more.
 //!
 //! Nothing is called durable for this: `Durable` still means this card, and openraft counts it as
@@ -30,7 +30,7 @@
 //! # Shape
 //!
 //! A pure state machine. `handle` tells it what was appended and when, `writer` asks for the next
-//! [`Step`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every timing
+//! [`WriterStep`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every timing
 //! case is an ordinary unit test.
 //!
 //! # Invariants
@@ -41,10 +41,10 @@
 //! - At most one fsync is in flight. What arrives meanwhile forms the next batch: the slower the
 //!   card, the larger the batch, without tuning.
 //! - An urgent record, a vote or an explicit flush releases everything before it, after
-//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `Policy::linger` from
-//!   the oldest of its batch, and `Policy::grace` where others write it too, unless an fsync is in
+//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `BatchPolicy::linger` from
+//!   the oldest of its batch, and `BatchPolicy::grace` where others write it too, unless an fsync is in
 //!   flight.
-//! - What others have waits for `Policy::spared` at most, and not at all once they are no quorum
+//! - What others have waits for `BatchPolicy::spared` at most, and not at all once they are no quorum
 //!   any more.
 //! - `RideAlong` alone never causes an fsync.
 //!
@@ -61,7 +61,7 @@ const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// When a batch that is not urgent is ready. Whichever is hit first starts it.
 #[derive(Clone, Copy, Debug)]
-pub struct Policy {
+pub struct BatchPolicy {
     /// Longest time the oldest lease-class record may wait for company.
     pub linger: Duration,
     /// How much longer it may wait for word that a majority of other cards has it.
@@ -85,7 +85,7 @@ pub enum Urgency {
 
 /// What the writer should do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum WriterStep {
     /// Nothing must be written: wait until something is appended.
     Idle,
     /// Wait for company, but not past this instant.
@@ -114,7 +114,7 @@ impl Durable {
 /// Gathers records into batches.
 #[derive(Debug)]
 pub struct Batcher {
-    policy: Policy,
+    policy: BatchPolicy,
     /// A majority of other cards is given the same entries, and answers.
     backed: bool,
     /// Records that no fsync has been started for.
@@ -155,7 +155,7 @@ struct Company {
 impl Batcher {
     /// Starts with nothing pending and everything that was recovered durable: opening ends with an
     /// fsync.
-    pub const fn new(policy: Policy) -> Self {
+    pub const fn new(policy: BatchPolicy) -> Self {
         let durable = Durable(WriteSeq::new(0));
         Self { policy, backed: false, pending: None, in_flight: None, durable, company: None }
     }
@@ -203,31 +203,31 @@ impl Batcher {
     }
 
     /// What to do at `now`.
-    pub fn step(&self, now: Instant) -> Step {
+    pub fn step(&self, now: Instant) -> WriterStep {
         if self.in_flight.is_some() {
-            return Step::InFlight;
+            return WriterStep::InFlight;
         }
         let Some(pending) = self.pending else {
-            return Step::Idle;
+            return WriterStep::Idle;
         };
         if pending.release {
-            return Step::Write;
+            return WriterStep::Write;
         }
         if 0 < pending.urgent {
             let company = self.company.filter(|company| pending.urgent < company.records);
             return match company {
-                Some(company) if now < company.until => Step::WaitUntil(company.until),
-                _ => Step::Write,
+                Some(company) if now < company.until => WriterStep::WaitUntil(company.until),
+                _ => WriterStep::Write,
             };
         }
-        let Policy { linger, grace, spared, .. } = self.policy;
+        let BatchPolicy { linger, grace, spared, .. } = self.policy;
         let patience = if self.backed { linger + grace } else { linger };
         let needed = pending.waiting_since.map(|since| since + patience);
         let spared = pending.spared_since.map(|since| since + spared);
         match needed.into_iter().chain(spared).min() {
-            None => Step::Idle,
-            Some(deadline) if deadline <= now => Step::Write,
-            Some(deadline) => Step::WaitUntil(deadline),
+            None => WriterStep::Idle,
+            Some(deadline) if deadline <= now => WriterStep::Write,
+            Some(deadline) => WriterStep::WaitUntil(deadline),
         }
     }
 
@@ -298,7 +298,7 @@ mod tests {
     const SPARED: Duration = Duration::from_secs(5);
 
     fn batcher() -> Batcher {
-        Batcher::new(Policy { linger: LINGER, grace: GRACE, spared: SPARED, bytes_max: 100 })
+        Batcher::new(BatchPolicy { linger: LINGER, grace: GRACE, spared: SPARED, bytes_max: 100 })
     }
 
     /// Of a leader with followers that answer.
@@ -316,12 +316,12 @@ mod tests {
     fn urgent_record_is_written_at_once_and_takes_everything_along() {
         let start = Instant::now();
         let mut batcher = batcher();
-        assert_eq!(batcher.step(start), Step::Idle);
+        assert_eq!(batcher.step(start), WriterStep::Idle);
 
         batcher.accepted(start, 10, Urgency::Lease);
-        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER));
         batcher.accepted(start, 10, Urgency::Urgent);
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
     }
 
     #[test]
@@ -331,8 +331,8 @@ mod tests {
         batcher.accepted(start, 10, Urgency::Lease);
         batcher.accepted(start + LINGER / 2, 10, Urgency::Lease);
 
-        assert_eq!(batcher.step(start + LINGER / 2), Step::WaitUntil(start + LINGER));
-        assert_eq!(batcher.step(start + LINGER), Step::Write);
+        assert_eq!(batcher.step(start + LINGER / 2), WriterStep::WaitUntil(start + LINGER));
+        assert_eq!(batcher.step(start + LINGER), WriterStep::Write);
     }
 
     #[test]
@@ -340,10 +340,10 @@ mod tests {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::RideAlong);
-        assert_eq!(batcher.step(start + LINGER * 100), Step::Idle);
+        assert_eq!(batcher.step(start + LINGER * 100), WriterStep::Idle);
 
         batcher.accepted(start + LINGER, 10, Urgency::Lease);
-        assert_eq!(batcher.step(start + LINGER), Step::WaitUntil(start + LINGER * 2));
+        assert_eq!(batcher.step(start + LINGER), WriterStep::WaitUntil(start + LINGER * 2));
     }
 
     #[test]
@@ -351,11 +351,11 @@ mod tests {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.flush(start);
-        assert_eq!(batcher.step(start), Step::Idle);
+        assert_eq!(batcher.step(start), WriterStep::Idle);
 
         batcher.accepted(start, 10, Urgency::RideAlong);
         batcher.flush(start);
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
     }
 
     #[test]
@@ -363,9 +363,9 @@ mod tests {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 99, Urgency::Lease);
-        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER));
         batcher.accepted(start, 1, Urgency::Lease);
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
     }
 
     #[test]
@@ -376,9 +376,9 @@ mod tests {
         batcher.started(start, seq(1), 0);
 
         batcher.accepted(start, 10, Urgency::Urgent);
-        assert_eq!(batcher.step(start), Step::InFlight);
+        assert_eq!(batcher.step(start), WriterStep::InFlight);
         assert_eq!(batcher.finished(start).upto(), seq(1));
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
     }
 
     #[test]
@@ -394,17 +394,21 @@ mod tests {
         append(&mut batcher, 1);
         let end = start + took;
         assert_eq!(batcher.finished(end).upto(), seq(6));
-        assert_eq!(batcher.step(end), Step::WaitUntil(end + moment), "for two more of the six");
+        assert_eq!(
+            batcher.step(end),
+            WriterStep::WaitUntil(end + moment),
+            "for two more of the six"
+        );
         append(&mut batcher, 1);
-        assert_eq!(batcher.step(end), Step::WaitUntil(end + moment));
-        assert_eq!(batcher.step(end + moment), Step::Write);
+        assert_eq!(batcher.step(end), WriterStep::WaitUntil(end + moment));
+        assert_eq!(batcher.step(end + moment), WriterStep::Write);
         append(&mut batcher, 1);
-        assert_eq!(batcher.step(end), Step::Write);
+        assert_eq!(batcher.step(end), WriterStep::Write);
 
         batcher.started(end, seq(9), 0);
         append(&mut batcher, 3);
         assert_eq!(batcher.finished(end + took).upto(), seq(9));
-        assert_eq!(batcher.step(end + took), Step::Write, "as many came meanwhile");
+        assert_eq!(batcher.step(end + took), WriterStep::Write, "as many came meanwhile");
     }
 
     #[test]
@@ -416,17 +420,17 @@ mod tests {
         let end = start + Duration::from_secs(7);
         assert_eq!(batcher.finished(end).upto(), seq(1));
         batcher.accepted(end, 1, Urgency::Urgent);
-        assert_eq!(batcher.step(end), Step::Write);
+        assert_eq!(batcher.step(end), WriterStep::Write);
 
         (0..9).for_each(|_| batcher.accepted(end, 1, Urgency::Urgent));
         batcher.started(end, seq(11), 0);
         let later = end + Duration::from_secs(7);
         assert_eq!(batcher.finished(later).upto(), seq(11));
         batcher.accepted(later, 1, Urgency::Urgent);
-        assert_eq!(batcher.step(later), Step::WaitUntil(later + COMPANY_WAIT_MAX));
-        assert_eq!(batcher.step(later + COMPANY_WAIT_MAX), Step::Write);
+        assert_eq!(batcher.step(later), WriterStep::WaitUntil(later + COMPANY_WAIT_MAX));
+        assert_eq!(batcher.step(later + COMPANY_WAIT_MAX), WriterStep::Write);
         batcher.flush(later);
-        assert_eq!(batcher.step(later), Step::Write);
+        assert_eq!(batcher.step(later), WriterStep::Write);
     }
 
     #[test]
@@ -436,7 +440,7 @@ mod tests {
         batcher.accepted(start, 500, Urgency::Lease);
         batcher.started(start, seq(3), 200);
         assert_eq!(batcher.finished(start).upto(), seq(3));
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
         assert!(!batcher.is_empty());
     }
 
@@ -445,11 +449,11 @@ mod tests {
         let start = Instant::now();
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
-        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER + GRACE));
-        assert_eq!(batcher.step(start + LINGER + GRACE), Step::Write, "no word came");
+        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER + GRACE));
+        assert_eq!(batcher.step(start + LINGER + GRACE), WriterStep::Write, "no word came");
 
         batcher.accepted(start, 10, Urgency::Urgent);
-        assert_eq!(batcher.step(start), Step::Write, "nothing urgent waits for anybody");
+        assert_eq!(batcher.step(start), WriterStep::Write, "nothing urgent waits for anybody");
     }
 
     #[test]
@@ -459,19 +463,19 @@ mod tests {
         batcher.accepted(start, 10, Urgency::Lease);
         let word = start + LINGER;
         batcher.committed(word, None);
-        assert_eq!(batcher.step(word), Step::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(word), WriterStep::WaitUntil(word + SPARED));
 
         // The next ones have their own time, and do not prolong that of the first.
         let next = word + SPARED / 2;
         batcher.accepted(next, 10, Urgency::Lease);
-        assert_eq!(batcher.step(next), Step::WaitUntil(next + LINGER + GRACE));
+        assert_eq!(batcher.step(next), WriterStep::WaitUntil(next + LINGER + GRACE));
         batcher.committed(next + LINGER, None);
-        assert_eq!(batcher.step(next + LINGER), Step::WaitUntil(word + SPARED));
-        assert_eq!(batcher.step(word + SPARED), Step::Write);
+        assert_eq!(batcher.step(next + LINGER), WriterStep::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(word + SPARED), WriterStep::Write);
 
         batcher.accepted(next, 10, Urgency::Urgent);
         batcher.committed(next, None);
-        assert_eq!(batcher.step(next), Step::Write, "what was released stays released");
+        assert_eq!(batcher.step(next), WriterStep::Write, "what was released stays released");
     }
 
     #[test]
@@ -482,11 +486,15 @@ mod tests {
         batcher.accepted(start, 10, Urgency::Lease);
         batcher.accepted(late, 10, Urgency::Lease);
         batcher.committed(word, Some(start));
-        assert_eq!(batcher.step(word), Step::WaitUntil(start + LINGER + GRACE), "of older ones");
+        assert_eq!(
+            batcher.step(word),
+            WriterStep::WaitUntil(start + LINGER + GRACE),
+            "of older ones"
+        );
         batcher.committed(word, Some(late));
-        assert_eq!(batcher.step(word), Step::WaitUntil(late + LINGER + GRACE));
+        assert_eq!(batcher.step(word), WriterStep::WaitUntil(late + LINGER + GRACE));
         batcher.committed(late + LINGER, None);
-        assert_eq!(batcher.step(late + LINGER), Step::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(late + LINGER), WriterStep::WaitUntil(word + SPARED));
     }
 
     #[test]
@@ -495,12 +503,12 @@ mod tests {
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
         batcher.set_backed(false);
-        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER), "as without others");
+        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER), "as without others");
 
         batcher.set_backed(true);
         batcher.committed(start, None);
         batcher.set_backed(false);
-        assert_eq!(batcher.step(start), Step::Write);
+        assert_eq!(batcher.step(start), WriterStep::Write);
     }
 
     #[test]
@@ -509,7 +517,7 @@ mod tests {
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::Lease);
         batcher.committed(start, None);
-        assert_eq!(batcher.step(start), Step::WaitUntil(start + LINGER));
+        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Says why the log cannot be opened, why it stopped, and what it refuses.
 //!
-//! Grouped by what the caller does next: [`OpenError::Corrupt`] is repaired from peers or by the
-//! operator, [`OpenError::Identity`] is an operator's mistake, [`Failed`] stops the node.
+//! Grouped by what the caller does next: [`WalOpenError::Corrupt`] is repaired from peers or by the
+//! operator, [`WalOpenError::Identity`] is an operator's mistake, [`Failed`] stops the node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use super::Identity;
+use super::LogIdentity;
 use super::format::Defect;
 use k3s_server_base::limits::WAL_BLOCK_BYTES;
 use k3s_server_base::types::{LogId, SegmentNo};
@@ -39,7 +39,7 @@ impl Damage {
 
 /// Why the log does not open.
 #[derive(Debug, Error)]
-pub enum OpenError {
+pub enum WalOpenError {
     /// Something acknowledged may be lost: this node must not vote or acknowledge with this log.
     #[error("write-ahead log: {0}")]
     Corrupt(Box<Damage>),
@@ -52,9 +52,9 @@ pub enum OpenError {
         /// The slot.
         path: PathBuf,
         /// Whose it is.
-        found: Identity,
+        found: LogIdentity,
         /// The node that asks.
-        expected: Identity,
+        expected: LogIdentity,
     },
     /// Written by a newer release.
     #[error("{} has log format {found}, this release reads up to {}", path.display(), super::format::FORMAT_VERSION)]
@@ -76,13 +76,13 @@ pub enum OpenError {
     },
 }
 
-impl From<Damage> for OpenError {
+impl From<Damage> for WalOpenError {
     fn from(damage: Damage) -> Self {
         Self::Corrupt(Box::new(damage))
     }
 }
 
-impl OpenError {
+impl WalOpenError {
     /// For `map_err`: what was tried, on what.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
@@ -128,7 +128,7 @@ impl Failed {
 
 /// Why an append was not taken. Nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum Refused {
+pub enum AppendRefused {
     /// The entry does not continue the log.
     #[error("entry {found} does not continue a log that ends at {last}")]
     Gap {

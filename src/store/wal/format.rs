@@ -36,7 +36,7 @@
 
 use thiserror::Error;
 
-use super::{HardState, Identity, Record};
+use super::{HardState, LogIdentity, LogRecord};
 use k3s_server_base::limits::{WAL_BLOCK_BYTES, WAL_FRAME_BYTES_MAX};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, SegmentNo, Term, Vote};
 
@@ -228,7 +228,7 @@ pub enum SlotHeader {
     /// Zero-filled and durable, ready to become a segment.
     Spare {
         /// Whose log this is.
-        identity: Identity,
+        identity: LogIdentity,
         /// Length of the file.
         slot_bytes: u64,
     },
@@ -240,7 +240,7 @@ pub enum SlotHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// Whose log this is.
-    pub identity: Identity,
+    pub identity: LogIdentity,
     /// Position among segments.
     pub segment: SegmentNo,
     /// Random; every frame of this use of the slot carries it.
@@ -262,7 +262,7 @@ pub struct SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
     /// Properties.
-    pub flags: Flags,
+    pub flags: FrameFlags,
     /// Bytes of payload in the file.
     pub payload_bytes: usize,
     /// Bytes of payload after decompression.
@@ -292,9 +292,9 @@ pub struct FrameHeader {
 
 /// Properties of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flags(u8);
+pub struct FrameFlags(u8);
 
-impl Flags {
+impl FrameFlags {
     /// The payload is LZ4-compressed.
     pub const LZ4: Self = Self(1);
     /// The last frame of an orderly stop.
@@ -314,7 +314,7 @@ impl Flags {
 
 /// Where a frame stands, known when it is sealed.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct FramePosition {
     /// The segment.
     pub segment: SegmentNo,
     /// Its generation.
@@ -371,7 +371,7 @@ impl SlotHeader {
         if !(1..=u32::from(FORMAT_VERSION)).contains(&version) {
             return Err(Defect::Version { found: version });
         }
-        let identity = Identity {
+        let identity = LogIdentity {
             cluster: ClusterId::new(u64_at(block, 16)),
             node: NodeId::new(u64_at(block, 24)),
         };
@@ -393,7 +393,7 @@ impl SlotHeader {
     }
 
     /// Whose log it belongs to.
-    pub const fn identity(&self) -> Identity {
+    pub const fn identity(&self) -> LogIdentity {
         match self {
             Self::Spare { identity, .. } => *identity,
             Self::Segment(header) => header.identity,
@@ -422,7 +422,7 @@ impl FrameHeader {
             return Err(Defect::Version { found: u32::from(bytes[4]) });
         }
         let header = Self {
-            flags: Flags(bytes[5]),
+            flags: FrameFlags(bytes[5]),
             payload_bytes: length_at(bytes, 8)?,
             raw_bytes: length_at(bytes, 12)?,
             records: u32_at(bytes, 16),
@@ -436,7 +436,7 @@ impl FrameHeader {
             replaced_chain: u32_at(bytes, 56),
             crc,
         };
-        if !header.flags.has(Flags::LZ4) && header.raw_bytes != header.payload_bytes {
+        if !header.flags.has(FrameFlags::LZ4) && header.raw_bytes != header.payload_bytes {
             return Err(Defect::Length { found: header.raw_bytes, expected: header.payload_bytes });
         }
         Ok(header)
@@ -511,7 +511,7 @@ impl FrameHeader {
         if found != self.payload_crc {
             return Err(Defect::PayloadChecksum { found, expected: self.payload_crc });
         }
-        if !self.flags.has(Flags::LZ4) {
+        if !self.flags.has(FrameFlags::LZ4) {
             raw.extend_from_slice(payload);
             return Ok(());
         }
@@ -525,7 +525,7 @@ impl FrameHeader {
 }
 
 /// Reads one whole frame from untrusted bytes: header, payload, every record.
-pub fn decode_frame(bytes: &[u8]) -> Result<(FrameHeader, Vec<Record>), Defect> {
+pub fn decode_frame(bytes: &[u8]) -> Result<(FrameHeader, Vec<LogRecord>), Defect> {
     let header = FrameHeader::decode(bytes)?;
     let mut raw = Vec::new();
     header.payload(bytes, &mut raw)?;
@@ -543,46 +543,46 @@ pub fn blocks_for(payload_bytes: usize) -> u32 {
 /// A record that borrows its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordRef<'a> {
-    /// See [`Record::Entry`].
+    /// See [`LogRecord::Entry`].
     Entry {
         /// Its name.
         id: LogId,
         /// Its content.
         payload: &'a [u8],
     },
-    /// See [`Record::Vote`].
+    /// See [`LogRecord::Vote`].
     Vote(Vote),
-    /// See [`Record::Committed`].
+    /// See [`LogRecord::Committed`].
     Committed(LogId),
-    /// See [`Record::TruncateAfter`].
+    /// See [`LogRecord::TruncateAfter`].
     TruncateAfter(Option<LogId>),
-    /// See [`Record::Purge`].
+    /// See [`LogRecord::Purge`].
     Purge(LogId),
 }
 
 impl RecordRef<'_> {
     /// The same with a payload of its own.
-    pub fn to_owned(self) -> Record {
+    pub fn to_owned(self) -> LogRecord {
         match self {
             Self::Entry { id, payload } => {
-                Record::Entry { id, payload: bytes::Bytes::copy_from_slice(payload) }
+                LogRecord::Entry { id, payload: bytes::Bytes::copy_from_slice(payload) }
             }
-            Self::Vote(vote) => Record::Vote(vote),
-            Self::Committed(id) => Record::Committed(id),
-            Self::TruncateAfter(id) => Record::TruncateAfter(id),
-            Self::Purge(id) => Record::Purge(id),
+            Self::Vote(vote) => LogRecord::Vote(vote),
+            Self::Committed(id) => LogRecord::Committed(id),
+            Self::TruncateAfter(id) => LogRecord::TruncateAfter(id),
+            Self::Purge(id) => LogRecord::Purge(id),
         }
     }
 }
 
-impl<'a> From<&'a Record> for RecordRef<'a> {
-    fn from(record: &'a Record) -> Self {
+impl<'a> From<&'a LogRecord> for RecordRef<'a> {
+    fn from(record: &'a LogRecord) -> Self {
         match record {
-            Record::Entry { id, payload } => Self::Entry { id: *id, payload },
-            Record::Vote(vote) => Self::Vote(*vote),
-            Record::Committed(id) => Self::Committed(*id),
-            Record::TruncateAfter(id) => Self::TruncateAfter(*id),
-            Record::Purge(id) => Self::Purge(*id),
+            LogRecord::Entry { id, payload } => Self::Entry { id: *id, payload },
+            LogRecord::Vote(vote) => Self::Vote(*vote),
+            LogRecord::Committed(id) => Self::Committed(*id),
+            LogRecord::TruncateAfter(id) => Self::TruncateAfter(*id),
+            LogRecord::Purge(id) => Self::Purge(*id),
         }
     }
 }
@@ -600,40 +600,40 @@ const LOG_ID_BYTES: usize = 24;
 const ENTRY_HEADER_BYTES: usize = 1 + LOG_ID_BYTES + 4;
 
 /// Bytes a record takes in a payload.
-pub fn record_bytes(record: &Record) -> usize {
+pub fn record_bytes(record: &LogRecord) -> usize {
     match record {
-        Record::Entry { payload, .. } => ENTRY_HEADER_BYTES + payload.len(),
-        Record::Vote(_) => 18,
-        Record::Committed(_) | Record::Purge(_) => 1 + LOG_ID_BYTES,
-        Record::TruncateAfter(_) => 2 + LOG_ID_BYTES,
+        LogRecord::Entry { payload, .. } => ENTRY_HEADER_BYTES + payload.len(),
+        LogRecord::Vote(_) => 18,
+        LogRecord::Committed(_) | LogRecord::Purge(_) => 1 + LOG_ID_BYTES,
+        LogRecord::TruncateAfter(_) => 2 + LOG_ID_BYTES,
     }
 }
 
 /// Appends one record.
-pub fn encode_record(record: &Record, out: &mut Vec<u8>) {
+pub fn encode_record(record: &LogRecord, out: &mut Vec<u8>) {
     match record {
-        Record::Entry { id, payload } => {
+        LogRecord::Entry { id, payload } => {
             out.push(kind::ENTRY);
             push_log_id(out, *id);
             out.extend_from_slice(&to_u32(payload.len()).to_le_bytes());
             out.extend_from_slice(payload);
         }
-        Record::Vote(vote) => {
+        LogRecord::Vote(vote) => {
             out.push(kind::VOTE);
             out.extend_from_slice(&vote.term.get().to_le_bytes());
             out.extend_from_slice(&vote.node.get().to_le_bytes());
             out.push(u8::from(vote.committed));
         }
-        Record::Committed(id) => {
+        LogRecord::Committed(id) => {
             out.push(kind::COMMITTED);
             push_log_id(out, *id);
         }
-        Record::TruncateAfter(id) => {
+        LogRecord::TruncateAfter(id) => {
             out.push(kind::TRUNCATE_AFTER);
             out.push(u8::from(id.is_some()));
             push_log_id(out, id.unwrap_or_default());
         }
-        Record::Purge(id) => {
+        LogRecord::Purge(id) => {
             out.push(kind::PURGE);
             push_log_id(out, *id);
         }
@@ -724,8 +724,8 @@ pub(super) fn seal_frame(
     payload_bytes: usize,
     raw_bytes: usize,
     records: u32,
-    flags: Flags,
-    place: &Place,
+    flags: FrameFlags,
+    place: &FramePosition,
 ) -> u32 {
     let payload_end = FRAME_HEADER_BYTES + payload_bytes;
     let payload_crc = crc32c::crc32c(&frame[FRAME_HEADER_BYTES..payload_end]);
@@ -791,7 +791,7 @@ fn state_at(block: &[u8]) -> Result<HardState, Defect> {
     })
 }
 
-fn put_identity(block: &mut [u8], identity: &Identity) {
+fn put_identity(block: &mut [u8], identity: &LogIdentity) {
     put_u64(block, 16, identity.cluster.get());
     put_u64(block, 24, identity.node.get());
 }

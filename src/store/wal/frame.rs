@@ -3,10 +3,10 @@
 //! The buffer reserves a block in front for a segment header, so that a fresh segment's header and
 //! first frame are one write, and the frame header's bytes, so that sealing a frame copies nothing.
 
-use super::Record;
+use super::LogRecord;
 use super::format::{
-    self, BLOCK, FRAME_HEADER_BYTES, Flags, Place, RAW_BYTES_MAX, SegmentHeader, SlotHeader,
-    blocks_for,
+    self, BLOCK, FRAME_HEADER_BYTES, FrameFlags, FramePosition, RAW_BYTES_MAX, SegmentHeader,
+    SlotHeader, blocks_for,
 };
 
 const PAYLOAD_AT: usize = BLOCK + FRAME_HEADER_BYTES;
@@ -30,7 +30,7 @@ pub(super) struct FrameBuffer {
     payload_bytes: usize,
     raw_bytes: usize,
     records: u32,
-    flags: Flags,
+    flags: FrameFlags,
 }
 
 impl FrameBuffer {
@@ -40,7 +40,7 @@ impl FrameBuffer {
             payload_bytes: 0,
             raw_bytes: 0,
             records: 0,
-            flags: Flags::default(),
+            flags: FrameFlags::default(),
         }
     }
 
@@ -52,10 +52,10 @@ impl FrameBuffer {
         self.bytes.clear();
         self.bytes.resize(PAYLOAD_AT, 0);
         (self.payload_bytes, self.raw_bytes, self.records) = (0, 0, 0);
-        self.flags = Flags::default();
+        self.flags = FrameFlags::default();
     }
 
-    pub(super) fn push(&mut self, record: &Record) {
+    pub(super) fn push(&mut self, record: &LogRecord) {
         format::encode_record(record, &mut self.bytes);
         self.records += 1;
         self.payload_bytes = self.bytes.len() - PAYLOAD_AT;
@@ -70,7 +70,7 @@ impl FrameBuffer {
         self.raw_bytes = self.payload_bytes;
     }
 
-    pub(super) const fn set(&mut self, flags: Flags) {
+    pub(super) const fn set(&mut self, flags: FrameFlags) {
         self.flags = self.flags.with(flags);
     }
 
@@ -91,7 +91,7 @@ impl FrameBuffer {
     /// scratch.
     pub(super) fn compress(&mut self, scratch: &mut Vec<u8>) {
         let blocks = self.blocks();
-        if blocks == 1 || self.flags.has(Flags::LZ4) {
+        if blocks == 1 || self.flags.has(FrameFlags::LZ4) {
             return;
         }
         let raw = &self.bytes[PAYLOAD_AT..PAYLOAD_AT + self.raw_bytes];
@@ -104,7 +104,7 @@ impl FrameBuffer {
             scratch.truncate(PAYLOAD_AT + compressed);
             std::mem::swap(&mut self.bytes, scratch);
             self.payload_bytes = compressed;
-            self.flags = self.flags.with(Flags::LZ4);
+            self.flags = self.flags.with(FrameFlags::LZ4);
         }
         if KEPT_BYTES_MAX < scratch.capacity() {
             *scratch = Vec::new();
@@ -112,7 +112,7 @@ impl FrameBuffer {
     }
 
     /// Pads and checksums the frame for its place; returns what the next frame chains to.
-    pub(super) fn seal(&mut self, place: &Place) -> u32 {
+    pub(super) fn seal(&mut self, place: &FramePosition) -> u32 {
         let end = BLOCK + self.blocks() as usize * BLOCK;
         self.bytes.truncate(PAYLOAD_AT + self.payload_bytes);
         self.bytes.resize(end, 0);

@@ -24,16 +24,19 @@ use std::time::{Duration, Instant};
 use futures_util::future::{Either, select};
 use tokio::sync::{Notify, oneshot};
 
-use super::batch::{Batcher, Durable, Policy, Step, Urgency};
+use super::batch::{BatchPolicy, Batcher, Durable, Urgency, WriterStep};
 use super::format::{self, RecordRef};
 use super::frame::{FrameBuffer, frame_raw_max};
 use super::log::{Effect, FrameAt, Runs, View};
 use super::prepare::{self, Filler, Job};
 use super::recovery::{self, Opened};
 use super::segment::{self, Segment, Slot};
-use super::stats::{Counters, Stats, add};
+use super::stats::{Counters, WalStats, add};
 use super::writer::{Appender, Core};
-use super::{Failed, HardState, Identity, OpenError, Options, Record, Recovery, Refused, Writer};
+use super::{
+    AppendRefused, Failed, HardState, LogIdentity, LogRecord, Recovery, WalOpenError, WalOptions,
+    Writer,
+};
 use k3s_server_base::env::Env;
 use k3s_server_base::limits::{self, WAL_RECORD_BYTES_MAX};
 use k3s_server_base::types::{LogIndex, SegmentNo, WriteSeq};
@@ -68,12 +71,12 @@ impl Wal {
     pub async fn open(
         env: &Env,
         dir: &Path,
-        identity: Identity,
-        options: Options,
-    ) -> Result<(Self, Recovery, Writer), OpenError> {
+        identity: LogIdentity,
+        options: WalOptions,
+    ) -> Result<(Self, Recovery, Writer), WalOpenError> {
         let Opened { found, appender } = recovery::open(env, dir, identity, &options).await?;
         let recovery = found.recovery.clone();
-        let policy = Policy {
+        let policy = BatchPolicy {
             linger: options.linger,
             grace: limits::WAL_GRACE,
             spared: limits::WAL_SPARED_MAX,
@@ -126,15 +129,15 @@ impl Wal {
     /// for company. Records of one call that fit one frame survive a crash together or not at all.
     pub fn append(
         &self,
-        records: Vec<Record>,
+        records: Vec<LogRecord>,
         urgency: Urgency,
         done: impl FnOnce(Result<Durable, Failed>) + Send + 'static,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), AppendRefused> {
         let now = self.shared.env.clock.now();
         let largest = records.iter().map(format::record_bytes).max().unwrap_or(0);
         let expected = self.shared.record_bytes_max();
         if expected < largest {
-            return Err(Refused::TooLarge { found: largest, expected });
+            return Err(AppendRefused::TooLarge { found: largest, expected });
         }
         let mut state = self.shared.lock();
         if let Some(failed) = state.refusal() {
@@ -152,10 +155,10 @@ impl Wal {
         drop(state);
         add(&self.shared.counters.records, count);
         add(&self.shared.counters.record_bytes, bytes);
-        if urgency == Urgency::Lease && matches!(after, Step::WaitUntil(_)) {
+        if urgency == Urgency::Lease && matches!(after, WriterStep::WaitUntil(_)) {
             add(&self.shared.counters.lingered, count);
         }
-        if before != after && matches!(after, Step::Write | Step::WaitUntil(_)) {
+        if before != after && matches!(after, WriterStep::Write | WriterStep::WaitUntil(_)) {
             self.shared.wake_writer.notify_one();
         }
         if let Some((done, durable)) = nothing_to_wait_for {
@@ -188,7 +191,7 @@ impl Wal {
     }
 
     /// Tells whether a majority of other cards is given the same entries and answers, as the leader
-    /// sees it. Renewals then wait a little for word that those have them ([`Record::Committed`]),
+    /// sees it. Renewals then wait a little for word that those have them ([`LogRecord::Committed`]),
     /// and their own fsync has time. Ends by itself with the next vote, because a node that votes
     /// does not lead.
     pub fn set_backed(&self, backed: bool) {
@@ -247,12 +250,12 @@ impl Wal {
     }
 
     /// Bytes of frames and segment headers written since the log was opened:
-    /// [`Stats::bytes_written`] alone.
+    /// [`WalStats::bytes_written`] alone.
     pub fn bytes_written(&self) -> u64 {
         self.shared.counters.bytes_written.load(Ordering::Relaxed)
     }
 
-    /// How long the running fsync has kept all writes waiting: [`Stats::stalled_for`] alone.
+    /// How long the running fsync has kept all writes waiting: [`WalStats::stalled_for`] alone.
     pub fn stalled_for(&self) -> Option<Duration> {
         let now = self.shared.env.clock.now();
         self.shared.lock().batcher.stalled_since().map(|since| now.duration_since(since))
@@ -264,13 +267,13 @@ impl Wal {
     }
 
     /// What the log has done to the card so far.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> WalStats {
         let now = self.shared.env.clock.now();
         let state = self.shared.lock();
         let stalled_for = state.batcher.stalled_since().map(|since| now.duration_since(since));
         let (live_segments, spare_slots) = (state.segments.len(), state.spares.len());
         drop(state);
-        Stats { stalled_for, live_segments, spare_slots, ..self.shared.counters.snapshot() }
+        WalStats { stalled_for, live_segments, spare_slots, ..self.shared.counters.snapshot() }
     }
 }
 
@@ -278,7 +281,7 @@ impl Wal {
 pub(super) struct Shared {
     pub(super) env: Env,
     pub(super) dir: PathBuf,
-    pub(super) options: Options,
+    pub(super) options: WalOptions,
     pub(super) wake_filler: Notify,
     pub(super) counters: Counters,
     /// The card has no room for another slot.
@@ -374,7 +377,7 @@ impl Shared {
         &self,
         state: &mut State,
         now: Instant,
-        records: Vec<Record>,
+        records: Vec<LogRecord>,
         urgency: Urgency,
     ) -> (u64, u64) {
         let raw_max = frame_raw_max(self.options.segment_bytes);
@@ -388,9 +391,9 @@ impl Shared {
         for record in records {
             let size = format::record_bytes(&record);
             let urgency = match record {
-                Record::Vote(_) => Urgency::Urgent,
-                Record::Entry { .. } => urgency,
-                Record::Committed(_) | Record::TruncateAfter(_) | Record::Purge(_) => {
+                LogRecord::Vote(_) => Urgency::Urgent,
+                LogRecord::Entry { .. } => urgency,
+                LogRecord::Committed(_) | LogRecord::TruncateAfter(_) | LogRecord::Purge(_) => {
                     Urgency::RideAlong
                 }
             };
@@ -409,12 +412,12 @@ impl Shared {
                 batch.state = after;
             }
             match record {
-                Record::Committed(id) => {
+                LogRecord::Committed(id) => {
                     let rest = state.view.accepted_after(id.index);
                     state.batcher.committed(now, rest);
                 }
-                Record::Vote(_) => state.batcher.set_backed(false),
-                Record::Entry { .. } | Record::TruncateAfter(_) | Record::Purge(_) => {}
+                LogRecord::Vote(_) => state.batcher.set_backed(false),
+                LogRecord::Entry { .. } | LogRecord::TruncateAfter(_) | LogRecord::Purge(_) => {}
             }
             state.view.accept(record, last, now);
             count += 1;
@@ -433,13 +436,15 @@ impl Shared {
                 }
                 let now = self.env.clock.now();
                 match state.batcher.step(now) {
-                    Step::Write => return Next::Write(state.start_batch(now)),
-                    Step::Idle if state.closing => return Next::Close,
-                    step @ (Step::Idle | Step::WaitUntil(_) | Step::InFlight) => (step, now),
+                    WriterStep::Write => return Next::Write(state.start_batch(now)),
+                    WriterStep::Idle if state.closing => return Next::Close,
+                    step @ (WriterStep::Idle | WriterStep::WaitUntil(_) | WriterStep::InFlight) => {
+                        (step, now)
+                    }
                 }
             };
             match step {
-                (Step::WaitUntil(deadline), now) => {
+                (WriterStep::WaitUntil(deadline), now) => {
                     let sleep = self.env.clock.sleep(deadline.saturating_duration_since(now));
                     let woken = Box::pin(self.wake_writer.notified());
                     let (Either::Left(_) | Either::Right(_)) = select(sleep, woken).await;
@@ -709,11 +714,11 @@ impl State {
 
     /// A slot should be filled: too few exist, or none is spare. A used one becomes spare only
     /// when the next segment has begun, so to wait would save nothing.
-    fn wants_slot(&self, options: &Options) -> bool {
+    fn wants_slot(&self, options: &WalOptions) -> bool {
         self.slots() < options.slots_min || self.spares.is_empty()
     }
 
-    fn has_too_many(&self, options: &Options) -> bool {
+    fn has_too_many(&self, options: &WalOptions) -> bool {
         options.slots_max < self.slots() && 1 < self.spares.len()
     }
 

@@ -10,7 +10,7 @@ use super::format::SlotHeader;
 use super::reader::{self, Found as Entries};
 use super::recovery::{self, Found};
 use super::segment::{self, ReadError, Slot};
-use super::{Cut, Damage, Entry, HardState, Identity, OpenError};
+use super::{Cut, Damage, HardState, LogEntry, LogIdentity, WalOpenError};
 use k3s_server_base::env::{Disk, Open};
 use k3s_server_base::types::{LogIndex, SegmentNo};
 
@@ -19,7 +19,7 @@ const ATTEMPTS: usize = 5;
 
 /// What a log directory holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct LogReport {
     /// Live segments, oldest first.
     pub segments: Vec<SegmentReport>,
     /// Slots that hold nothing live.
@@ -27,7 +27,7 @@ pub struct Report {
     /// Frames that were checked.
     pub frames: u64,
     /// Whose log it is.
-    pub identity: Option<Identity>,
+    pub identity: Option<LogIdentity>,
     /// What Raft must remember.
     pub state: HardState,
     /// First index that is there.
@@ -62,16 +62,16 @@ pub fn is_there(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 }
 
 /// Checks every frame of every live segment.
-pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, OpenError> {
+pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<LogReport, WalOpenError> {
     match read(disk, dir) {
         Ok(found) => Ok(report(&found)),
-        Err(OpenError::Corrupt(damage)) => Ok(Report { damage: Some(*damage), ..empty() }),
+        Err(WalOpenError::Corrupt(damage)) => Ok(LogReport { damage: Some(*damage), ..empty() }),
         Err(error) => Err(error),
     }
 }
 
-fn report(found: &Found) -> Report {
-    Report {
+fn report(found: &Found) -> LogReport {
+    LogReport {
         segments: found
             .segments
             .values()
@@ -92,8 +92,8 @@ fn report(found: &Found) -> Report {
     }
 }
 
-const fn empty() -> Report {
-    Report {
+const fn empty() -> LogReport {
+    LogReport {
         segments: Vec::new(),
         spare_slots: 0,
         frames: 0,
@@ -107,7 +107,7 @@ const fn empty() -> Report {
 }
 
 /// Every entry that is in the log, in order, with the hard state as of its end.
-pub fn entries(disk: &dyn Disk, dir: &Path) -> Result<Dump, OpenError> {
+pub fn entries(disk: &dyn Disk, dir: &Path) -> Result<Dump, WalOpenError> {
     let found = read(disk, dir)?;
     let next =
         found.runs.first().map_or(LogIndex::new(0), |first| first.max(found.state.first_kept()));
@@ -119,7 +119,7 @@ pub fn entries(disk: &dyn Disk, dir: &Path) -> Result<Dump, OpenError> {
 pub struct Dump {
     found: Found,
     next: LogIndex,
-    ready: std::vec::IntoIter<Entry>,
+    ready: std::vec::IntoIter<LogEntry>,
     failed: bool,
 }
 
@@ -134,7 +134,7 @@ impl Dump {
         self.found.state
     }
 
-    fn read_more(&mut self) -> Result<(), OpenError> {
+    fn read_more(&mut self) -> Result<(), WalOpenError> {
         let Some(last) = self.found.state.last.filter(|_| self.found.state.has_entries()) else {
             return Ok(());
         };
@@ -150,7 +150,7 @@ impl Dump {
         match reader::read_frame(segment, at, self.next, before, &mut read) {
             Ok(next) => self.next = next,
             Err(ReadError::Io(error)) => {
-                return Err(OpenError::io("read", &segment.slot.path)(error));
+                return Err(WalOpenError::io("read", &segment.slot.path)(error));
             }
             Err(ReadError::Defect(defect)) => {
                 return Err(reader::damaged(segment, at, &defect).into());
@@ -162,7 +162,7 @@ impl Dump {
 }
 
 impl Iterator for Dump {
-    type Item = Result<Entry, OpenError>;
+    type Item = Result<LogEntry, WalOpenError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.failed {
@@ -180,7 +180,7 @@ impl Iterator for Dump {
 }
 
 /// Replays; again if the log changed under it.
-fn read(disk: &dyn Disk, dir: &Path) -> Result<Found, OpenError> {
+fn read(disk: &dyn Disk, dir: &Path) -> Result<Found, WalOpenError> {
     let mut attempt = 1;
     loop {
         let before = headers(disk, dir);

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use super::format::RecordRef;
-use super::{Entry, HardState, Record, Refused};
+use super::{AppendRefused, HardState, LogEntry, LogRecord};
 use k3s_server_base::types::{LogId, LogIndex, SegmentNo, WriteSeq};
 
 /// An entry that does not continue the log.
@@ -94,7 +94,7 @@ pub(super) struct View {
 
 #[derive(Debug)]
 struct Cached {
-    entry: Entry,
+    entry: LogEntry,
     seq: WriteSeq,
     /// When it was accepted.
     at: Instant,
@@ -114,18 +114,18 @@ impl View {
     }
 
     /// Whether all of these can be accepted, one after the other.
-    pub(super) fn check(&self, records: &[Record]) -> Result<(), Refused> {
+    pub(super) fn check(&self, records: &[LogRecord]) -> Result<(), AppendRefused> {
         let mut state = self.state;
         for record in records {
             state
                 .apply(&RecordRef::from(record))
-                .map_err(|Gap { found, last }| Refused::Gap { found, last })?;
+                .map_err(|Gap { found, last }| AppendRefused::Gap { found, last })?;
         }
         Ok(())
     }
 
     /// The hard state after a record that `check` has passed.
-    pub(super) fn state_after(&self, record: &Record) -> HardState {
+    pub(super) fn state_after(&self, record: &LogRecord) -> HardState {
         let mut state = self.state;
         let applied = state.apply(&RecordRef::from(record));
         assert!(applied.is_ok(), "an unchecked record: {applied:?}");
@@ -133,28 +133,28 @@ impl View {
     }
 
     /// Accepts a record that `check` has passed.
-    pub(super) fn accept(&mut self, record: Record, seq: WriteSeq, now: Instant) {
+    pub(super) fn accept(&mut self, record: LogRecord, seq: WriteSeq, now: Instant) {
         let applied = self.state.apply(&RecordRef::from(&record));
         assert!(applied.is_ok(), "accepted an unchecked record: {applied:?}");
         match record {
-            Record::Entry { id, payload } => {
+            LogRecord::Entry { id, payload } => {
                 self.cache_bytes += payload.len();
-                self.cache.push_back(Cached { entry: Entry { id, payload }, seq, at: now });
+                self.cache.push_back(Cached { entry: LogEntry { id, payload }, seq, at: now });
             }
-            Record::TruncateAfter(_) => {
+            LogRecord::TruncateAfter(_) => {
                 self.truncations += 1;
                 let last = index(self.state.last);
                 while self.cache.back().is_some_and(|c| last < Some(c.entry.id.index)) {
                     self.forget_back();
                 }
             }
-            Record::Purge(_) => {
+            LogRecord::Purge(_) => {
                 let first = self.state.first_kept();
                 while self.cache.front().is_some_and(|c| c.entry.id.index < first) {
                     self.forget_front();
                 }
             }
-            Record::Vote(_) | Record::Committed(_) => {}
+            LogRecord::Vote(_) | LogRecord::Committed(_) => {}
         }
     }
 
@@ -173,7 +173,7 @@ impl View {
     }
 
     /// The cached entry at an index.
-    pub(super) fn cached(&self, index: LogIndex) -> Option<&Entry> {
+    pub(super) fn cached(&self, index: LogIndex) -> Option<&LogEntry> {
         let first = self.cached_from()?;
         let offset = usize::try_from(index.get().checked_sub(first.get())?).ok()?;
         self.cache.get(offset).map(|c| &c.entry)
@@ -322,11 +322,11 @@ mod tests {
         LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
     }
 
-    fn entry(index: u64) -> Record {
-        Record::Entry { id: id(index), payload: vec![0; 10].into() }
+    fn entry(index: u64) -> LogRecord {
+        LogRecord::Entry { id: id(index), payload: vec![0; 10].into() }
     }
 
-    fn state_after(records: &[Record]) -> HardState {
+    fn state_after(records: &[LogRecord]) -> HardState {
         let mut state = HardState::default();
         for record in records {
             state.apply(&RecordRef::from(record)).unwrap();
@@ -334,15 +334,15 @@ mod tests {
         state
     }
 
-    fn ends(records: &[Record]) -> (Option<u64>, Option<u64>) {
+    fn ends(records: &[LogRecord]) -> (Option<u64>, Option<u64>) {
         let state = state_after(records);
         (state.purged.map(|id| id.index.get()), state.last.map(|id| id.index.get()))
     }
 
     #[test]
     fn hard_state_follows_the_records() {
-        use Record::{Purge, TruncateAfter};
-        let log = |more: &[Record]| ends(&[&[entry(1), entry(2), entry(3)], more].concat());
+        use LogRecord::{Purge, TruncateAfter};
+        let log = |more: &[LogRecord]| ends(&[&[entry(1), entry(2), entry(3)], more].concat());
         assert_eq!(ends(&[]), (None, None));
         assert_eq!(log(&[]), (None, Some(3)));
         assert_eq!(log(&[TruncateAfter(Some(id(1)))]), (None, Some(1)));
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(log(&[Purge(id(2)), TruncateAfter(None), entry(3)]), (Some(2), Some(3)));
 
         let vote = Vote { term: Term::new(5), node: NodeId::new(1), committed: false };
-        let state = state_after(&[Record::Vote(vote), Record::Committed(id(4))]);
+        let state = state_after(&[LogRecord::Vote(vote), LogRecord::Committed(id(4))]);
         assert_eq!((state.vote, state.committed), (Some(vote), Some(id(4))));
     }
 
@@ -370,11 +370,14 @@ mod tests {
         view.accept(entry(7), WriteSeq::new(1), Instant::now());
         let before = view.state();
         for wrong in [7, 9] {
-            let refused = view.check(&[Record::Committed(id(7)), entry(wrong)]);
-            assert_eq!(refused, Err(Refused::Gap { found: id(wrong), last: id(7) }));
+            let refused = view.check(&[LogRecord::Committed(id(7)), entry(wrong)]);
+            assert_eq!(refused, Err(AppendRefused::Gap { found: id(wrong), last: id(7) }));
         }
         assert_eq!(view.state(), before);
-        assert_eq!(view.check(&[entry(8), Record::TruncateAfter(Some(id(7))), entry(8)]), Ok(()));
+        assert_eq!(
+            view.check(&[entry(8), LogRecord::TruncateAfter(Some(id(7))), entry(8)]),
+            Ok(())
+        );
     }
 
     #[test]
@@ -389,9 +392,9 @@ mod tests {
         assert_eq!(view.cached_from(), Some(LogIndex::new(4)));
         assert_eq!(view.cached(LogIndex::new(3)), None);
         assert_eq!(view.cached(LogIndex::new(5)).map(|entry| entry.id), Some(id(5)));
-        view.accept(Record::TruncateAfter(Some(id(4))), WriteSeq::new(6), Instant::now());
+        view.accept(LogRecord::TruncateAfter(Some(id(4))), WriteSeq::new(6), Instant::now());
         assert_eq!(view.cached(LogIndex::new(5)), None);
-        view.accept(Record::Purge(id(4)), WriteSeq::new(7), Instant::now());
+        view.accept(LogRecord::Purge(id(4)), WriteSeq::new(7), Instant::now());
         assert_eq!(view.cached_from(), None);
     }
 
@@ -414,7 +417,7 @@ mod tests {
     }
 
     /// Replays one frame after the other, as recovery does.
-    fn runs(frames: &[(FrameAt, &[Record])]) -> Runs {
+    fn runs(frames: &[(FrameAt, &[LogRecord])]) -> Runs {
         let (mut runs, mut state) = (Runs::default(), HardState::default());
         for (at, records) in frames {
             let mut effects = Vec::new();
@@ -434,7 +437,7 @@ mod tests {
 
     #[test]
     fn entries_are_found_in_the_frame_that_wrote_them_last() {
-        let keep = |index| Record::TruncateAfter(Some(id(index)));
+        let keep = |index| LogRecord::TruncateAfter(Some(id(index)));
         let runs = runs(&[
             (at(1, 1), &[entry(1), entry(2), entry(3)]),
             (at(1, 2), &[entry(4), entry(5)]),
@@ -447,10 +450,10 @@ mod tests {
 
     #[test]
     fn purged_runs_are_forgotten_and_with_them_their_segments() {
-        let frames: [(FrameAt, &[Record]); 3] = [
+        let frames: [(FrameAt, &[LogRecord]); 3] = [
             (at(1, 1), &[entry(1), entry(2)]),
             (at(2, 1), &[entry(3), entry(4)]),
-            (at(3, 1), &[Record::Purge(id(2)), entry(5)]),
+            (at(3, 1), &[LogRecord::Purge(id(2)), entry(5)]),
         ];
         let mut runs = runs(&frames);
         assert_eq!(runs.oldest_segment(), Some(SegmentNo::new(2)));
@@ -459,10 +462,10 @@ mod tests {
         // A repetition elsewhere is read instead, but does not let go of the original's segment.
         runs.repoint(at(3, 1), at(4, 1));
         assert_eq!(found(&runs, 5), Some(at(4, 1)));
-        let state = state_after(&[Record::Purge(id(4)), entry(5)]);
+        let state = state_after(&[LogRecord::Purge(id(4)), entry(5)]);
         runs.apply(&[], at(4, 2), &state);
         assert_eq!(runs.oldest_segment(), Some(SegmentNo::new(3)));
-        runs.apply(&[], at(4, 3), &state_after(&[Record::Purge(id(5))]));
+        runs.apply(&[], at(4, 3), &state_after(&[LogRecord::Purge(id(5))]));
         assert_eq!(runs.oldest_segment(), None);
     }
 }

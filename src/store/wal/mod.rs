@@ -86,18 +86,18 @@ use k3s_server_base::limits;
 use k3s_server_base::types::{ClusterId, LogId, NodeId, Vote};
 
 pub use batch::{Durable, Urgency};
-pub use error::{Damage, Failed, OpenError, Refused};
+pub use error::{AppendRefused, Damage, Failed, WalOpenError};
 pub use handle::Wal;
 pub use recovery::{Cut, Recovery};
 pub use salvage::{Lost, Salvage, salvage};
 pub use scrub::Scrub;
 pub use start_over::{Beginning, Old, start_over};
-pub use stats::Stats;
+pub use stats::WalStats;
 pub use writer::Writer;
 
 /// One thing the log must remember, in the order in which it was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum LogRecord {
     /// The next entry.
     Entry {
         /// Its name; its index continues the log.
@@ -118,7 +118,7 @@ pub enum Record {
 
 /// An entry as it was appended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct LogEntry {
     /// Its name.
     pub id: LogId,
     /// Its content.
@@ -140,7 +140,7 @@ pub struct HardState {
 
 /// Whose log it is. A card that was cloned, or put into another node, is noticed by it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct LogIdentity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The node.
@@ -149,7 +149,7 @@ pub struct Identity {
 
 /// How to keep the log. The default is what production uses.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct WalOptions {
     /// Longest time a lease-class entry waits for company.
     pub linger: Duration,
     /// A batch of this size does not wait.
@@ -166,7 +166,7 @@ pub struct Options {
     pub fill_pause: Duration,
 }
 
-impl Default for Options {
+impl Default for WalOptions {
     fn default() -> Self {
         Self {
             linger: limits::WAL_LINGER,

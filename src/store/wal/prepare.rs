@@ -37,7 +37,7 @@ use futures_util::future::{Either, select};
 use super::format::{BLOCK, SlotHeader};
 use super::handle::Shared;
 use super::segment::{self, Slot};
-use super::{Failed, Identity};
+use super::{Failed, LogIdentity};
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::mutants::{Mutant, is_planted};
 
@@ -71,7 +71,7 @@ pub(super) async fn fill_at_once(
     env: &Env,
     dir: &Path,
     number: usize,
-    identity: Identity,
+    identity: LogIdentity,
     slot_bytes: u64,
 ) -> io::Result<Slot> {
     let file = create(env, dir, number)?;
@@ -106,7 +106,7 @@ async fn finish(
     env: &Env,
     dir: &Path,
     number: usize,
-    identity: Identity,
+    identity: LogIdentity,
     slot_bytes: u64,
 ) -> io::Result<Slot> {
     let slot = Slot::open(env.disk.as_ref(), dir, number, Open::Write)?;
@@ -140,7 +140,7 @@ pub(super) enum Job {
 #[derive(Debug)]
 pub(super) struct Filler {
     pub(super) shared: Arc<Shared>,
-    pub(super) identity: Identity,
+    pub(super) identity: LogIdentity,
 }
 
 /// The writer must not wait for a filler that is gone.

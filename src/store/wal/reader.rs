@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::format::{Defect, RecordRef, records};
 use super::log::{FrameAt, Runs};
 use super::segment::{ReadError, Segment};
-use super::{Entry, Wal};
+use super::{LogEntry, Wal};
 use k3s_server_base::types::{LogId, LogIndex};
 
 /// What the lock gave us.
@@ -31,7 +31,7 @@ enum Lookup {
 impl Wal {
     /// Entries of a range, in order, from the first that is not purged: as many as fit `bytes_max`,
     /// but at least one if there is one.
-    pub fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> io::Result<Vec<Entry>> {
+    pub fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> io::Result<Vec<LogEntry>> {
         'again: loop {
             let truncations = self.shared.lock().view.truncations();
             let mut found = Found { entries: Vec::new(), bytes: 0, bytes_max };
@@ -139,7 +139,7 @@ pub(super) fn damaged(segment: &Segment, at: FrameAt, defect: &Defect) -> super:
 
 /// Entries gathered so far.
 pub(super) struct Found {
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<LogEntry>,
     pub(super) bytes: u64,
     pub(super) bytes_max: u64,
 }
@@ -150,7 +150,7 @@ impl Found {
     }
 
     /// Adds an entry unless that would exceed the limit.
-    fn push(&mut self, entry: Entry) -> bool {
+    fn push(&mut self, entry: LogEntry) -> bool {
         let bytes = self.bytes.saturating_add(entry.payload.len() as u64);
         if !self.entries.is_empty() && self.bytes_max < bytes {
             self.bytes = self.bytes_max;
@@ -192,7 +192,7 @@ pub(super) fn read_frame(
         if id.index != next {
             break;
         }
-        if !found.push(Entry { id, payload: Bytes::copy_from_slice(payload) }) {
+        if !found.push(LogEntry { id, payload: Bytes::copy_from_slice(payload) }) {
             return Ok(next);
         }
         next = next.next();

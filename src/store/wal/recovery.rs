@@ -52,7 +52,7 @@ use super::frame::FrameBuffer;
 use super::log::{Effect, FrameAt, Gap, Runs};
 use super::segment::{self, ReadError, Segment, Slot, Source};
 use super::writer::{Appender, Position, Repeat};
-use super::{Damage, HardState, Identity, OpenError, Options, prepare, start_over};
+use super::{Damage, HardState, LogIdentity, WalOpenError, WalOptions, prepare, start_over};
 use k3s_server_base::env::{Disk, Env, Open};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{LogIndex, SegmentNo};
@@ -155,8 +155,8 @@ pub(super) fn replay(
     disk: &dyn Disk,
     dir: &Path,
     how: Open,
-    identity: Option<Identity>,
-) -> Result<Found, OpenError> {
+    identity: Option<LogIdentity>,
+) -> Result<Found, WalOpenError> {
     let mut survey = survey(disk, dir, how, identity)?;
     let Some((newest, oldest)) = survey.live() else {
         return nothing_found(survey);
@@ -184,12 +184,12 @@ pub(super) fn survey(
     disk: &dyn Disk,
     dir: &Path,
     how: Open,
-    identity: Option<Identity>,
-) -> Result<Survey, OpenError> {
+    identity: Option<LogIdentity>,
+) -> Result<Survey, WalOpenError> {
     let mut survey = Survey { segments: BTreeMap::new(), spares: Vec::new(), blanks: Vec::new() };
-    for number in segment::list(disk, dir).map_err(OpenError::io("list", dir))? {
+    for number in segment::list(disk, dir).map_err(WalOpenError::io("list", dir))? {
         let path = segment::path_of(dir, number);
-        let slot = Slot::open(disk, dir, number, how).map_err(OpenError::io("open", &path))?;
+        let slot = Slot::open(disk, dir, number, how).map_err(WalOpenError::io("open", &path))?;
         let first = header_at(&slot, 0, identity)?;
         let copy = header_at(&slot, slot.copy_block(), identity)?;
         match best_header(first, copy) {
@@ -222,11 +222,11 @@ pub(super) fn bytes_of(slot: &Slot) -> u64 {
 fn header_at(
     slot: &Slot,
     block: u32,
-    identity: Option<Identity>,
-) -> Result<Result<SlotHeader, Defect>, OpenError> {
+    identity: Option<LogIdentity>,
+) -> Result<Result<SlotHeader, Defect>, WalOpenError> {
     match slot.header(block) {
         Ok(header) => match identity {
-            Some(expected) if header.identity() != expected => Err(OpenError::Identity {
+            Some(expected) if header.identity() != expected => Err(WalOpenError::Identity {
                 path: slot.path.clone(),
                 found: header.identity(),
                 expected,
@@ -234,7 +234,7 @@ fn header_at(
             _ => Ok(Ok(header)),
         },
         Err(ReadError::Defect(Defect::Version { found })) => {
-            Err(OpenError::Version { path: slot.path.clone(), found })
+            Err(WalOpenError::Version { path: slot.path.clone(), found })
         }
         Err(error) => Ok(Err(error.into_defect())),
     }
@@ -269,7 +269,7 @@ fn best_header(
 }
 
 /// No segment header at all: a new log, unless a slot holds frames that only lack their header.
-fn nothing_found(survey: Survey) -> Result<Found, OpenError> {
+fn nothing_found(survey: Survey) -> Result<Found, WalOpenError> {
     // Frame 1 is empty and written together with the first header; it promises nothing.
     for (slot, defect) in &survey.blanks {
         let lost = slot.search(1, |header, block| header.block == block && 1 < header.seq);
@@ -387,7 +387,7 @@ impl Replay {
         survey: &mut Survey,
         oldest: SegmentNo,
         newest: SegmentNo,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), WalOpenError> {
         for number in oldest.get()..=newest.get() {
             let number = SegmentNo::new(number);
             let Some((slot, header)) = survey.segments.remove(&number) else {
@@ -412,7 +412,7 @@ impl Replay {
     }
 
     /// Slots that hold nothing live must not hold what comes after the log's end.
-    pub(super) fn check_others(&self, survey: &Survey) -> Result<(), OpenError> {
+    pub(super) fn check_others(&self, survey: &Survey) -> Result<(), WalOpenError> {
         for (slot, defect) in &survey.blanks {
             self.check_blank(slot, defect)?;
         }
@@ -436,7 +436,7 @@ impl Replay {
     }
 
     /// Goes on to a segment, whose header must continue the frames before it.
-    pub(super) fn enter(&mut self, slot: Slot, header: &SegmentHeader) -> Result<(), OpenError> {
+    pub(super) fn enter(&mut self, slot: Slot, header: &SegmentHeader) -> Result<(), WalOpenError> {
         if let Some(before) = self.header {
             let follows = self.position.is_start_of(header)
                 || self.content.as_ref().is_some_and(|content| content.before.is_start_of(header));
@@ -481,7 +481,11 @@ impl Replay {
     }
 
     /// Replays the frames of the segment just entered, up to the first that does not follow.
-    pub(super) fn frames(&mut self, header: &SegmentHeader, newest: bool) -> Result<(), OpenError> {
+    pub(super) fn frames(
+        &mut self,
+        header: &SegmentHeader,
+        newest: bool,
+    ) -> Result<(), WalOpenError> {
         let Some(segment) = self.segments.get(&header.segment).cloned() else {
             unreachable!("replaying segment {} before entering it", header.segment);
         };
@@ -498,7 +502,7 @@ impl Replay {
         newest: bool,
         buffer: &mut Vec<u8>,
         raw: &mut Vec<u8>,
-    ) -> Result<bool, OpenError> {
+    ) -> Result<bool, WalOpenError> {
         if segment.slot.copy_block() <= self.next_block {
             return Ok(false);
         }
@@ -551,7 +555,7 @@ impl Replay {
         segment: &Segment,
         defect: &Defect,
         raw: &mut Vec<u8>,
-    ) -> Result<Option<FrameHeader>, OpenError> {
+    ) -> Result<Option<FrameHeader>, WalOpenError> {
         let mut from = self.next_block;
         let mut buffer = Vec::new();
         loop {
@@ -605,7 +609,7 @@ impl Replay {
         segment: &Segment,
         frame: &FrameHeader,
         raw: &[u8],
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), WalOpenError> {
         let at = FrameAt { segment: segment.number, block: frame.block, blocks: frame.blocks() };
         let before = self.position;
         if self.is_repetition(frame) {
@@ -624,7 +628,7 @@ impl Replay {
             self.content = Some(Content { before, at, raw, records: frame.records, unseen: false });
         }
         self.recovery.frames += 1;
-        self.recovery.clean = frame.flags.has(super::format::Flags::CLOSE);
+        self.recovery.clean = frame.flags.has(super::format::FrameFlags::CLOSE);
         self.position.seq = frame.seq + 1;
         self.position.chain = frame.crc;
         self.next_block = frame.block + frame.blocks();
@@ -637,7 +641,7 @@ impl Replay {
         frame: &FrameHeader,
         raw: &[u8],
         at: FrameAt,
-    ) -> Result<(), OpenError> {
+    ) -> Result<(), WalOpenError> {
         let mut state = self.position.state;
         let mut effects = Vec::new();
         for record in records(raw, frame.records) {
@@ -698,7 +702,7 @@ impl Replay {
     }
 
     /// Every entry that is not purged must stand in a segment that was replayed.
-    pub(super) fn check_complete(&self) -> Result<(), OpenError> {
+    pub(super) fn check_complete(&self) -> Result<(), WalOpenError> {
         let state = &self.position.state;
         if !state.has_entries() {
             return Ok(());
@@ -718,7 +722,7 @@ impl Replay {
 
     /// A slot with a bad header may hold a segment that came after the last one found. Its first
     /// frame alone may be a torn switch; a frame after that proves that the switch was durable.
-    fn check_blank(&self, slot: &Slot, defect: &Defect) -> Result<(), OpenError> {
+    fn check_blank(&self, slot: &Slot, defect: &Defect) -> Result<(), WalOpenError> {
         let lost =
             slot.search(1, |frame, block| frame.block == block && self.position.seq < frame.seq);
         let segment = match lost {
@@ -731,7 +735,7 @@ impl Replay {
     }
 
     /// A slot that is free by its header must not hold what comes after the log's end.
-    fn check_free(&self, slot: &Slot, generation: Option<u64>) -> Result<(), OpenError> {
+    fn check_free(&self, slot: &Slot, generation: Option<u64>) -> Result<(), WalOpenError> {
         match later_life(slot, generation, self.position.seq) {
             Some(frame) => Err(old_header(slot, &frame, &self.position.state).into()),
             None => Ok(()),
@@ -768,19 +772,19 @@ pub(super) struct Opened {
 pub(super) async fn open(
     env: &Env,
     dir: &Path,
-    identity: Identity,
-    options: &Options,
-) -> Result<Opened, OpenError> {
+    identity: LogIdentity,
+    options: &WalOptions,
+) -> Result<Opened, WalOpenError> {
     let disk = env.disk.as_ref();
-    if !disk.exists(dir).map_err(OpenError::io("look for", dir))? {
-        disk.create_dir_all(dir).map_err(OpenError::io("create", dir))?;
+    if !disk.exists(dir).map_err(WalOpenError::io("look for", dir))? {
+        disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
     }
     // The directory itself may be as new as an earlier attempt that was cut short.
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        disk.sync_dir(parent).map_err(OpenError::io("sync", parent))?;
+        disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;
     }
     // A slot that an earlier process made may have a name that only the kernel remembers.
-    disk.sync_dir(dir).map_err(OpenError::io("sync", dir))?;
+    disk.sync_dir(dir).map_err(WalOpenError::io("sync", dir))?;
     start_over::remove_incoming(disk, dir)?;
     let mut found = replay(disk, dir, Open::Write, Some(identity))?;
     let mut frame = FrameBuffer::new();
@@ -793,9 +797,10 @@ pub(super) async fn open(
     };
     let path = appender.segment().slot.path.clone();
     let state = appender.state();
-    let (written, _) = appender.write(&mut frame, state).map_err(OpenError::io("write", &path))?;
+    let (written, _) =
+        appender.write(&mut frame, state).map_err(WalOpenError::io("write", &path))?;
     if !is_planted(Mutant::LastFrameNotRepeated) {
-        appender.sync().await.map_err(OpenError::io("sync", &path))?;
+        appender.sync().await.map_err(WalOpenError::io("sync", &path))?;
     }
     if let Some(old) = repeats {
         found.runs.repoint(old, written);
@@ -810,11 +815,11 @@ pub(super) async fn open(
 async fn resume(
     env: &Env,
     dir: &Path,
-    options: &Options,
+    options: &WalOptions,
     found: &mut Found,
     tail: Tail,
     frame: &mut FrameBuffer,
-) -> Result<(Appender, Option<FrameAt>), OpenError> {
+) -> Result<(Appender, Option<FrameAt>), WalOpenError> {
     let Some(last) = found.segments.get(&tail.header.segment).cloned() else {
         unreachable!("the log ends in segment {}, not replayed", tail.header.segment);
     };
@@ -840,10 +845,10 @@ async fn resume(
         let mut block = vec![0; BLOCK];
         SlotHeader::Segment(tail.header).encode(&mut block);
         let (slot, at) = (&last.slot, segment::offset_of(last.slot.copy_block()));
-        slot.file.write_at(&block, at).map_err(OpenError::io("write", &slot.path))?;
+        slot.file.write_at(&block, at).map_err(WalOpenError::io("write", &slot.path))?;
         // An fsync of its own: if the repeated frame got to the card alone, the slot would look
         // like one whose header the card has lost.
-        slot.file.sync().await.map_err(OpenError::io("sync", &slot.path))?;
+        slot.file.sync().await.map_err(WalOpenError::io("sync", &slot.path))?;
     }
     Ok((appender, repeats))
 }
@@ -852,10 +857,10 @@ async fn resume(
 async fn spare(
     env: &Env,
     dir: &Path,
-    identity: Identity,
-    options: &Options,
+    identity: LogIdentity,
+    options: &WalOptions,
     found: &mut Found,
-) -> Result<Arc<Slot>, OpenError> {
+) -> Result<Arc<Slot>, WalOpenError> {
     if let Some(slot) = found.spares.pop() {
         return Ok(Arc::new(slot));
     }
@@ -865,5 +870,5 @@ async fn spare(
     });
     let path = segment::path_of(dir, number);
     let filled = prepare::fill_at_once(env, dir, number, identity, options.segment_bytes).await;
-    Ok(Arc::new(filled.map_err(OpenError::io("fill", &path))?))
+    Ok(Arc::new(filled.map_err(WalOpenError::io("fill", &path))?))
 }

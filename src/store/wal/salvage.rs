@@ -29,7 +29,7 @@ use super::format::{Defect, FrameHeader};
 use super::inspect::Dump;
 use super::recovery::{self, EndUnknown, Found, Recovery, Replay, Survey};
 use super::segment::Source;
-use super::{Damage, Entry, HardState, Identity, OpenError};
+use super::{Damage, HardState, LogEntry, LogIdentity, WalOpenError};
 use k3s_server_base::env::{Disk, Open};
 use k3s_server_base::types::{LogId, LogIndex, SegmentNo, Term};
 
@@ -42,7 +42,7 @@ pub struct Salvage {
     /// What is wrong, in the order of the log.
     pub damage: Vec<Damage>,
     /// Entries that follow the covered one, in order and without a gap.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<LogEntry>,
     /// What is, or may be, missing after them.
     pub lost: Option<Lost>,
     /// The highest term that was seen anywhere.
@@ -72,9 +72,9 @@ struct Start {
 pub fn salvage(
     disk: &dyn Disk,
     dir: &Path,
-    identity: Option<Identity>,
+    identity: Option<LogIdentity>,
     covered: LogId,
-) -> Result<Salvage, OpenError> {
+) -> Result<Salvage, WalOpenError> {
     let mut salvage =
         Salvage { damage: Vec::new(), entries: Vec::new(), lost: None, term: covered.term };
     let mut last_seen = None;
@@ -86,14 +86,14 @@ pub fn salvage(
         let replayed = run(&mut replay, &mut survey, start, covered);
         let next = match &replayed {
             Ok(()) => None,
-            Err(OpenError::Corrupt(damage)) => Some(next_start(disk, dir, identity, damage)?),
+            Err(WalOpenError::Corrupt(damage)) => Some(next_start(disk, dir, identity, damage)?),
             Err(_) => return replayed.map(|()| salvage),
         };
         last_seen = last_seen.max(replay.position.state.last.map(|last| last.index));
         let known = salvage.take_entries(replay, covered)?;
         match (replayed, next) {
             (Ok(()), _) if known => return Ok(salvage),
-            (Err(OpenError::Corrupt(damage)), Some(next)) => {
+            (Err(WalOpenError::Corrupt(damage)), Some(next)) => {
                 salvage.damage.push(*damage);
                 // Always forward, so that this ends.
                 let Some(next) = next.filter(|next| start < Some(*next)) else { break };
@@ -113,7 +113,7 @@ fn run(
     survey: &mut Survey,
     start: Option<Start>,
     covered: LogId,
-) -> Result<(), OpenError> {
+) -> Result<(), WalOpenError> {
     let Some((newest, oldest)) = survey.live() else {
         return Err(replay.missing(SegmentNo::new(1)).into());
     };
@@ -144,9 +144,9 @@ fn run(
 fn next_start(
     disk: &dyn Disk,
     dir: &Path,
-    identity: Option<Identity>,
+    identity: Option<LogIdentity>,
     damage: &Damage,
-) -> Result<Option<Start>, OpenError> {
+) -> Result<Option<Start>, WalOpenError> {
     let Some(segment) = damage.segment else { return Ok(None) };
     let survey = recovery::survey(disk, dir, Open::Read, identity)?;
     // Where the file was cut off, the frames that are left say nothing of those that are not.
@@ -183,7 +183,7 @@ impl Salvage {
 
     /// Takes what a replay says of the entries after the covered one. Whether that is known to be
     /// all of them.
-    fn take_entries(&mut self, replay: Replay, covered: LogId) -> Result<bool, OpenError> {
+    fn take_entries(&mut self, replay: Replay, covered: LogId) -> Result<bool, WalOpenError> {
         let state = replay.position.state;
         self.note(&state);
         if replay.end_unknown.is_some() {
@@ -208,7 +208,7 @@ impl Salvage {
     }
 }
 
-fn entries(replay: Replay, first: LogIndex) -> Result<Vec<Entry>, OpenError> {
+fn entries(replay: Replay, first: LogIndex) -> Result<Vec<LogEntry>, WalOpenError> {
     let found = Found {
         state: replay.position.state,
         segments: replay.segments,

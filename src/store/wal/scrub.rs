@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use super::recovery::{self, Replay};
 use super::segment::{self, Segment, Slot};
-use super::{Damage, OpenError, Wal};
+use super::{Damage, Wal, WalOpenError};
 use k3s_server_base::env::{BoxFuture, DiskFile, Open};
 use k3s_server_base::types::SegmentNo;
 
@@ -74,7 +74,7 @@ impl Wal {
 impl Scrub {
     /// Checks about `bytes_max` more, and says how many it were; `None` when everything was
     /// checked. After damage it goes on with the next segment.
-    pub fn step(&mut self, bytes_max: u64) -> Result<Option<u64>, OpenError> {
+    pub fn step(&mut self, bytes_max: u64) -> Result<Option<u64>, WalOpenError> {
         let mut walk = match self.current.take() {
             Some(walk) => walk,
             None => match self.begin()? {
@@ -97,7 +97,7 @@ impl Scrub {
     }
 
     /// Opens the next segment that is still there.
-    fn begin(&mut self) -> Result<Option<Walk>, OpenError> {
+    fn begin(&mut self) -> Result<Option<Walk>, WalOpenError> {
         while let Some((number, next)) = self.left.pop_front() {
             let Some(segment) = self.wal.live(number) else { continue };
             let mut replay = Replay::new(self.wal.dir());
@@ -111,7 +111,7 @@ impl Scrub {
     }
 
     /// Whether there is more of it to check.
-    fn walk(&self, walk: &mut Walk, end: u64) -> Result<bool, OpenError> {
+    fn walk(&self, walk: &mut Walk, end: u64) -> Result<bool, WalOpenError> {
         let (mut buffer, mut raw) = (Vec::new(), Vec::new());
         let Some((on_card, _)) = walk.replay.entered() else { return Ok(false) };
         let on_card = on_card.clone();
@@ -128,11 +128,11 @@ impl Scrub {
         Ok(true)
     }
 
-    fn enter(&self, replay: &mut Replay, segment: &Segment) -> Result<(), OpenError> {
+    fn enter(&self, replay: &mut Replay, segment: &Segment) -> Result<(), WalOpenError> {
         let shared = &self.wal.shared;
         let path = &segment.slot.path;
         let mut slot = Slot::open(&*shared.env.disk, &shared.dir, segment.slot.number, Open::Read)
-            .map_err(OpenError::io("open", path))?;
+            .map_err(WalOpenError::io("open", path))?;
         slot.file = Arc::new(OnCard(slot.file));
         match recovery::segment_header(&slot) {
             Ok(header) => replay.enter(slot, &header),

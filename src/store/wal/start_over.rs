@@ -22,10 +22,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::format::{BLOCK, Flags, Place, SegmentHeader, SlotHeader};
+use super::format::{BLOCK, FrameFlags, FramePosition, SegmentHeader, SlotHeader};
 use super::frame::{FrameBuffer, frame_raw_max};
 use super::segment::{self, Slot};
-use super::{Entry, HardState, Identity, OpenError, Options, Record, prepare};
+use super::{HardState, LogEntry, LogIdentity, LogRecord, WalOpenError, WalOptions, prepare};
 use k3s_server_base::env::{Disk, DiskFile, Env, Open};
 use k3s_server_base::types::{LogId, SegmentNo, Vote};
 
@@ -43,7 +43,7 @@ pub struct Beginning {
     /// What Raft has promised.
     pub vote: Option<Vote>,
     /// Entries that follow, without a gap.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<LogEntry>,
 }
 
 impl Beginning {
@@ -72,27 +72,27 @@ pub enum Old<'a> {
 pub async fn start_over(
     env: &Env,
     dir: &Path,
-    identity: Identity,
-    options: &Options,
+    identity: LogIdentity,
+    options: &WalOptions,
     beginning: &Beginning,
     old: Old<'_>,
-) -> Result<(), OpenError> {
+) -> Result<(), WalOpenError> {
     let disk = env.disk.as_ref();
     prepare_dirs(disk, dir, old)?;
-    let numbers = segment::list(disk, dir).map_err(OpenError::io("list", dir))?;
+    let numbers = segment::list(disk, dir).map_err(WalOpenError::io("list", dir))?;
     let used = Used::find(disk, dir, &numbers)?;
     let incoming = remove_incoming(disk, dir)?;
-    let file = disk.open(&incoming, Open::Create).map_err(OpenError::io("create", &incoming))?;
+    let file = disk.open(&incoming, Open::Create).map_err(WalOpenError::io("create", &incoming))?;
     let image = Image::new(beginning, options.segment_bytes);
     let written = image.write(&*file, env, identity, &used, beginning.state());
-    written.map_err(OpenError::io("write", &incoming))?;
-    file.sync().await.map_err(OpenError::io("sync", &incoming))?;
+    written.map_err(WalOpenError::io("write", &incoming))?;
+    file.sync().await.map_err(WalOpenError::io("sync", &incoming))?;
     drop(file);
 
     let slot = prepare::free_number(|number| numbers.contains(&number));
     let path = segment::path_of(dir, slot);
-    disk.rename(&incoming, &path).map_err(OpenError::io("rename", &incoming))?;
-    disk.sync_dir(dir).map_err(OpenError::io("sync", dir))?;
+    disk.rename(&incoming, &path).map_err(WalOpenError::io("rename", &incoming))?;
+    disk.sync_dir(dir).map_err(WalOpenError::io("sync", dir))?;
 
     for number in numbers {
         let path = segment::path_of(dir, number);
@@ -100,33 +100,33 @@ pub async fn start_over(
             (Old::MoveTo(aside), Some(name)) => disk.rename(&path, &aside.join(name)),
             (Old::Remove | Old::MoveTo(_), _) => disk.remove(&path),
         }
-        .map_err(OpenError::io("remove", &path))?;
+        .map_err(WalOpenError::io("remove", &path))?;
     }
     if let Old::MoveTo(aside) = old {
-        disk.sync_dir(aside).map_err(OpenError::io("sync", aside))?;
+        disk.sync_dir(aside).map_err(WalOpenError::io("sync", aside))?;
     }
-    disk.sync_dir(dir).map_err(OpenError::io("sync", dir))
+    disk.sync_dir(dir).map_err(WalOpenError::io("sync", dir))
 }
 
-fn prepare_dirs(disk: &dyn Disk, dir: &Path, old: Old<'_>) -> Result<(), OpenError> {
+fn prepare_dirs(disk: &dyn Disk, dir: &Path, old: Old<'_>) -> Result<(), WalOpenError> {
     let aside = match old {
         Old::Remove => None,
         Old::MoveTo(aside) => Some(aside),
     };
     for dir in aside.into_iter().chain([dir]) {
-        disk.create_dir_all(dir).map_err(OpenError::io("create", dir))?;
+        disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            disk.sync_dir(parent).map_err(OpenError::io("sync", parent))?;
+            disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;
         }
     }
     Ok(())
 }
 
 /// Removes what an attempt that was cut short has left; returns its path.
-pub(super) fn remove_incoming(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, OpenError> {
+pub(super) fn remove_incoming(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, WalOpenError> {
     let path = dir.join(INCOMING);
-    if disk.exists(&path).map_err(OpenError::io("look for", &path))? {
-        disk.remove(&path).map_err(OpenError::io("remove", &path))?;
+    if disk.exists(&path).map_err(WalOpenError::io("look for", &path))? {
+        disk.remove(&path).map_err(WalOpenError::io("remove", &path))?;
     }
     Ok(path)
 }
@@ -140,13 +140,13 @@ struct Used {
 
 impl Used {
     /// The highest numbers that can be read, and as many more as what cannot be read has room for.
-    fn find(disk: &dyn Disk, dir: &Path, numbers: &[usize]) -> Result<Self, OpenError> {
+    fn find(disk: &dyn Disk, dir: &Path, numbers: &[usize]) -> Result<Self, WalOpenError> {
         let mut used = Self::default();
         let mut blocks = 0;
         for number in numbers {
             let path = segment::path_of(dir, *number);
-            let slot =
-                Slot::open(disk, dir, *number, Open::Read).map_err(OpenError::io("open", &path))?;
+            let slot = Slot::open(disk, dir, *number, Open::Read)
+                .map_err(WalOpenError::io("open", &path))?;
             for block in [0, slot.copy_block()] {
                 if let Ok(SlotHeader::Segment(header)) = slot.header(block) {
                     used.note(header.segment, header.first_seq);
@@ -178,10 +178,10 @@ impl Image {
         let mut frames = vec![FrameBuffer::new()];
         // Nothing after it is expected, and it tells where the log ended: as behind an orderly
         // stop.
-        let end = Record::TruncateAfter(beginning.last());
+        let end = LogRecord::TruncateAfter(beginning.last());
         let entries = beginning.entries.iter();
         let entries =
-            entries.map(|entry| Record::Entry { id: entry.id, payload: entry.payload.clone() });
+            entries.map(|entry| LogRecord::Entry { id: entry.id, payload: entry.payload.clone() });
         for record in entries.chain([end]) {
             let size = super::format::record_bytes(&record);
             if frames.last().is_none_or(|frame| raw_max < frame.raw_bytes() + size) {
@@ -194,7 +194,7 @@ impl Image {
         let mut scratch = Vec::new();
         frames.iter_mut().for_each(|frame| frame.compress(&mut scratch));
         if let Some(last) = frames.last_mut() {
-            last.set(Flags::CLOSE);
+            last.set(FrameFlags::CLOSE);
         }
         let needed: u32 = frames.iter().map(FrameBuffer::blocks).sum();
         let usual = u32::try_from(segment_bytes / BLOCK as u64).unwrap_or(u32::MAX);
@@ -206,7 +206,7 @@ impl Image {
         mut self,
         file: &dyn DiskFile,
         env: &Env,
-        identity: Identity,
+        identity: LogIdentity,
         used: &Used,
         state: HardState,
     ) -> io::Result<()> {
@@ -223,7 +223,7 @@ impl Image {
             chain: 0,
             state,
         };
-        let mut place = Place {
+        let mut place = FramePosition {
             segment,
             generation: header.generation,
             block: 1,

@@ -9,7 +9,7 @@ use k3s_server_base::metrics::{COUNTS, Histogram, MICROS, Observations};
 
 /// What the log has done since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct WalStats {
     /// Records appended.
     pub records: u64,
     /// Bytes of records appended, before compression and padding.
@@ -70,8 +70,8 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(super) fn snapshot(&self) -> Stats {
-        Stats {
+    pub(super) fn snapshot(&self) -> WalStats {
+        WalStats {
             records: self.records.load(Relaxed),
             record_bytes: self.record_bytes.load(Relaxed),
             barriers: self.barriers.load(Relaxed),
@@ -82,7 +82,7 @@ impl Counters {
             lingered: self.lingered.load(Relaxed),
             batch_records: self.batch_records.snapshot(),
             barrier_micros: self.barrier_micros.snapshot(),
-            ..Stats::default()
+            ..WalStats::default()
         }
     }
 }

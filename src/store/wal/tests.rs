@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::*;
 use k3s_server_base::env::{Clock, Env};
-use k3s_server_base::testkit::disk::{Failure, Fault, Operation, changes};
+use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fault, changes};
 use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
 use k3s_server_base::types::{LogIndex, Term, WriteSeq};
 
@@ -24,17 +24,17 @@ fn id(index: u64) -> LogId {
     LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
 }
 
-fn entry(index: u64, bytes: usize) -> Record {
-    Record::Entry { id: id(index), payload: vec![b'p'; bytes].into() }
+fn entry(index: u64, bytes: usize) -> LogRecord {
+    LogRecord::Entry { id: id(index), payload: vec![b'p'; bytes].into() }
 }
 
-fn options() -> Options {
-    Options {
+fn options() -> WalOptions {
+    WalOptions {
         segment_bytes: 64 * 1024,
         slots_min: 2,
         slots_max: 3,
         fill_pause: Duration::ZERO,
-        ..Options::default()
+        ..WalOptions::default()
     }
 }
 
@@ -42,12 +42,12 @@ async fn bench() -> Bench {
     bench_with(options()).await
 }
 
-async fn bench_with(options: Options) -> Bench {
+async fn bench_with(options: WalOptions) -> Bench {
     let disk = FaultDisk::with_dir(Path::new("/data"));
     let clock = ManualClock::new();
     let env = testkit::env(&disk, &clock, 1);
     let (wal, recovery, writer) =
-        Wal::open(&env, Path::new(DIR), Identity::default(), options).await.unwrap();
+        Wal::open(&env, Path::new(DIR), LogIdentity::default(), options).await.unwrap();
     assert!(recovery.created);
     let writer = tokio::spawn(writer.run());
     settle().await;
@@ -100,7 +100,7 @@ async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
 
     bench.wal.append(vec![entry(3, 10)], Urgency::Lease, |_| ()).unwrap();
     settle().await;
-    bench.wal.append(vec![Record::Vote(Vote::default())], Urgency::Lease, |_| ()).unwrap();
+    bench.wal.append(vec![LogRecord::Vote(Vote::default())], Urgency::Lease, |_| ()).unwrap();
     settle().await;
     assert_eq!(barriers(&bench), start + 2, "a vote is urgent whatever the caller says");
 }
@@ -116,7 +116,7 @@ async fn barriers_of_a_minute(backed: bool) -> u64 {
         settle().await;
         bench.clock.advance(Duration::from_millis(250));
         settle().await;
-        let committed = Record::Committed(id(index));
+        let committed = LogRecord::Committed(id(index));
         bench.wal.append(vec![committed], Urgency::RideAlong, |_| ()).unwrap();
         settle().await;
         bench.clock.advance(Duration::from_millis(250));
@@ -136,11 +136,11 @@ async fn leader_whose_followers_write_needs_a_barrier_every_few_seconds() {
 async fn vote_ends_what_a_leader_was_told_of_its_followers() {
     let bench = bench().await;
     bench.wal.set_backed(true);
-    bench.wal.append(vec![Record::Vote(Vote::default())], Urgency::Urgent, |_| ()).unwrap();
+    bench.wal.append(vec![LogRecord::Vote(Vote::default())], Urgency::Urgent, |_| ()).unwrap();
     settle().await;
     let start = barriers(&bench);
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
-    bench.wal.append(vec![Record::Committed(id(1))], Urgency::RideAlong, |_| ()).unwrap();
+    bench.wal.append(vec![LogRecord::Committed(id(1))], Urgency::RideAlong, |_| ()).unwrap();
     settle().await;
     bench.clock.advance(Duration::from_millis(250));
     settle().await;
@@ -193,7 +193,7 @@ async fn steady_state_creates_renames_and_grows_nothing() {
             index += 1;
             let mut records = vec![entry(index, 1000)];
             if 5 < index {
-                records.push(Record::Purge(id(index - 5)));
+                records.push(LogRecord::Purge(id(index - 5)));
             }
             bench.wal.append(records, Urgency::Urgent, |_| ()).unwrap();
             assert!(bench.wal.flush().await.is_ok());
@@ -202,15 +202,20 @@ async fn steady_state_creates_renames_and_grows_nothing() {
     work(100).await;
     settle().await;
     let files = bench.disk.files();
-    let metadata = |op| changes(op) && !matches!(op, Operation::Write | Operation::Sync);
+    let metadata = |op| changes(op) && !matches!(op, DiskOperation::Write | DiskOperation::Sync);
     let before = bench.disk.operations(metadata);
     let growths: u64 = files.iter().map(|path| bench.disk.counters(path).growths).sum();
-    let (syncs, segments) = (bench.disk.operations(|op| op == Operation::Sync), bench.wal.stats());
+    let (syncs, segments) =
+        (bench.disk.operations(|op| op == DiskOperation::Sync), bench.wal.stats());
 
     work(200).await;
     assert!(10 < bench.wal.stats().segments_started - segments.segments_started);
     assert_eq!(bench.disk.operations(metadata), before);
-    assert_eq!(bench.disk.operations(|op| op == Operation::Sync) - syncs, 200, "a switch is free");
+    assert_eq!(
+        bench.disk.operations(|op| op == DiskOperation::Sync) - syncs,
+        200,
+        "a switch is free"
+    );
     let after: u64 = files.iter().map(|path| bench.disk.counters(path).growths).sum();
     assert_eq!(after, growths);
     assert_eq!(bench.disk.files(), files);
@@ -227,9 +232,9 @@ async fn filler_keeps_away_from_the_slot_of_a_switch_under_way() {
     let disk = FaultDisk::with_dir(Path::new("/data"));
     let clock = ManualClock::new();
     let env = testkit::env(&disk, &clock, 1);
-    let options = Options { slots_min: 9, ..options() };
+    let options = WalOptions { slots_min: 9, ..options() };
     let (wal, _, writer) =
-        Wal::open(&env, Path::new(DIR), Identity::default(), options).await.unwrap();
+        Wal::open(&env, Path::new(DIR), LogIdentity::default(), options).await.unwrap();
     tokio::spawn(writer.run());
     let sleeper = clock.clone();
     disk.set_sync_delay(Some(Arc::new(move |path| {
@@ -260,7 +265,7 @@ async fn slots_beyond_the_maximum_go_when_they_are_free() {
     settle().await;
     assert!(6 < bench.disk.files().len(), "{:?}", bench.disk.files());
     for index in 101..=130 {
-        let records = vec![entry(index, 10), Record::Purge(id(index))];
+        let records = vec![entry(index, 10), LogRecord::Purge(id(index))];
         bench.wal.append(records, Urgency::Urgent, |_| ()).unwrap();
         assert!(bench.wal.flush().await.is_ok());
         settle().await;
@@ -273,8 +278,8 @@ async fn entries_are_read_in_portions_from_memory_and_from_files() {
     let bench = bench().await;
     let (wal, _, writer) = {
         bench.wal.close().await.unwrap();
-        let options = Options { cache_bytes: 1000, ..options() };
-        Wal::open(&bench.env, Path::new(DIR), Identity::default(), options).await.unwrap()
+        let options = WalOptions { cache_bytes: 1000, ..options() };
+        Wal::open(&bench.env, Path::new(DIR), LogIdentity::default(), options).await.unwrap()
     };
     tokio::spawn(writer.run());
     for index in 1..=40 {
@@ -297,9 +302,9 @@ async fn entries_are_read_in_portions_from_memory_and_from_files() {
     assert_eq!(read(1, 41, u64::MAX), (1..=40).collect::<Vec<_>>(), "across files and memory");
 
     // Not durable, and visible all the same.
-    wal.append(vec![Record::TruncateAfter(Some(id(20))), entry(21, 7)], Urgency::Lease, |_| ())
+    wal.append(vec![LogRecord::TruncateAfter(Some(id(20))), entry(21, 7)], Urgency::Lease, |_| ())
         .unwrap();
-    wal.append(vec![Record::Purge(id(18))], Urgency::Lease, |_| ()).unwrap();
+    wal.append(vec![LogRecord::Purge(id(18))], Urgency::Lease, |_| ()).unwrap();
     assert_eq!(read(0, 100, u64::MAX), [19, 20, 21]);
     assert_eq!(wal.hard_state().last, Some(id(21)));
 }
@@ -315,9 +320,9 @@ async fn refused_append_changes_nothing_and_calls_nobody() {
     bench.wal.append(vec![entry(1, 1)], Urgency::Urgent, count(&called)).unwrap();
     let before = bench.wal.hard_state();
     let gap = bench.wal.append(vec![entry(2, 1), entry(4, 1)], Urgency::Urgent, count(&called));
-    assert_eq!(gap, Err(Refused::Gap { found: id(4), last: id(2) }));
+    assert_eq!(gap, Err(AppendRefused::Gap { found: id(4), last: id(2) }));
     let large = bench.wal.append(vec![entry(2, 70_000)], Urgency::Urgent, count(&called));
-    assert!(matches!(large, Err(Refused::TooLarge { found: 70_029, .. })), "{large:?}");
+    assert!(matches!(large, Err(AppendRefused::TooLarge { found: 70_029, .. })), "{large:?}");
     assert_eq!(bench.wal.hard_state(), before);
     assert!(bench.wal.flush().await.is_ok());
     assert_eq!(*called.lock().unwrap(), 1);
@@ -335,7 +340,7 @@ async fn more_than_a_frame_goes_out_in_several_and_is_acknowledged_as_a_whole() 
         .map(|index| {
             let mut payload = vec![0; 9000];
             noise.fill(&mut payload);
-            Record::Entry { id: id(index), payload: payload.into() }
+            LogRecord::Entry { id: id(index), payload: payload.into() }
         })
         .collect();
     let upto = Arc::new(Mutex::new(Vec::new()));
@@ -352,13 +357,13 @@ async fn more_than_a_frame_goes_out_in_several_and_is_acknowledged_as_a_whole() 
 async fn closing_writes_what_lingers_and_refuses_what_comes_later() {
     let bench = bench().await;
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
-    bench.wal.append(vec![Record::Committed(id(1))], Urgency::Lease, |_| ()).unwrap();
+    bench.wal.append(vec![LogRecord::Committed(id(1))], Urgency::Lease, |_| ()).unwrap();
     bench.wal.close().await.unwrap();
     bench.writer.await.unwrap();
     assert!(matches!(bench.wal.flush().await, Err(Failed::Closed)));
     bench.wal.close().await.unwrap();
 
-    let open = Wal::open(&bench.env, Path::new(DIR), Identity::default(), options());
+    let open = Wal::open(&bench.env, Path::new(DIR), LogIdentity::default(), options());
     let (wal, recovery, _writer) = open.await.unwrap();
     assert!(recovery.clean && !recovery.created);
     assert_eq!(wal.hard_state().committed, Some(id(1)));
@@ -372,7 +377,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
     drop(wal);
     writer.await.unwrap();
 
-    let open = Wal::open(&env, Path::new(DIR), Identity::default(), options());
+    let open = Wal::open(&env, Path::new(DIR), LogIdentity::default(), options());
     let (wal, recovery, writer) = open.await.unwrap();
     assert!(recovery.clean);
     assert_eq!(wal.hard_state().last, Some(id(1)));
@@ -389,7 +394,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
 #[tokio::test]
 async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
     let fill_pause = Duration::from_secs(3600);
-    let bench = bench_with(Options { segment_bytes: 1 << 20, fill_pause, ..options() }).await;
+    let bench = bench_with(WalOptions { segment_bytes: 1 << 20, fill_pause, ..options() }).await;
     let write = async |indexes: std::ops::Range<u64>| {
         for index in indexes {
             bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
@@ -422,8 +427,8 @@ async fn filling_ahead_that_fails_is_tried_again_when_nobody_waits() {
     let bench = bench().await;
     bench.disk.fail(Fault {
         nth: 1,
-        only: |op| op == Operation::SyncDir,
-        failure: Failure::Enospc,
+        only: |op| op == DiskOperation::SyncDir,
+        failure: FailureMode::Enospc,
         for_good: true,
     });
     for index in 1..=10 {
@@ -451,8 +456,8 @@ async fn writer_runs_on_threads_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let env = k3s_server_base::env::host::env();
     let path = dir.path().join("wal");
-    let options = Options { segment_bytes: 64 * 1024, slots_min: 2, ..Options::default() };
-    let identity = Identity { cluster: ClusterId::new(1), node: NodeId::new(2) };
+    let options = WalOptions { segment_bytes: 64 * 1024, slots_min: 2, ..WalOptions::default() };
+    let identity = LogIdentity { cluster: ClusterId::new(1), node: NodeId::new(2) };
     let (wal, _, writer) = Wal::open(&env, &path, identity, options).await.unwrap();
     let thread = writer.spawn_thread().unwrap();
     for index in 1..=60 {
@@ -481,7 +486,7 @@ async fn durable_state_follows_the_barrier_and_not_the_append() {
     let durable = Arc::new(Mutex::new(None));
     let (wal, seen) = (bench.wal.clone(), Arc::clone(&durable));
     let look = move |_| *seen.lock().unwrap() = Some(wal.durable());
-    bench.wal.append(vec![Record::Vote(vote)], Urgency::Urgent, look).unwrap();
+    bench.wal.append(vec![LogRecord::Vote(vote)], Urgency::Urgent, look).unwrap();
     settle().await;
     let seen = durable.lock().unwrap().unwrap();
     assert_eq!((seen.last, seen.vote), (Some(id(1)), Some(vote)), "known before anybody is told");

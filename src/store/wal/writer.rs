@@ -18,13 +18,13 @@ use std::io;
 use std::sync::Arc;
 use std::thread;
 
-use super::format::{BLOCK, Flags, Place, SegmentHeader};
+use super::format::{BLOCK, FrameFlags, FramePosition, SegmentHeader};
 use super::frame::FrameBuffer;
 use super::handle::{Batch, Next, Shared};
 use super::log::FrameAt;
 use super::prepare::Filler;
 use super::segment::{self, Segment, Slot};
-use super::{Failed, HardState, Identity, Record};
+use super::{Failed, HardState, LogIdentity, LogRecord};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::SegmentNo;
 
@@ -60,7 +60,7 @@ pub(super) struct Repeat {
 /// Knows where the next frame goes.
 #[derive(Debug)]
 pub(super) struct Appender {
-    identity: Identity,
+    identity: LogIdentity,
     segment: Segment,
     next_block: u32,
     position: Position,
@@ -72,7 +72,7 @@ pub(super) struct Appender {
 
 impl Appender {
     /// The first segment of a new log.
-    pub(super) fn create(slot: Arc<Slot>, identity: Identity, generation: u64) -> Self {
+    pub(super) fn create(slot: Arc<Slot>, identity: LogIdentity, generation: u64) -> Self {
         let number = SegmentNo::new(1);
         Self {
             identity,
@@ -135,7 +135,7 @@ impl Appender {
         let repeat = self.repeat.take();
         let start = repeat.map_or(self.position, |repeat| repeat.before);
         let (segment, generation) = (self.segment.number, self.segment.generation);
-        let crc = frame.seal(&Place {
+        let crc = frame.seal(&FramePosition {
             segment,
             generation,
             block: self.next_block,
@@ -262,9 +262,9 @@ impl Core {
     /// One more frame behind the last acknowledged one: damage to that is not a torn write then.
     async fn close(&mut self) -> Result<(), Failed> {
         let mut frame = FrameBuffer::new();
-        frame.set(Flags::CLOSE);
+        frame.set(FrameFlags::CLOSE);
         // Changes nothing, and tells where the log ended should the frames before it be damaged.
-        frame.push(&Record::TruncateAfter(self.appender.state().last));
+        frame.push(&LogRecord::TruncateAfter(self.appender.state().last));
         let state = self.appender.state();
         // At the very end of a segment it is left out rather than waiting for a slot to be filled.
         if self.appender.fits(frame.blocks()) || self.shared.has_spare() {

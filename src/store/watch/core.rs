@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use super::interest::{Interest, WatcherKey};
 use super::ring::Ring;
-use super::{Body, Create, Limits, Message, NO_WATCHER, Options, Part, Picks};
+use super::{Body, Create, Limits, NO_WATCHER, Part, Picks, WatchMessage, WatcherOptions};
 use crate::mvcc::{KeyRange, RevisionEvents};
 use k3s_server_base::proto::mvccpb::Event;
 use k3s_server_base::types::Revision;
@@ -45,7 +45,7 @@ pub(super) struct StreamKey(u64);
 #[derive(Debug)]
 pub(super) enum Step {
     /// Give these to the client.
-    Send(Vec<Message>),
+    Send(Vec<WatchMessage>),
     /// Read history, then call [`Core::replayed`].
     Replay(Replay),
     /// Wait for a wake-up.
@@ -99,14 +99,14 @@ struct Watcher {
     /// History has confirmed that its start is not compacted. Until then the ring must not serve
     /// it: what is in memory may be compacted.
     known: bool,
-    options: Options,
+    options: WatcherOptions,
     /// Events were queued since the last progress tick.
     active: bool,
 }
 
 #[derive(Debug, Default)]
 struct Stream {
-    queue: VecDeque<(Message, u64)>,
+    queue: VecDeque<(WatchMessage, u64)>,
     bytes: u64,
     watchers: BTreeMap<i64, WatcherKey>,
     next_id: i64,
@@ -371,7 +371,7 @@ impl Core {
         watcher.active = true;
         if self.has_room(stream, bytes) {
             let body = Body::Events { parts, options };
-            self.enqueue(stream, Message { id, revision, body }, bytes);
+            self.enqueue(stream, WatchMessage { id, revision, body }, bytes);
         } else {
             self.fall_behind(key, first);
         }
@@ -414,10 +414,10 @@ impl Core {
     }
 
     fn push(&mut self, key: StreamKey, id: i64, revision: Revision, body: Body) {
-        self.enqueue(key, Message { id, revision, body }, MESSAGE_BYTES);
+        self.enqueue(key, WatchMessage { id, revision, body }, MESSAGE_BYTES);
     }
 
-    fn enqueue(&mut self, key: StreamKey, message: Message, bytes: u64) {
+    fn enqueue(&mut self, key: StreamKey, message: WatchMessage, bytes: u64) {
         let Some(stream) = self.streams.get_mut(&key) else { return };
         stream.queue.push_back((message, bytes));
         stream.bytes += bytes;
@@ -443,7 +443,7 @@ impl Core {
     }
 
     /// What is queued, as much as fits into so many bytes, but one message in any case.
-    fn pop(&mut self, key: StreamKey, bytes_max: u64) -> Vec<Message> {
+    fn pop(&mut self, key: StreamKey, bytes_max: u64) -> Vec<WatchMessage> {
         let Some(stream) = self.streams.get_mut(&key) else { return Vec::new() };
         let (mut messages, mut sum) = (Vec::new(), 0);
         while let Some((message, bytes)) =
@@ -538,7 +538,7 @@ impl Core {
             let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
             let revision = current.max(self.published);
             let body = Body::Events { parts, options };
-            self.enqueue(stream, Message { id, revision, body }, bytes);
+            self.enqueue(stream, WatchMessage { id, revision, body }, bytes);
         }
         if caught_up {
             self.turn_live(key);
@@ -546,7 +546,11 @@ impl Core {
     }
 }
 
-fn matching(events: &Arc<RevisionEvents>, range: &KeyRange, options: Options) -> Option<Part> {
+fn matching(
+    events: &Arc<RevisionEvents>,
+    range: &KeyRange,
+    options: WatcherOptions,
+) -> Option<Part> {
     let inside = (0_u32..)
         .zip(&events.events)
         .filter(|(_, event)| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key)))
@@ -558,7 +562,7 @@ fn matching(events: &Arc<RevisionEvents>, range: &KeyRange, options: Options) ->
 /// of them.
 fn part(
     events: &Arc<RevisionEvents>,
-    options: Options,
+    options: WatcherOptions,
     indexes: impl Iterator<Item = u32> + Clone,
 ) -> Option<Part> {
     let wanted = indexes.filter(|index| {

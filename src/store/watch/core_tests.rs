@@ -40,12 +40,12 @@ fn all() -> KeyRange {
 }
 
 fn want(range: KeyRange, start: i64) -> Create {
-    Create { id: 0, range, start, options: Options::default() }
+    Create { id: 0, range, start, options: WatcherOptions::default() }
 }
 
 /// One line a message, for reading tests at a glance.
-fn text(message: &Message) -> String {
-    let Message { id, revision, body } = message;
+fn text(message: &WatchMessage) -> String {
+    let WatchMessage { id, revision, body } = message;
     match body {
         Body::Created => format!("{id}@{revision} created"),
         Body::Refused(reason) => format!("{id}@{revision} refused {reason}"),
@@ -287,7 +287,7 @@ fn single_message_larger_than_the_bound_still_goes_out() {
 fn filters_drop_events_but_not_revisions() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
-    let options = Options { no_put: true, ..Options::default() };
+    let options = WatcherOptions { no_put: true, ..WatcherOptions::default() };
     core.create(stream, Create { options, ..want(one("a"), 0) }, rev(1));
     publish(&mut core, 2, &["a"]);
     let events = vec![event("a", 0, EventType::Delete, 3)];
@@ -329,7 +329,7 @@ fn progress_is_answered_only_when_every_watcher_is_current() {
 fn progress_never_overtakes_events_the_client_has_not_got() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
-    let options = Options { progress_notify: true, ..Options::default() };
+    let options = WatcherOptions { progress_notify: true, ..WatcherOptions::default() };
     core.create(stream, Create { options, ..want(all(), 0) }, rev(1));
     for n in 2..=60 {
         publish(&mut core, n, &["a"]);
@@ -353,7 +353,7 @@ fn progress_never_overtakes_events_the_client_has_not_got() {
 fn periodic_progress_skips_watchers_that_had_events() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
-    let options = Options { progress_notify: true, ..Options::default() };
+    let options = WatcherOptions { progress_notify: true, ..WatcherOptions::default() };
     core.create(stream, Create { options, ..want(one("a"), 0) }, rev(1));
     core.create(stream, Create { options, ..want(one("b"), 0) }, rev(1));
     core.create(stream, want(one("c"), 0), rev(1));

@@ -11,7 +11,7 @@ use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use super::core::{Core, Replay, Replayed, Step, StreamKey};
-use super::{Create, Limits, Message};
+use super::{Create, Limits, WatchMessage};
 use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError};
 use k3s_server_base::types::Revision;
 
@@ -251,7 +251,7 @@ impl<H: History> WatchStream<H> {
     /// The next messages, read from history if need be, and as many as fit into so many bytes, but
     /// one in any case; empty if there are none after all. Does not wait for others. Cancel-safe: a
     /// message is taken only when it is returned.
-    pub async fn take(&self, bytes_max: u64) -> Result<Vec<Message>, WatchError> {
+    pub async fn take(&self, bytes_max: u64) -> Result<Vec<WatchMessage>, WatchError> {
         loop {
             if self.hub.lock().closed {
                 return Err(WatchError::Stopped);
@@ -282,7 +282,7 @@ impl<H: History> WatchStream<H> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Body, Options};
+    use super::super::{Body, WatcherOptions};
     use super::*;
     use bytes::Bytes;
     use k3s_server_base::proto::mvccpb::{Event, KeyValue};
@@ -307,7 +307,7 @@ mod tests {
     }
 
     /// The next message, one at a time.
-    async fn next<H: History>(stream: &WatchStream<H>) -> Result<Message, WatchError> {
+    async fn next<H: History>(stream: &WatchStream<H>) -> Result<WatchMessage, WatchError> {
         loop {
             stream.upcoming().await?;
             if let Some(message) = stream.take(0).await?.pop() {
@@ -324,10 +324,10 @@ mod tests {
 
     fn create(start: i64) -> Create {
         let range = KeyRange::One(Bytes::from_static(b"k"));
-        Create { id: 0, range, start, options: Options::default() }
+        Create { id: 0, range, start, options: WatcherOptions::default() }
     }
 
-    fn revisions(message: &Message) -> Vec<i64> {
+    fn revisions(message: &WatchMessage) -> Vec<i64> {
         match &message.body {
             Body::Events { parts, .. } => parts
                 .iter()
@@ -391,7 +391,10 @@ mod tests {
         stream.create(create(2), Revision::new(4));
         hub.publish(&[], Revision::new(4));
         let created = stream.upcoming().await.unwrap();
-        assert!(matches!(stream.take(0).await.unwrap()[..], [Message { body: Body::Created, .. }]));
+        assert!(matches!(
+            stream.take(0).await.unwrap()[..],
+            [WatchMessage { body: Body::Created, .. }]
+        ));
 
         // History is asked for in full, whatever of it the watcher will want; nothing is read
         // meanwhile.

@@ -77,7 +77,7 @@ impl Default for Limits {
 
 /// What a watcher wants besides its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Options {
+pub struct WatcherOptions {
     /// No puts.
     pub no_put: bool,
     /// No deletes.
@@ -90,7 +90,7 @@ pub struct Options {
     pub fragment: bool,
 }
 
-impl Options {
+impl WatcherOptions {
     fn wants(self, kind: EventType) -> bool {
         match kind {
             EventType::Put => !self.no_put,
@@ -109,7 +109,7 @@ pub struct Create {
     /// 0: from now on.
     pub start: i64,
     /// The rest.
-    pub options: Options,
+    pub options: WatcherOptions,
 }
 
 impl Create {
@@ -125,7 +125,7 @@ impl Create {
             id: request.watch_id,
             range,
             start: request.start_revision,
-            options: Options {
+            options: WatcherOptions {
                 no_put: filtered(pb::watch_create_request::FilterType::Noput),
                 no_delete: filtered(pb::watch_create_request::FilterType::Nodelete),
                 prev_kv: request.prev_kv,
@@ -138,7 +138,7 @@ impl Create {
 
 /// Something for the client of a stream.
 #[derive(Clone, Debug)]
-pub struct Message {
+pub struct WatchMessage {
     /// The watcher, or [`NO_WATCHER`].
     pub id: i64,
     /// For the header. 0 when a watcher is canceled because of compaction, as in etcd.
@@ -165,7 +165,7 @@ pub enum Body {
         /// Whole revisions, ascending.
         parts: Vec<Part>,
         /// How the watcher wants them.
-        options: Options,
+        options: WatcherOptions,
     },
 }
 

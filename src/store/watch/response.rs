@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 
-use super::{Body, Message, Options, Part};
+use super::{Body, Part, WatchMessage, WatcherOptions};
 use k3s_server_base::proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
@@ -11,7 +11,7 @@ use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 /// The response for a message. `header` has everything but the revision; `previous` finds the
 /// key-value before an event, if it still exists, and is asked only for watchers that want it.
 pub fn response<E>(
-    message: Message,
+    message: WatchMessage,
     header: ResponseHeader,
     mut previous: impl FnMut(&KeyValue) -> Result<Option<KeyValue>, E>,
 ) -> Result<WatchResponse, E> {
@@ -43,7 +43,7 @@ pub fn response<E>(
 /// Keys and values are shared with the hub, not copied.
 fn events<E>(
     parts: &[Part],
-    options: Options,
+    options: WatcherOptions,
     previous: &mut impl FnMut(&KeyValue) -> Result<Option<KeyValue>, E>,
 ) -> Result<Vec<Event>, E> {
     let mut out = Vec::with_capacity(parts.iter().map(|part| part.events().count()).sum());
@@ -114,11 +114,11 @@ mod tests {
         Event { kv: Some(kv), ..Default::default() }
     }
 
-    fn message(events: Vec<Event>, options: Options) -> Message {
+    fn message(events: Vec<Event>, options: WatcherOptions) -> WatchMessage {
         let revision = Revision::new(9);
         let events = Arc::new(RevisionEvents { revision, events });
         let parts = vec![Part { events, picks: Picks::All }];
-        Message { id: 3, revision, body: Body::Events { parts, options } }
+        WatchMessage { id: 3, revision, body: Body::Events { parts, options } }
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
         let mut delete = event("c", 0, 0, 9);
         delete.r#type = EventType::Delete.into();
         let events = vec![event("a", 1, 9, 9), event("b", 1, 4, 9), delete];
-        let options = Options { prev_kv: true, ..Options::default() };
+        let options = WatcherOptions { prev_kv: true, ..WatcherOptions::default() };
         let mut asked = Vec::new();
         let response = response(message(events, options), ResponseHeader::default(), |kv| {
             asked.push(kv.key.clone());
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn compacted_message_has_revision_zero_and_no_reason() {
         let body = Body::Compacted(Revision::new(7));
-        let message = Message { id: 3, revision: Revision::new(0), body };
+        let message = WatchMessage { id: 3, revision: Revision::new(0), body };
         let header = ResponseHeader { cluster_id: 1, ..Default::default() };
         let response = response(message, header, |_| Ok::<_, Infallible>(None)).unwrap();
         assert!(response.canceled && !response.created);
@@ -154,9 +154,10 @@ mod tests {
     fn cut(sizes: &[usize], bytes_max: usize) -> Vec<(usize, bool)> {
         let events = sizes.iter().map(|bytes| event("k", *bytes, 9, 9)).collect();
         let header = ResponseHeader::default();
-        let whole =
-            response(message(events, Options::default()), header, |_| Ok::<_, Infallible>(None))
-                .unwrap();
+        let whole = response(message(events, WatcherOptions::default()), header, |_| {
+            Ok::<_, Infallible>(None)
+        })
+        .unwrap();
         let pieces = fragments(whole, bytes_max);
         for piece in &pieces {
             assert!(piece.encoded_len() < bytes_max || piece.events.len() == 1);

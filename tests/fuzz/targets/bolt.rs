@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use k3s_server::env::{Disk, Open};
-use k3s_server::etcd_file::bolt::{FileWriter, Plan, ReadError, Reader};
+use k3s_server::etcd_file::bolt::{BoltReadError, FileWriter, PageLayout, Reader};
 use k3s_server::testkit::FaultDisk;
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -15,7 +15,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 (0..keys).try_for_each(|n| bucket.put(&n.to_be_bytes(), &vec![7; value_bytes]))
             })
         };
-        let plan = Plan::measure(fill).unwrap();
+        let plan = PageLayout::measure(fill).unwrap();
         let mut out = Vec::new();
         plan.write(&mut out, fill).unwrap();
         out
@@ -28,7 +28,7 @@ pub fn run(input: &[u8]) {
     drop(walk(input));
 }
 
-fn walk(input: &[u8]) -> Result<(), ReadError> {
+fn walk(input: &[u8]) -> Result<(), BoltReadError> {
     let path = Path::new("db");
     let disk = FaultDisk::with_files(&[(PathBuf::from(path), input.to_vec())].into());
     let file = disk.open(path, Open::Read).expect("a file that is there");

@@ -1,6 +1,6 @@
 //! Configuration files.
 
-use k3s_server::config::{self, Host, Paths, Problems, Request, Source};
+use k3s_server::config::{self, ConfigPaths, ConfigSources, Host, Problems, SourceFile};
 
 pub const DICTIONARY: &[&[u8]] = &[
     b"token: ",
@@ -83,7 +83,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 pub fn run(input: &[u8]) {
     let alone = config::parse_text("fuzz.yaml", input).map(drop);
     show(alone.as_ref().err());
-    let request = Request {
+    let request = ConfigSources {
         command_line: Vec::new(),
         environment: [].into(),
         host: Host {
@@ -91,9 +91,9 @@ pub fn run(input: &[u8]) {
             address: Some([192, 168, 1, 11].into()),
             ..Host::default()
         },
-        paths: Paths::default(),
+        paths: ConfigPaths::default(),
     };
-    let source = Source { name: "fuzz.yaml".to_owned(), bytes: input.to_vec(), mode: 0o600 };
+    let source = SourceFile { name: "fuzz.yaml".to_owned(), bytes: input.to_vec(), mode: 0o600 };
     let resolved = config::resolve(&[source], Problems::default(), &request);
     match &resolved {
         Ok(loaded) => {

@@ -3,19 +3,19 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use k3s_server::config::Cidr;
-use k3s_server::critical_flags::{ClusterFlags, Flag, Value};
+use k3s_server::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let since = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     let values = |text: &str| {
         let networks = ["10.42.0.0/16", "fd00:42::/56"].map(|text| Cidr::parse(text).unwrap());
         [
-            Value::Switch(true),
-            Value::Text(text.to_owned()),
-            Value::Networks(networks.to_vec()),
-            Value::Addresses(vec!["10.43.0.10".parse().unwrap(), "fd00::a".parse().unwrap()]),
-            Value::Set(["traefik", "servicelb"].map(str::to_owned).into()),
-            Value::Set([].into()),
+            FlagValue::Switch(true),
+            FlagValue::Text(text.to_owned()),
+            FlagValue::Networks(networks.to_vec()),
+            FlagValue::Addresses(vec!["10.43.0.10".parse().unwrap(), "fd00::a".parse().unwrap()]),
+            FlagValue::Set(["traefik", "servicelb"].map(str::to_owned).into()),
+            FlagValue::Set([].into()),
         ]
     };
     let mut all = ClusterFlags::default();

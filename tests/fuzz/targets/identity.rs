@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use k3s_server::identity::FILE;
-use k3s_server::identity::{Identity, Phase};
+use k3s_server::identity::{Identity, MembershipPhase};
 use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, NodeId};
@@ -37,7 +37,7 @@ const WRITTEN: Identity = Identity {
     cluster: ClusterId::new(0xfeed),
     node: NodeId::new(0xbeef),
     epoch: 7,
-    phase: Phase::Joining { replaces: Some(NodeId::new(0xdead)) },
+    phase: MembershipPhase::Joining { replaces: Some(NodeId::new(0xdead)) },
 };
 
 /// As release 0.1.0 wrote it.

@@ -2,7 +2,7 @@
 //! message in the end.
 
 use k3s_server::env::Entropy;
-use k3s_server::join::pake::{self, Context, Joiner};
+use k3s_server::join::pake::{self, ExchangeContext, Joiner};
 use k3s_server::testkit::SeededEntropy;
 use k3s_server::token::{AuthorityHash, Token};
 use k3s_server::types::ClusterId;
@@ -13,9 +13,9 @@ pub const DICTIONARY: &[&[u8]] = &[b"A", b"B", b"S", &[33, 0], &[32, 0], &[0xff;
 
 const ENTROPY_SEED: u64 = 11;
 
-fn context() -> Context {
+fn context() -> ExchangeContext {
     let authority = AuthorityHash::of(b"authority");
-    Context { authority, cluster: ClusterId::new(7), exporter: [5; 32] }
+    ExchangeContext { authority, cluster: ClusterId::new(7), exporter: [5; 32] }
 }
 
 /// Three pieces: the joiner's message, the server's, and a confirmation.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use k3s_server::pki::{Identity, Names, Owner, Pki, Port};
+use k3s_server::pki::{CertificateIdentity, CertificateOwner, Names, Pki, Port};
 use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, NodeId};
@@ -32,17 +32,18 @@ const FILES: [&str; 8] = [
     "client.crt",
     "client.key",
 ];
-const OWNER: Owner = Owner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
+const OWNER: CertificateOwner =
+    CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
 
 /// Keys are new in every run: the authors would rather not have private keys in the repository.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let made = |owner: Owner| {
+    let made = |owner: CertificateOwner| {
         let disk = FaultDisk::new();
         wait(Pki::establish(&env(&disk), Path::new(DIR), owner, &Names::loopback())).unwrap();
         disk.contents()
     };
     let own = made(OWNER);
-    let other = made(Owner { node: NodeId::new(0xcd), ..OWNER });
+    let other = made(CertificateOwner { node: NodeId::new(0xcd), ..OWNER });
     // Only the CA: the others are made.
     let authority: Files =
         own.iter().filter(|(path, _)| path.starts_with("tls/ca.crt")).map(clone).collect();
@@ -84,8 +85,8 @@ pub fn run(input: &[u8]) {
         let bytes = input.piece(length).to_vec();
         if bare {
             // Nothing here may panic either: it is what a stranger's handshake brings.
-            drop(Identity::of(&CertificateDer::from(bytes.clone())));
-            drop(Identity::of(&CertificateDer::from(decoded(&bytes))));
+            drop(CertificateIdentity::of(&CertificateDer::from(bytes.clone())));
+            drop(CertificateIdentity::of(&CertificateDer::from(decoded(&bytes))));
         }
         before.insert(Path::new(DIR).join(name), bytes);
     }

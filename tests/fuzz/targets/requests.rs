@@ -8,7 +8,7 @@ use bytes::Bytes;
 use k3s_server::apply;
 use k3s_server::command::{Command, Encoded};
 use k3s_server::etcd::validate;
-use k3s_server::mvcc::{DrainOn, KeyRange, Options, StateHash, Store, View};
+use k3s_server::mvcc::{DrainOn, KeyRange, StateHash, Store, StoreOptions, StoreView};
 use k3s_server::proto::{etcdserverpb as pb, node, v3electionpb as election, v3lockpb as lock};
 use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
@@ -311,7 +311,7 @@ fn check(request: &Request) {
 
 /// Applies through the bytes of the log, as a node does.
 fn apply_all(requests: &[Request]) -> StateHash {
-    let options = Options { cache_bytes: 1 << 20, drain: DrainOn::Task };
+    let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task };
     let disk = FaultDisk::with_dir(Path::new("db"));
     let store = Store::open(&env(&disk), Path::new("db/state.redb"), &options).unwrap();
     let mut index = LogIndex::new(1);

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use k3s_server::apply;
 use k3s_server::command::Command;
-use k3s_server::mvcc::{DrainOn, KeyRange, Options, Store, StoreError, View};
+use k3s_server::mvcc::{DrainOn, KeyRange, Store, StoreError, StoreOptions, StoreView};
 use k3s_server::proto::etcdserverpb as pb;
 use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
@@ -22,8 +22,8 @@ const STREAM: u8 = 1;
 const CHUNK_HEADER_BYTES: usize = 13;
 const RECORD_HEADER_BYTES: usize = 5;
 
-fn options() -> Options {
-    Options { cache_bytes: 1 << 20, drain: DrainOn::Task }
+fn options() -> StoreOptions {
+    StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task }
 }
 
 fn dumped(commands: &[Command]) -> Vec<u8> {

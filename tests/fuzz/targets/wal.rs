@@ -11,7 +11,9 @@ use k3s_server::testkit::FaultDisk;
 use k3s_server::testkit::wait;
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server::wal::format::{self, BLOCK, FrameHeader, SlotHeader};
-use k3s_server::wal::{Entry, Identity, OpenError, Options, Record, Urgency, Wal, inspect};
+use k3s_server::wal::{
+    LogEntry, LogIdentity, LogRecord, Urgency, Wal, WalOpenError, WalOptions, inspect,
+};
 
 use super::Input;
 use super::memory::{Files, env};
@@ -27,19 +29,19 @@ const SLOT_BYTES: usize = 24 * BLOCK;
 const LENGTH: usize = 0xffff;
 const RIGHT_CHECKSUMS: u8 = 1;
 
-const OWNER: Identity = Identity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x11) };
+const OWNER: LogIdentity = LogIdentity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x11) };
 
 fn slot(number: u8) -> PathBuf {
     Path::new(DIR).join(format!("slot-{number:02}.wal"))
 }
 
-fn options() -> Options {
-    Options {
+fn options() -> WalOptions {
+    WalOptions {
         linger: Duration::ZERO,
         segment_bytes: SLOT_BYTES as u64,
         slots_min: 2,
         fill_pause: Duration::ZERO,
-        ..Options::default()
+        ..WalOptions::default()
     }
 }
 
@@ -132,17 +134,17 @@ fn id(term: u64, index: u64) -> LogId {
     LogId { term: Term::new(term), leader: NodeId::new(0x11), index: LogIndex::new(index) }
 }
 
-fn entry(term: u64, index: u64, bytes: usize) -> Record {
+fn entry(term: u64, index: u64, bytes: usize) -> LogRecord {
     let byte = u8::try_from(index % 251).unwrap();
-    Record::Entry { id: id(term, index), payload: Bytes::from(vec![byte; bytes]) }
+    LogRecord::Entry { id: id(term, index), payload: Bytes::from(vec![byte; bytes]) }
 }
 
-fn vote(term: u64) -> Record {
-    Record::Vote(Vote { term: Term::new(term), node: NodeId::new(0x11), committed: true })
+fn vote(term: u64) -> LogRecord {
+    LogRecord::Vote(Vote { term: Term::new(term), node: NodeId::new(0x11), committed: true })
 }
 
 /// The files of a log to which these batches were appended, each with an fsync of its own.
-fn written(batches: Vec<Vec<Record>>, close: bool) -> Files {
+fn written(batches: Vec<Vec<LogRecord>>, close: bool) -> Files {
     let disk = FaultDisk::new();
     wait(async {
         let (wal, _, writer) =
@@ -166,14 +168,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         vec![
             vec![vote(1), entry(1, 0, 40)],
             vec![entry(1, 1, 100), entry(1, 2, 5_000)],
-            vec![Record::Committed(id(1, 2)), vote(2), entry(2, 3, 9_000)],
-            vec![Record::TruncateAfter(Some(id(1, 2))), entry(3, 3, 10)],
-            vec![entry(3, 4, 30_000), Record::Committed(id(3, 4))],
+            vec![LogRecord::Committed(id(1, 2)), vote(2), entry(2, 3, 9_000)],
+            vec![LogRecord::TruncateAfter(Some(id(1, 2))), entry(3, 3, 10)],
+            vec![entry(3, 4, 30_000), LogRecord::Committed(id(3, 4))],
         ]
     };
     let long = (0..40)
         .map(|index| vec![entry(1, index, 3_000 + usize::try_from(index).unwrap())])
-        .chain([vec![Record::Purge(id(1, 20)), entry(1, 40, 1)]])
+        .chain([vec![LogRecord::Purge(id(1, 20)), entry(1, 40, 1)]])
         .chain((41..48).map(|index| vec![entry(1, index, 2_500)]))
         .collect();
     let logs = [
@@ -220,10 +222,10 @@ pub fn run(input: &[u8]) {
 
 struct Log {
     state: k3s_server::wal::HardState,
-    entries: io::Result<Vec<Entry>>,
+    entries: io::Result<Vec<LogEntry>>,
 }
 
-async fn opened(disk: &FaultDisk) -> Result<Log, OpenError> {
+async fn opened(disk: &FaultDisk) -> Result<Log, WalOpenError> {
     let (wal, _, writer) = Wal::open(&env(disk), Path::new(DIR), OWNER, options()).await?;
     drop(writer);
     let state = wal.hard_state();

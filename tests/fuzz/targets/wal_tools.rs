@@ -10,9 +10,9 @@ use k3s_server::command::Command;
 use k3s_server::env::host;
 use k3s_server::mvcc::{DrainOn, Store};
 use k3s_server::proto::etcdserverpb as pb;
-use k3s_server::raft::storage::checkpoint::Policy;
+use k3s_server::raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server::raft::transport::NoPeers;
-use k3s_server::raft::{Member, Node, Options, Parts};
+use k3s_server::raft::{Member, Node, NodeOptions, NodeParts};
 use k3s_server::testkit::wait;
 use k3s_server::types::{ByteCount, ClusterId, NodeId};
 use k3s_server::wal::format::BLOCK;
@@ -35,19 +35,19 @@ pub fn seeds() -> Vec<Vec<u8>> {
 async fn life() -> Files {
     let dir = tempfile::tempdir().unwrap();
     let env = host::env();
-    let options = mvcc::Options { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(&env, &dir.path().join("state.redb"), &options).unwrap();
-    let identity = wal::Identity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x11) };
-    let options = wal::Options {
+    let identity = wal::LogIdentity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x11) };
+    let options = wal::WalOptions {
         segment_bytes: (SLOT_BLOCKS * BLOCK) as u64,
         slots_min: 1,
-        ..wal::Options::default()
+        ..wal::WalOptions::default()
     };
     let log = dir.path().join("wal");
     let (wal, _, writer) = Wal::open(&env, &log, identity, options).await.unwrap();
     writer.spawn_thread().unwrap();
     let member = Member { id: identity.node, name: "pi-1".to_owned(), ..Member::default() };
-    let parts = Parts {
+    let parts = NodeParts {
         env,
         cluster: identity.cluster,
         member: member.clone(),
@@ -58,8 +58,9 @@ async fn life() -> Files {
         led_to: None,
     };
     let second = Duration::from_secs(1);
-    let checkpoint = Policy { interval: 300 * second, log_bytes: ByteCount::new(1 << 24) };
-    let options = Options {
+    let checkpoint =
+        CheckpointPolicy { interval: 300 * second, log_bytes: ByteCount::new(1 << 24) };
+    let options = NodeOptions {
         heartbeat: second / 2,
         election_min: 2 * second,
         election_max: 4 * second,

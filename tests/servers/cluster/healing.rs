@@ -5,7 +5,9 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 
 use k3s_server::mvcc::backend::map::{Map, Root};
-use k3s_server::mvcc::backend::space::{BLOCK_BYTES, Place, ZONE_BYTES, sector_offset, sectors_of};
+use k3s_server::mvcc::backend::space::{
+    BLOCK_BYTES, BlockLocation, ZONE_BYTES, sector_offset, sectors_of,
+};
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::{Cluster, members};
@@ -117,7 +119,7 @@ fn place_in_use(state: &[u8]) -> u64 {
     let zone = |zone: &u32| part(sector_offset(sectors_of(*zone).start), ZONE_BYTES);
     let map: Vec<u8> = root.zones[0].iter().flat_map(zone).copied().collect();
     let places = Map::decode(&map, root.id).unwrap().places;
-    let used: Vec<_> = places.iter().filter(|place| **place != Place::NONE).collect();
+    let used: Vec<_> = places.iter().filter(|place| **place != BlockLocation::NONE).collect();
     used[used.len() / 2].offset()
 }
 

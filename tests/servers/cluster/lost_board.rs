@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
-use k3s_server::k3s::objects::schema::{Lease, LeaseSpec, Node, Pod, ReplicaSet};
+use k3s_server::k3s::objects::schema::{KubernetesLease, LeaseSpec, NodeObject, Pod, ReplicaSet};
 use k3s_server::k3s::objects::{Object, stored};
 
 const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
@@ -35,12 +35,13 @@ fn encoded(object: &impl Message) -> Vec<u8> {
 }
 
 fn lease(holder: &str) -> Vec<u8> {
-    encoded(&Lease { spec: LeaseSpec { holder: holder.to_owned(), seconds: 45 } })
+    encoded(&KubernetesLease { spec: LeaseSpec { holder: holder.to_owned(), seconds: 45 } })
 }
 
 /// What K3s has stored of a Deployment's pod on `pi-2`, and the like of it for the others.
 fn store_apps(machine: &Machine) {
-    let (mut node, mut pod) = (Node::read(stored::NODE).unwrap(), Pod::read(stored::POD).unwrap());
+    let (mut node, mut pod) =
+        (NodeObject::read(stored::NODE).unwrap(), Pod::read(stored::POD).unwrap());
     let set = pod.path_of(&pod.controller().unwrap().name);
     store(machine, &format!("{}{set}", ReplicaSet::PREFIX), stored::REPLICA_SET);
     store(machine, "/registry/minions/pi-2", stored::NODE);
@@ -136,7 +137,7 @@ fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_end
     store(first, "/registry/leases/kube-node-lease/pi-2", &lease("pi-2"));
     store_apps(first);
     let pod = |machine: &Machine, node| read::<Pod>(machine, &format!("default/on-{node}"));
-    let is_marked = |machine: &Machine| !read::<Node>(machine, "pi-2").spec.taints.is_empty();
+    let is_marked = |machine: &Machine| !read::<NodeObject>(machine, "pi-2").spec.taints.is_empty();
     let is_mended = |pod: Pod| pod.spec.tolerations.iter().all(|it| it.seconds == Some(300));
     until("Kubernetes' tolerations are back", || is_mended(pod(first, "pi-2")));
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use k3s_server::env::{DiskFile, Open, host};
 use k3s_server::etcd_file::bolt::{Reader, WriteError};
 use k3s_server::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
-use k3s_server::etcd_file::origin::Origin;
+use k3s_server::etcd_file::origin::BackupOrigin;
 use k3s_server::mvcc::LeaseRecord;
 use k3s_server::proto::etcdserverpb as pb;
 use k3s_server::proto::mvccpb::KeyValue;
@@ -92,7 +92,8 @@ fn save(path: &Path) {
     };
     let history = History::new();
     let record = ("flags".to_owned(), Bytes::from_static(b"some"));
-    let origin = Origin { cluster: ClusterId::new(0xc1), authority: None, records: vec![record] };
+    let origin =
+        BackupOrigin { cluster: ClusterId::new(0xc1), authority: None, records: vec![record] };
     let file = EtcdFile {
         revisions: &history,
         compacted: Revision::new(COMPACTED),
@@ -219,9 +220,9 @@ fn a_file_written_by_a_real_etcd_reads_back_and_has_the_buckets_that_ours_has() 
     save(&ours);
     let (theirs, ours) = (Reader::open(open(&theirs)).unwrap(), Reader::open(open(&ours)).unwrap());
     let buckets = ours.bucket_names().unwrap();
-    let origin = Origin::read(&ours).unwrap().unwrap();
+    let origin = BackupOrigin::read(&ours).unwrap().unwrap();
     assert_eq!((origin.cluster, origin.records.len()), (ClusterId::new(0xc1), 1));
-    assert_eq!(Origin::read(&theirs).unwrap(), None);
+    assert_eq!(BackupOrigin::read(&theirs).unwrap(), None);
     for name in theirs.bucket_names().unwrap() {
         assert!(buckets.contains(&name), "ours lacks bucket {name:?}");
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server::env::{Env, host};
 use k3s_server::pki::validity::{RELEASED, certificate_time};
-use k3s_server::pki::{Names, Owner, Pki, PkiError, Port, Role};
+use k3s_server::pki::{CertificateOwner, CertificateRole, Names, Pki, PkiError, Port};
 use k3s_server::testkit::ManualClock;
 use k3s_server::types::{ClusterId, NodeId};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -59,7 +59,7 @@ impl Board {
                 fs::copy(founder.join(file), tls.join(file)).unwrap();
             }
         }
-        let owner = Owner { cluster: CLUSTER, node: id };
+        let owner = CertificateOwner { cluster: CLUSTER, node: id };
         let (pki, _) = Pki::establish(&env, &tls, owner, &Names::loopback()).await?;
         Ok(Self { id, clock, pki })
     }
@@ -168,7 +168,7 @@ async fn all_clocks_jump_ahead_and_connections_stay_while_certificates_are_renew
         board.clock.set_wall(day(400));
     }
     assert!(shake_hands(Arc::clone(&key), Arc::clone(&door)).await.is_none(), "they had ended");
-    assert_eq!(one.renew().await + two.renew().await, 2 * Role::ALL.len());
+    assert_eq!(one.renew().await + two.renew().await, 2 * CertificateRole::ALL.len());
 
     let new = shake_hands(key, door).await.expect("renewed");
     assert_ne!(shown(&old), shown(&new));
@@ -188,7 +188,7 @@ async fn renewal_comes_by_itself_within_the_hour() {
     });
     board.clock.set_wall(day(300));
     let mut roles = Vec::new();
-    while roles.len() < Role::ALL.len() {
+    while roles.len() < CertificateRole::ALL.len() {
         // It may have looked before the clock was set, and sleep now.
         board.clock.advance_to_next();
         match tokio::time::timeout(Duration::from_millis(20), renewed.recv()).await {
@@ -197,7 +197,7 @@ async fn renewal_comes_by_itself_within_the_hour() {
         }
     }
     roles.sort();
-    assert_eq!(roles, Role::ALL);
+    assert_eq!(roles, CertificateRole::ALL);
     keeping.abort();
 }
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use k3s_server::env::host;
-use k3s_server::join::pake::{Context, Joiner, MESSAGE_BYTES};
-use k3s_server::pki::Identity;
+use k3s_server::join::pake::{ExchangeContext, Joiner, MESSAGE_BYTES};
+use k3s_server::pki::CertificateIdentity;
 use k3s_server::proto::node::{BeginRequest, Credentials, FinishRequest, IntroduceRequest};
 use k3s_server::token::{AuthorityHash, Token};
 use k3s_server::types::ClusterId;
@@ -26,7 +26,7 @@ const REFUSED: &str = "refused an attempt to join";
 const GIVEN: &str = "gave the cluster's credentials";
 
 fn cluster(server: &Machine) -> ClusterId {
-    uri(&server.tls_dir(), "peer").parse::<Identity>().unwrap().cluster
+    uri(&server.tls_dir(), "peer").parse::<CertificateIdentity>().unwrap().cluster
 }
 
 /// What follows `server:`.
@@ -160,7 +160,7 @@ impl Target {
 async fn guess(source: Ipv4Addr, target: &Target, password: &str) -> Guess {
     let mut visit = Visit::from(source, &target.door).await.unwrap();
     let Target { authority, cluster, .. } = *target;
-    let context = Context { authority, cluster, exporter: *visit.binding.bytes() };
+    let context = ExchangeContext { authority, cluster, exporter: *visit.binding.bytes() };
     let password = Token::parse(password).unwrap().password;
     let (joiner, exchange) = Joiner::begin(&*host::env().entropy, &password, context);
     let begun = match visit.client.begin(BeginRequest { exchange }).await {

@@ -13,7 +13,7 @@ use k3s_server::join::pake;
 use k3s_server::listen::{InboundPeers, Listeners, Security};
 use k3s_server::metrics::{Metrics, Versions};
 use k3s_server::peers;
-use k3s_server::pki::{self, ChannelBinding, Names, Owner, Pki, Port};
+use k3s_server::pki::{self, CertificateOwner, ChannelBinding, Names, Pki, Port};
 use k3s_server::proto::node::join_client::JoinClient;
 use k3s_server::proto::node::join_server::{Join, JoinServer};
 use k3s_server::proto::node::{
@@ -62,7 +62,7 @@ impl Middle {
     pub async fn start(ruse: Ruse, at: Ipv4Addr, server: String, cluster: ClusterId) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let env = host::env();
-        let owner = Owner { cluster, node: NodeId::new(0xbad) };
+        let owner = CertificateOwner { cluster, node: NodeId::new(0xbad) };
         let pki = Pki::establish(&env, dir.path(), owner, &Names::loopback()).await.unwrap().0;
         let captured = Arc::new(Mutex::new(Vec::new()));
         let address = SocketAddr::new(IpAddr::V4(at), 2380);
@@ -194,7 +194,7 @@ impl Join for Actor {
         self.saw(request.get_ref());
         Ok(Response::new(IntroduceReply {
             authority_pem: self.pki.authority_pem().to_owned().into(),
-            cluster: self.pki.identity(pki::Role::Peer).cluster.get(),
+            cluster: self.pki.identity(pki::CertificateRole::Peer).cluster.get(),
             wire_version_min: 1,
             wire_version_max: 1,
             release: "0.1.0".to_owned(),
@@ -206,9 +206,9 @@ impl Join for Actor {
         let caller = request.extensions().get::<pki::Caller>().cloned().unwrap();
         let exchange = request.into_inner().exchange;
         if self.ruse == Ruse::Guess {
-            let context = pake::Context {
+            let context = pake::ExchangeContext {
                 authority: AuthorityHash::of(self.pki.authority_pem().as_bytes()),
-                cluster: self.pki.identity(pki::Role::Peer).cluster,
+                cluster: self.pki.identity(pki::CertificateRole::Peer).cluster,
                 exporter: *caller.binding.unwrap().bytes(),
             };
             let guess = Token::parse("what-people-take-for-a-secret").unwrap().password;

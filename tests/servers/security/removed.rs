@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use k3s_server::env::host;
 use k3s_server::peers::{CallMetadata, Peers};
-use k3s_server::pki::{Identity, Names, Owner, Pki};
+use k3s_server::pki::{CertificateIdentity, CertificateOwner, Names, Pki};
 use k3s_server::proto::node::{HelloReply, HelloRequest, Member as WireMember};
 use k3s_server::raft::Member;
 use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
@@ -21,7 +21,7 @@ use crate::support::machine::{LONG, Machine};
 
 const SOON: Duration = Duration::from_secs(20);
 
-fn identity(server: &Machine) -> Identity {
+fn identity(server: &Machine) -> CertificateIdentity {
     uri(&server.tls_dir(), "peer").parse().unwrap()
 }
 
@@ -38,8 +38,8 @@ fn member(server: &Machine) -> Member {
 /// What a server with this one's files can call the others with.
 async fn voice_of(server: &Machine) -> Peers {
     let env = host::env();
-    let Identity { cluster, node, .. } = identity(server);
-    let owner = Owner { cluster, node };
+    let CertificateIdentity { cluster, node, .. } = identity(server);
+    let owner = CertificateOwner { cluster, node };
     let names = Names::loopback();
     let (pki, _) = Pki::establish(&env, &server.tls_dir(), owner, &names).await.unwrap();
     let call_metadata = CallMetadata::new(cluster, 1_000, &*env.entropy);

@@ -7,9 +7,12 @@ use std::mem;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use k3s_server::cluster_address::election::{Election, Fitness, Other, Standing, View};
+use k3s_server::cluster_address::election::{
+    AddressReport, Election, ElectionView, Fitness, OtherServer,
+};
 use k3s_server::cluster_address::protocol::{
-    Heard, LEASE, LIFETIME, Link, Mac, Obstacle, Order, Request, UnitAnswer, Want,
+    ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, Mac, NetworkLink, Obstacle,
+    UnitAnswer, UnitRequest,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -59,12 +62,12 @@ struct Board {
     election: Election,
     due: Instant,
     next_report: Instant,
-    published: Standing,
+    published: AddressReport,
     /// Of each board: when it was heard last, and what it said.
-    reports: Vec<Option<(Instant, Standing)>>,
+    reports: Vec<Option<(Instant, AddressReport)>>,
     /// The last order to hold the address, while the kernel has it.
     held: Option<Instant>,
-    heard: Heard,
+    heard: ArpObservations,
 }
 
 impl Board {
@@ -75,10 +78,10 @@ impl Board {
             election: Election::new(ADDRESS),
             due: now,
             next_report: now,
-            published: Standing::default(),
+            published: AddressReport::default(),
             reports: vec![None; count],
             held: None,
-            heard: Heard::default(),
+            heard: ArpObservations::default(),
         }
     }
 
@@ -139,7 +142,7 @@ impl Lan {
         }
         if !board.runs() {
             // Its unit has ended meanwhile.
-            board.heard = Heard::default();
+            board.heard = ArpObservations::default();
             board.election.see(self.now, Err("ended".to_owned()));
         }
         (board.fault, board.due) = (fault, self.now);
@@ -180,9 +183,9 @@ impl Lan {
         }
     }
 
-    fn view(&self, at: usize) -> View {
+    fn view(&self, at: usize) -> ElectionView {
         let (board, id) = (&self.boards[at], |at: usize| NodeId::new(at as u64 + 1));
-        let other = |(other, report): (usize, &Option<(Instant, Standing)>)| Other {
+        let other = |(other, report): (usize, &Option<(Instant, AddressReport)>)| OtherServer {
             id: id(other),
             silent_for: report.as_ref().map_or(Duration::MAX, |(heard, _)| self.now - *heard),
             standing: report.clone().map(|(_, standing)| standing).unwrap_or_default(),
@@ -193,36 +196,41 @@ impl Lan {
             (_, true) => Fitness::Alive,
             _ => Fitness::Ready,
         };
-        View { own: id(at), fitness, others: others.map(other).collect() }
+        ElectionView { own: id(at), fitness, others: others.map(other).collect() }
     }
 
     fn decide(&mut self, at: usize) {
         let (now, view) = (self.now, self.view(at));
         let board = &mut self.boards[at];
-        let Order { want, send } = board.election.step(now, &view);
-        let link = Some(Link { mac: board.mac, macs: vec![board.mac] });
+        let UnitRequest { want, send } = board.election.step(now, &view);
+        let link = Some(NetworkLink { mac: board.mac, macs: vec![board.mac] });
         let link = link.filter(|_| !board.is(&[Cable])).ok_or(Obstacle::NoCarrier(String::new()));
-        board.held = (want == Want::Hold && link.is_ok()).then_some(now);
+        board.held = (want == DesiredState::Hold && link.is_ok()).then_some(now);
         let heard = mem::take(&mut board.heard);
         board.election.see(now, Ok(UnitAnswer { link, heard }));
         board.due = now + board.election.pause(now);
         send.into_iter().for_each(|request| self.send(at, request));
     }
 
-    fn send(&mut self, from: usize, request: Request) {
+    fn send(&mut self, from: usize, request: ArpRequest) {
         let (mac, asks) =
-            (self.boards[from].mac, matches!(request, Request::Probe | Request::Demand));
+            (self.boards[from].mac, matches!(request, ArpRequest::Probe | ArpRequest::Demand));
         for to in 0..self.boards.len() {
             if !self.passes(from, to) || self.random.percent(self.loss) {
                 continue;
             }
-            self.boards[to].hear(mac, request == Request::Announcement, request == Request::Demand);
+            self.boards[to].hear(
+                mac,
+                request == ArpRequest::Announcement,
+                request == ArpRequest::Demand,
+            );
             if asks && self.boards[to].held.is_some() && self.passes(to, from) {
                 let holder = self.boards[to].mac;
                 self.boards[from].hear(holder, true, false);
             }
         }
-        let is_answered = asks && self.is_taken || request == Request::Gateway && self.has_router;
+        let is_answered =
+            asks && self.is_taken || request == ArpRequest::Gateway && self.has_router;
         if is_answered && self.boards[from].is_reached_by_client() {
             self.boards[from].hear(FOREIGN, asks, false);
         }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
-use k3s_server::rollout::turns::{self, Wish};
+use k3s_server::rollout::turns::{self, OperatorRequest};
 use k3s_server::rollout::{
-    Action, BoardAgent, Coordinator, JobState, Mailbox, Order, Outcome, Plan, Rollout, RootFacts,
-    RootState, Scope, State, Task, View,
+    Action, BoardAgent, Coordinator, JobOrder, JobOutcome, JobState, JobTask, Mailbox, Rollout,
+    RolloutPlan, RolloutState, RolloutView, RootFacts, RootState, Scope,
 };
 use k3s_server::testkit::Random;
 use tokio::task::JoinSet;
@@ -42,7 +42,7 @@ struct Board {
     /// Since when it or its K3s is down, and when K3s is ready.
     down: Option<(Instant, Instant)>,
     /// What root does, and until when at least.
-    job: Option<(Order, Instant)>,
+    job: Option<(JobOrder, Instant)>,
     last: Option<JobState>,
 }
 
@@ -83,7 +83,7 @@ impl Mailbox for Root {
         Some(RootState { facts, job: working.or_else(|| last.clone()) })
     }
 
-    fn order(&self, order: &Order) -> io::Result<()> {
+    fn order(&self, order: &JobOrder) -> io::Result<()> {
         self.0.lock().begin(self.1, order);
         Ok(())
     }
@@ -120,22 +120,22 @@ impl Model {
         self.cut_since.is_some_and(is_known).then(|| "a link is cut".to_owned())
     }
 
-    fn begin(&mut self, at: usize, order: &Order) {
+    fn begin(&mut self, at: usize, order: &JobOrder) {
         let (name, task) = (self.boards[at].name.clone(), &order.task);
         trace!(self.world, "{name} {task}");
         let is_repeated = self.boards[at].last.as_ref().is_some_and(|last| last.id == order.id);
         let objection = match task {
             _ if is_repeated || self.boards[at].job.is_some() => Some("it has done so".to_owned()),
-            Task::Act(_) | Task::Reboot => self.objection(at),
-            Task::Drain(_) | Task::Uncordon(_) => None,
+            JobTask::Act(_) | JobTask::Reboot => self.objection(at),
+            JobTask::Drain(_) | JobTask::Uncordon(_) => None,
         };
         if let Some(why) = objection {
             self.world.violation(|| format!("{name} {task}, although {why}"));
         }
-        if let Task::Drain(node) = task {
+        if let JobTask::Drain(node) = task {
             self.cordoned.insert(node.to_string());
         }
-        let ends = self.in_seconds(1, if matches!(task, Task::Drain(_)) { 20 } else { 3 });
+        let ends = self.in_seconds(1, if matches!(task, JobTask::Drain(_)) { 20 } else { 3 });
         self.boards[at].job = Some((order.clone(), ends));
         if !task.runs_on_any_server() {
             // An action may restart the datastore too, as apt does.
@@ -163,20 +163,20 @@ impl Model {
         let Some((order, _)) = board.job.take_if(|(_, ends)| is_up && *ends <= now) else { return };
         let outcome = match &order.task {
             _ if self.jobs_fail && self.random.percent(5) => {
-                Outcome::Failed("by chance".to_owned())
+                JobOutcome::Failed("by chance".to_owned())
             }
-            Task::Act(_) if self.random.percent(50) => Outcome::NeedsReboot,
-            Task::Act(_) | Task::Reboot => {
+            JobTask::Act(_) if self.random.percent(50) => JobOutcome::NeedsReboot,
+            JobTask::Act(_) | JobTask::Reboot => {
                 self.finished.insert(board.name.clone());
-                Outcome::Done
+                JobOutcome::Done
             }
-            Task::Drain(_) => Outcome::Done,
-            Task::Uncordon(node) => {
+            JobTask::Drain(_) => JobOutcome::Done,
+            JobTask::Uncordon(node) => {
                 self.cordoned.remove(node.as_str());
-                Outcome::Done
+                JobOutcome::Done
             }
         };
-        if order.task == Task::Reboot {
+        if order.task == JobTask::Reboot {
             // Only its K3s was late.
             self.finished.insert(board.name.clone());
         }
@@ -257,9 +257,9 @@ impl Scene {
         let (began, mut next) = (Instant::now(), Instant::now());
         while began.elapsed() < TROUBLE && !self.world.is_violated() {
             let wish = match model.lock().random.below(100) {
-                0 => Some(Wish::Cancel),
-                1 => Some(Wish::Pause),
-                2..20 => Some(Wish::Resume),
+                0 => Some(OperatorRequest::Cancel),
+                1 => Some(OperatorRequest::Pause),
+                2..20 => Some(OperatorRequest::Resume),
                 _ => None,
             };
             self.steer(model, wish, true).await?;
@@ -303,13 +303,15 @@ impl Scene {
         (model.lock().cut_since, model.lock().jobs_fail) = (None, false);
         let (began, mut first_over) = (Instant::now(), None);
         while began.elapsed() < OVER_WITHIN && !self.world.is_violated() {
-            let found = self.steer(model, Some(Wish::Resume), first_over.is_none()).await?;
+            let found =
+                self.steer(model, Some(OperatorRequest::Resume), first_over.is_none()).await?;
             match found.filter(Rollout::is_over) {
                 Some(over) if first_over.is_none_or(|id| id == over.id) => {
-                    (first_over, model.lock().is_calm) = (Some(over.id), over.state == State::Done);
+                    (first_over, model.lock().is_calm) =
+                        (Some(over.id), over.state == RolloutState::Done);
                     self.steer(model, None, true).await?;
                 }
-                Some(over) if over.state == State::Done => return Ok(()),
+                Some(over) if over.state == RolloutState::Done => return Ok(()),
                 Some(_) | None => {}
             }
             sleep(Duration::from_secs(1)).await;
@@ -322,7 +324,7 @@ impl Scene {
     async fn steer(
         &self,
         model: &Shared,
-        wish: Option<Wish>,
+        wish: Option<OperatorRequest>,
         begins: bool,
     ) -> Result<Option<Rollout>, String> {
         let Some(live) = self.cluster.leader() else { return Ok(None) };
@@ -341,8 +343,10 @@ impl Scene {
             _ if begins && before.is_none_or(Rollout::is_over) => {
                 let id = model.lock().random.next_u64();
                 let action = if id.is_multiple_of(2) { Action::Reboot } else { Action::RestartK3s };
-                let (view, plan) =
-                    (View::of(&live.boards.all()), Plan::one("sim", action, Scope::All));
+                let (view, plan) = (
+                    RolloutView::of(&live.boards.all()),
+                    RolloutPlan::one("sim", action, Scope::All),
+                );
                 turns::begin(before, &view, &plan, id).ok()
             }
             Some(wish) => turns::grant(before, wish).ok().filter(|next| Some(next) != before),

@@ -12,8 +12,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::signed::{FileKind, Key, KeyPair, Signed, Statement, is_file_name};
-use k3s_server_k3s::installer::release::Version;
+pub use self::signed::{FileKind, KeyPair, PublicKey, Signed, Statement, is_file_name};
+use k3s_server_k3s::installer::release::K3sVersion;
 
 /// Root's list of the packages whose updates apt has kept back in the last upgrade.
 pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";
@@ -33,13 +33,13 @@ pub enum Upgrade {
     /// Packages that root has handed to a server.
     Packages(Vec<Signed>),
     /// Another K3s.
-    K3s(Version, Source),
+    K3s(K3sVersion, K3sSource),
 }
 
 /// Where a new K3s comes from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Source {
+pub enum K3sSource {
     /// Each board downloads the release.
     Release,
     /// The same, but only boards with an older patch release of its minor version.
@@ -58,8 +58,8 @@ impl Upgrade {
     pub fn files(&self) -> &[Signed] {
         match self {
             Self::Packages(files) => files,
-            Self::K3s(_, Source::File(file)) => std::slice::from_ref(file),
-            Self::Updates | Self::K3s(_, Source::Release | Source::Patch) => &[],
+            Self::K3s(_, K3sSource::File(file)) => std::slice::from_ref(file),
+            Self::Updates | Self::K3s(_, K3sSource::Release | K3sSource::Patch) => &[],
         }
     }
 }

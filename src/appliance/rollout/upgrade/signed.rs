@@ -24,9 +24,9 @@ const KEY_PREFIX: &str = "ed25519:";
 /// The public half of the key of one board's root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Key(Vec<u8>);
+pub struct PublicKey(Vec<u8>);
 
-impl FromStr for Key {
+impl FromStr for PublicKey {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -36,13 +36,13 @@ impl FromStr for Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{KEY_PREFIX}{}", BASE64.encode(&self.0))
     }
 }
 
-stored_as_text!(Key);
+stored_as_text!(PublicKey);
 
 /// Both halves.
 pub struct KeyPair(Ed25519KeyPair);
@@ -54,8 +54,8 @@ impl KeyPair {
     }
 
     /// What the other boards have to trust.
-    pub fn public(&self) -> Key {
-        Key(self.0.public_key().as_ref().to_vec())
+    pub fn public(&self) -> PublicKey {
+        PublicKey(self.0.public_key().as_ref().to_vec())
     }
 
     /// Vouches for a file.
@@ -110,13 +110,13 @@ impl Statement {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signed {
     statement: Statement,
-    key: Key,
+    key: PublicKey,
     signature: String,
 }
 
 impl Signed {
     /// The statement, if one of these keys has signed it for a file of this kind.
-    pub fn verified(&self, kind: FileKind, trusted: &[Key]) -> Option<&Statement> {
+    pub fn verified(&self, kind: FileKind, trusted: &[PublicKey]) -> Option<&Statement> {
         let signature = BASE64.decode(&self.signature).ok()?;
         let key = UnparsedPublicKey::new(&ED25519, &self.key.0);
         key.verify(&self.statement.bytes(), &signature).ok()?;
@@ -202,7 +202,7 @@ mod tests {
         let key = pair(1).public();
         assert_eq!(key.to_string().parse(), Ok(key.clone()));
         for text in ["", "ed25519:", &key.to_string()[..40], &format!("{key}\nmore")] {
-            assert!(text.parse::<Key>().is_err(), "{text}");
+            assert!(text.parse::<PublicKey>().is_err(), "{text}");
         }
         let name = pair(1).sign(statement()).file_name();
         assert!(is_file_name(&name));

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::world::{Inode, InodeId, World};
-use super::{Failure, Operation};
+use super::{DiskOperation, FailureMode};
 use crate::env::{BoxFuture, DiskFile};
 
 pub(super) struct FaultFile {
@@ -26,7 +26,7 @@ impl fmt::Debug for FaultFile {
 impl FaultFile {
     fn lock(&self) -> io::Result<MutexGuard<'_, World>> {
         let world = self.world.lock().unwrap_or_else(PoisonError::into_inner);
-        if world.boot == self.boot { Ok(world) } else { Err(World::error(Failure::Eio)) }
+        if world.boot == self.boot { Ok(world) } else { Err(World::error(FailureMode::Eio)) }
     }
 
     fn lock_to_change(&self) -> io::Result<MutexGuard<'_, World>> {
@@ -40,7 +40,7 @@ impl FaultFile {
 impl FaultFile {
     fn read(
         &self,
-        operation: Operation,
+        operation: DiskOperation,
         content: impl FnOnce(&Inode) -> Arc<Vec<u8>>,
         buffer: &mut [u8],
         offset: u64,
@@ -48,7 +48,7 @@ impl FaultFile {
         let mut world = self.lock()?;
         world.begin(operation)?;
         if world.is_broken(&self.path, offset, buffer.len()) {
-            return Err(World::error(Failure::Eio));
+            return Err(World::error(FailureMode::Eio));
         }
         let content = world.inode(self.inode).map(content);
         let from = usize::try_from(offset).map_err(io::Error::other)?;
@@ -64,38 +64,38 @@ impl FaultFile {
 
 impl DiskFile for FaultFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read(Operation::Read, |inode| Arc::clone(&inode.current), buffer, offset)
+        self.read(DiskOperation::Read, |inode| Arc::clone(&inode.current), buffer, offset)
     }
 
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read(Operation::ReadUncached, Inode::uncached, buffer, offset)
+        self.read(DiskOperation::ReadUncached, Inode::uncached, buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut world = self.lock_to_change()?;
-        match world.strikes(Operation::Write) {
+        match world.strikes(DiskOperation::Write) {
             None => world.write(self.inode, &self.path, bytes, offset),
-            Some(failure @ Failure::PowerLoss) => {
+            Some(failure @ FailureMode::PowerLoss) => {
                 world.write(self.inode, &self.path, bytes, offset)?;
                 Err(World::error(failure))
             }
-            Some(failure @ Failure::ShortWrite) => {
+            Some(failure @ FailureMode::ShortWrite) => {
                 world.write(self.inode, &self.path, &bytes[..bytes.len() / 2], offset)?;
                 Err(World::error(failure))
             }
-            Some(failure @ (Failure::Eio | Failure::Enospc)) => Err(World::error(failure)),
+            Some(failure @ (FailureMode::Eio | FailureMode::Enospc)) => Err(World::error(failure)),
         }
     }
 
     fn len(&self) -> io::Result<u64> {
         let mut world = self.lock()?;
-        world.begin(Operation::Look)?;
+        world.begin(DiskOperation::Look)?;
         Ok(world.inode(self.inode).map_or(0, |inode| inode.current.len() as u64))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut world = self.lock_to_change()?;
-        world.begin(Operation::SetLen)?;
+        world.begin(DiskOperation::SetLen)?;
         world.set_len(self.inode, &self.path, len)
     }
 
@@ -115,7 +115,7 @@ impl FaultFile {
             let (failure, upto, delay) = {
                 let mut world = self.lock_to_change()?;
                 let delay = world.sync_delay.clone().map(|delay| delay(&self.path));
-                (world.strikes(Operation::Sync), world.last_change(), delay)
+                (world.strikes(DiskOperation::Sync), world.last_change(), delay)
             };
             if let Some(delay) = delay {
                 delay.await;
@@ -123,10 +123,10 @@ impl FaultFile {
             let mut world = self.lock()?;
             let lying = world.lying;
             let Some(inode) = world.inode_mut(self.inode) else {
-                return Err(World::error(Failure::Eio));
+                return Err(World::error(FailureMode::Eio));
             };
             match failure {
-                Some(failure @ Failure::PowerLoss) => return Err(World::error(failure)),
+                Some(failure @ FailureMode::PowerLoss) => return Err(World::error(failure)),
                 Some(failure) => {
                     inode.forget(upto);
                     return Err(World::error(failure));

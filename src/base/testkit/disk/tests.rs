@@ -97,7 +97,7 @@ async fn failed_barrier_leaves_data_that_only_looks_clean() {
     let disk = disk();
     let file = synced(&disk, "a", b"old").await;
     file.write_at(b"new", 0).unwrap();
-    disk.fail(Fault { only: |op| op == Operation::Sync, ..Fault::once(1, Failure::Eio) });
+    disk.fail(Fault { only: |op| op == DiskOperation::Sync, ..Fault::once(1, FailureMode::Eio) });
     assert!(file.sync().await.is_err());
     file.sync().await.unwrap();
     assert_eq!(disk.content(&path("a")).unwrap(), b"new");

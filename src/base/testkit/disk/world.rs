@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Failure, Fate, Fault, FileCounters, Operation, Rest, SECTOR, SyncDelay, Unsynced};
+use super::{
+    DiskOperation, FailureMode, Fate, Fault, FileCounters, Rest, SECTOR, SyncDelay, Unsynced,
+};
 use crate::env::Open;
 use crate::testkit::Random;
 
@@ -76,8 +78,8 @@ pub(super) struct World {
     /// Blocks that cannot be read.
     pub(super) broken: Vec<(PathBuf, Range<u64>)>,
     fault: Option<(Fault, u64)>,
-    pub(super) failed: Option<Operation>,
-    operations: BTreeMap<Operation, u64>,
+    pub(super) failed: Option<DiskOperation>,
+    operations: BTreeMap<DiskOperation, u64>,
 }
 
 impl Inode {
@@ -197,19 +199,19 @@ fn tear(content: &mut Vec<u8>, at: usize, bytes: &[u8], fate: Fate) {
 impl World {
     /// Counts an operation and lets it fail if its time has come. A short write is the caller's to
     /// cut short.
-    pub(super) fn begin(&mut self, operation: Operation) -> io::Result<()> {
+    pub(super) fn begin(&mut self, operation: DiskOperation) -> io::Result<()> {
         match self.strikes(operation) {
             None => Ok(()),
             Some(failure) => Err(Self::error(failure)),
         }
     }
 
-    pub(super) fn strikes(&mut self, operation: Operation) -> Option<Failure> {
+    pub(super) fn strikes(&mut self, operation: DiskOperation) -> Option<FailureMode> {
         *self.operations.entry(operation).or_default() += 1;
         let (fault, seen) = self.fault.as_mut()?;
         // Without power nothing works, whatever it is.
-        if fault.failure == Failure::PowerLoss && self.failed.is_some() {
-            return Some(Failure::PowerLoss);
+        if fault.failure == FailureMode::PowerLoss && self.failed.is_some() {
+            return Some(FailureMode::PowerLoss);
         }
         if !(fault.only)(operation) {
             return None;
@@ -220,10 +222,10 @@ impl World {
         strikes.then_some(fault.failure)
     }
 
-    pub(super) fn error(failure: Failure) -> io::Error {
+    pub(super) fn error(failure: FailureMode) -> io::Error {
         io::Error::from_raw_os_error(match failure {
-            Failure::Eio | Failure::ShortWrite | Failure::PowerLoss => EIO,
-            Failure::Enospc => ENOSPC,
+            FailureMode::Eio | FailureMode::ShortWrite | FailureMode::PowerLoss => EIO,
+            FailureMode::Enospc => ENOSPC,
         })
     }
 
@@ -232,7 +234,7 @@ impl World {
         self.failed = None;
     }
 
-    pub(super) fn operations(&self, only: impl Fn(Operation) -> bool) -> u64 {
+    pub(super) fn operations(&self, only: impl Fn(DiskOperation) -> bool) -> u64 {
         self.operations.iter().filter(|(operation, _)| only(**operation)).map(|(_, n)| n).sum()
     }
 
@@ -463,7 +465,7 @@ impl World {
             if 0 < fitting {
                 self.write(id, path, &bytes[..fitting], offset)?;
             }
-            return Err(Self::error(Failure::Enospc));
+            return Err(Self::error(FailureMode::Enospc));
         }
         // A card gives a sector that is written again another place.
         let written = offset / BLOCK..(offset + bytes.len() as u64).div_ceil(BLOCK);
@@ -518,12 +520,12 @@ impl World {
         let free = self.free_bytes();
         self.next_id += 1;
         let Some(inode) = self.inodes.get_mut(&id) else {
-            return Err(Self::error(Failure::Eio));
+            return Err(Self::error(FailureMode::Eio));
         };
         let growth = end.saturating_sub(inode.current.len());
         let pending = Pending { id: self.next_id, change, grows: 0 < growth };
         if !self.sparse && free < growth as u64 {
-            return Err(Self::error(Failure::Enospc));
+            return Err(Self::error(FailureMode::Enospc));
         }
         Inode::apply(&mut inode.current, &pending.change);
         inode.pending.push(pending);

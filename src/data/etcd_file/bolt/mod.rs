@@ -6,14 +6,14 @@
 //!
 //! # Shape
 //!
-//! [`Plan::measure`] runs over the content once to learn where the root will be, [`Plan::write`]
+//! [`PageLayout::measure`] runs over the content once to learn where the root will be, [`PageLayout::write`]
 //! runs over the same content again and produces the file front to back. Neither keeps more than
 //! one page per tree level. [`Reader`] opens a file that another program wrote and trusts nothing
 //! in it.
 //!
 //! # Invariants
 //!
-//! - What [`Plan::write`] produces has exactly [`Plan::bytes`] bytes, is accepted by bbolt's own
+//! - What [`PageLayout::write`] produces has exactly [`PageLayout::bytes`] bytes, is accepted by bbolt's own
 //!   consistency check, and reads back the same keys and values.
 //! - A damaged file makes [`Reader`] return an error. It never panics, loops, or allocates more
 //!   than the file's size.
@@ -27,8 +27,8 @@ mod reader;
 mod writer;
 
 pub use format::PAGE_BYTES;
-pub use reader::{Bucket, Cursor, ReadError, Reader};
-pub use writer::{BucketWriter, FileWriter, Plan, WriteError, WrittenBy, written_by};
+pub use reader::{BoltReadError, Bucket, Cursor, Reader};
+pub use writer::{BucketWriter, FileWriter, PageLayout, WriteError, WrittenBy, written_by};
 
 #[cfg(test)]
 mod tests;

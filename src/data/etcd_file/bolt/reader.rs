@@ -30,7 +30,7 @@ const DEPTH_MAX: usize = 64;
 
 /// Why a file cannot be read.
 #[derive(Debug, Error)]
-pub enum ReadError {
+pub enum BoltReadError {
     /// Reading failed underneath.
     #[error("reading the bbolt file: {0}")]
     Io(#[from] io::Error),
@@ -73,12 +73,12 @@ impl fmt::Debug for Reader {
 
 impl Reader {
     /// Finds the newer valid meta page and checks that the file is as long as it says.
-    pub fn open(file: Arc<dyn DiskFile>) -> Result<Self, ReadError> {
+    pub fn open(file: Arc<dyn DiskFile>) -> Result<Self, BoltReadError> {
         let len = file.len()?;
-        let meta = newest_meta(file.as_ref(), len)?.ok_or(ReadError::NoMeta { bytes: len })?;
+        let meta = newest_meta(file.as_ref(), len)?.ok_or(BoltReadError::NoMeta { bytes: len })?;
         let expected = meta.pages.saturating_mul(u64::from(meta.page_bytes));
         if len < expected {
-            return Err(ReadError::Short { found: len, expected });
+            return Err(BoltReadError::Short { found: len, expected });
         }
         Ok(Self { file, meta })
     }
@@ -89,7 +89,7 @@ impl Reader {
     }
 
     /// Names of the buckets at the top, sorted.
-    pub fn bucket_names(&self) -> Result<Vec<Bytes>, ReadError> {
+    pub fn bucket_names(&self) -> Result<Vec<Bytes>, BoltReadError> {
         let mut names = Vec::new();
         let mut cursor = self.cursor(Root::Page(self.meta.root));
         while let Some(entry) = cursor.next_entry()? {
@@ -101,7 +101,7 @@ impl Reader {
     }
 
     /// One bucket at the top.
-    pub fn bucket(&self, name: &str) -> Result<Option<Bucket>, ReadError> {
+    pub fn bucket(&self, name: &str) -> Result<Option<Bucket>, BoltReadError> {
         let mut cursor = self.cursor(Root::Page(self.meta.root));
         while let Some(entry) = cursor.next_entry()? {
             if entry.is_bucket && entry.key == name.as_bytes() {
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Reads a page with its overflow.
-    fn page(&self, id: PageId) -> Result<Page, ReadError> {
+    fn page(&self, id: PageId) -> Result<Page, BoltReadError> {
         let page_bytes = u64::from(self.meta.page_bytes);
         if id.0 < 2 || self.meta.pages <= id.0 {
             return Err(damaged(id, "no such page in the file"));
@@ -154,7 +154,7 @@ impl Reader {
 }
 
 /// The valid meta page with the higher transaction number.
-fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, ReadError> {
+fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, BoltReadError> {
     let first = meta_at(file, len, 0)?;
     let mut second = None;
     let mut page_bytes = PAGE_BYTES_MIN;
@@ -166,7 +166,7 @@ fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, ReadError>
     Ok(first.into_iter().chain(second).max_by_key(|meta| meta.txn))
 }
 
-fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<Meta>, ReadError> {
+fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<Meta>, BoltReadError> {
     let mut bytes = [0; PAGE_HEADER_BYTES + META_BYTES];
     if len < offset + bytes.len() as u64 {
         return Ok(None);
@@ -180,8 +180,8 @@ fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<Meta>, R
     Ok(meta.filter(|_| is_meta))
 }
 
-fn damaged(page: PageId, what: &'static str) -> ReadError {
-    ReadError::Damaged { page: page.0, what }
+fn damaged(page: PageId, what: &'static str) -> BoltReadError {
+    BoltReadError::Damaged { page: page.0, what }
 }
 
 /// Where a tree starts.
@@ -206,7 +206,7 @@ impl Bucket {
     }
 
     /// The last key, without a walk over the others.
-    pub fn last_key(&self) -> Result<Option<Bytes>, ReadError> {
+    pub fn last_key(&self) -> Result<Option<Bytes>, BoltReadError> {
         let mut page = match &self.root {
             Root::Page(id) => self.reader.page(*id)?,
             Root::Inline(bytes) => Page::inline(bytes.clone())?,
@@ -224,7 +224,7 @@ impl Bucket {
     }
 
     /// The value of one key. Walks from the start: meant for the small buckets.
-    pub fn find(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    pub fn find(&self, key: &[u8]) -> Result<Option<Bytes>, BoltReadError> {
         let mut cursor = self.cursor();
         while let Some((found, value)) = cursor.next()? {
             if found == key {
@@ -256,7 +256,7 @@ impl Cursor {
     /// The next key and value; `None` at the end. Buckets within the bucket are left out: etcd has
     /// none.
     #[allow(clippy::should_implement_trait, reason = "fallible, and callers use while-let")]
-    pub fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
+    pub fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, BoltReadError> {
         while let Some(entry) = self.next_entry()? {
             if !entry.is_bucket {
                 return Ok(Some((entry.key, entry.value)));
@@ -265,7 +265,7 @@ impl Cursor {
         Ok(None)
     }
 
-    fn next_entry(&mut self) -> Result<Option<Entry>, ReadError> {
+    fn next_entry(&mut self) -> Result<Option<Entry>, BoltReadError> {
         if let Some(root) = self.start.take() {
             let page = match root {
                 Root::Page(id) => self.reader.page(id)?,
@@ -292,7 +292,7 @@ impl Cursor {
         Ok(None)
     }
 
-    fn enter(&mut self, page: Page) -> Result<(), ReadError> {
+    fn enter(&mut self, page: Page) -> Result<(), BoltReadError> {
         if self.visits_left == 0 || self.stack.len() == DEPTH_MAX {
             return Err(damaged(page.id, "the tree runs in a circle"));
         }
@@ -309,7 +309,7 @@ impl Cursor {
         Ok(())
     }
 
-    fn in_order(&mut self, entry: Entry) -> Result<Entry, ReadError> {
+    fn in_order(&mut self, entry: Entry) -> Result<Entry, BoltReadError> {
         if self.last.as_ref().is_some_and(|last| entry.key <= *last) {
             let page = self.stack.last().map_or(PageId(0), |(page, _)| page.id);
             return Err(damaged(page, "keys are out of order"));
@@ -327,14 +327,14 @@ struct Page {
 }
 
 impl Page {
-    fn inline(bytes: Bytes) -> Result<Self, ReadError> {
+    fn inline(bytes: Bytes) -> Result<Self, BoltReadError> {
         let id = PageId(0);
         let header =
             PageHeader::decode(&bytes).ok_or_else(|| damaged(id, "an inline page cut short"))?;
         Ok(Self { id, header, bytes })
     }
 
-    fn child(&self, index: usize) -> Result<PageId, ReadError> {
+    fn child(&self, index: usize) -> Result<PageId, BoltReadError> {
         let at = PAGE_HEADER_BYTES + index * BRANCH_ELEMENT_BYTES;
         let element = self.bytes.get(at..).and_then(BranchElement::decode);
         element
@@ -342,7 +342,7 @@ impl Page {
             .ok_or_else(|| damaged(self.id, "more children than the page has room for"))
     }
 
-    fn entry(&self, index: usize) -> Result<Entry, ReadError> {
+    fn entry(&self, index: usize) -> Result<Entry, BoltReadError> {
         let at = PAGE_HEADER_BYTES + index * LEAF_ELEMENT_BYTES;
         let element = self
             .bytes
@@ -355,7 +355,7 @@ impl Page {
         Ok(Entry { is_bucket: element.is_bucket, key, value })
     }
 
-    fn slice(&self, from: u64, bytes: u32) -> Result<Bytes, ReadError> {
+    fn slice(&self, from: u64, bytes: u32) -> Result<Bytes, BoltReadError> {
         let to = from + u64::from(bytes);
         let range = usize::try_from(from).ok().zip(usize::try_from(to).ok());
         match range {

@@ -29,14 +29,14 @@ fn fill(content: &Content, file: &mut FileWriter<'_>) -> Result<(), WriteError> 
 }
 
 fn write(content: &Content) -> Vec<u8> {
-    let plan = Plan::measure(|file| fill(content, file)).unwrap();
+    let plan = PageLayout::measure(|file| fill(content, file)).unwrap();
     let mut out = Vec::new();
     plan.write(&mut out, |file| fill(content, file)).unwrap();
     assert_eq!(out.len() as u64, plan.bytes());
     out
 }
 
-fn read(bytes: Vec<u8>) -> Result<Content, ReadError> {
+fn read(bytes: Vec<u8>) -> Result<Content, BoltReadError> {
     let reader = Reader::open(file_holding(bytes))?;
     let mut content = Content::new();
     for name in reader.bucket_names()? {
@@ -82,19 +82,19 @@ fn long_keys_are_found_through_the_branches() {
 
 #[test]
 fn keys_out_of_order_are_refused() {
-    let found = Plan::measure(|file| {
+    let found = PageLayout::measure(|file| {
         file.bucket("key", |bucket| {
             bucket.put(b"b", b"")?;
             bucket.put(b"a", b"")
         })
     });
     assert!(matches!(found, Err(WriteError::Order { .. })), "{found:?}");
-    let twice = Plan::measure(|file| {
+    let twice = PageLayout::measure(|file| {
         file.bucket("key", |_| Ok(()))?;
         file.bucket("key", |_| Ok(()))
     });
     assert!(matches!(twice, Err(WriteError::BucketTwice(_))), "{twice:?}");
-    let empty = Plan::measure(|file| file.bucket("key", |bucket| bucket.put(b"", b"")));
+    let empty = PageLayout::measure(|file| file.bucket("key", |bucket| bucket.put(b"", b"")));
     assert!(matches!(empty, Err(WriteError::Size { .. })), "{empty:?}");
 }
 
@@ -102,7 +102,7 @@ fn keys_out_of_order_are_refused() {
 fn content_that_changed_after_measuring_is_noticed() {
     let before = Content::from([("key".into(), numbered(1_000, |_| 10))]);
     let after = Content::from([("key".into(), numbered(1_500, |_| 10))]);
-    let plan = Plan::measure(|file| fill(&before, file)).unwrap();
+    let plan = PageLayout::measure(|file| fill(&before, file)).unwrap();
     let found = plan.write(&mut io::sink(), |file| fill(&after, file));
     assert!(matches!(found, Err(WriteError::Changed { .. })), "{found:?}");
 }
@@ -117,7 +117,7 @@ fn either_meta_page_alone_is_enough() {
     }
     let mut bytes = write(&content);
     bytes[..2 * PAGE_BYTES].fill(0);
-    assert!(matches!(read(bytes), Err(ReadError::NoMeta { .. })));
+    assert!(matches!(read(bytes), Err(BoltReadError::NoMeta { .. })));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_file_cut_short_is_refused() {
     for len in (0..bytes.len()).step_by(97) {
         let found = read(bytes[..len].to_vec());
         assert!(
-            matches!(found, Err(ReadError::NoMeta { .. } | ReadError::Short { .. })),
+            matches!(found, Err(BoltReadError::NoMeta { .. } | BoltReadError::Short { .. })),
             "{len}: {found:?}"
         );
     }
@@ -165,7 +165,7 @@ fn a_tree_that_points_back_to_itself_ends_in_an_error() {
     // The first child of the branch becomes the branch itself.
     let own = (branch as u64).to_le_bytes();
     bytes[branch * PAGE_BYTES + 16 + 8..][..8].copy_from_slice(&own);
-    assert!(matches!(read(bytes), Err(ReadError::Damaged { .. })));
+    assert!(matches!(read(bytes), Err(BoltReadError::Damaged { .. })));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Writes a bbolt file front to back from sorted keys, with one page per tree level in memory.
 //!
 //! The meta pages come first and name the root, which is known last. Instead of seeking back, or
-//! spooling the whole database through the card, the content is walked twice: [`Plan::measure`]
-//! lays it out without keeping it, [`Plan::write`] writes it.
+//! spooling the whole database through the card, the content is walked twice: [`PageLayout::measure`]
+//! lays it out without keeping it, [`PageLayout::write`] writes it.
 //!
 //! # Invariants
 //!
@@ -91,12 +91,12 @@ pub fn written_by(head: &[u8]) -> Option<WrittenBy> {
 
 /// Where everything will be. Made by the first walk over the content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct PageLayout {
     root: PageId,
     pages: u64,
 }
 
-impl Plan {
+impl PageLayout {
     /// Walks the content once, to learn the layout. `fill` is called with a writer that keeps
     /// nothing.
     pub fn measure(
@@ -186,7 +186,7 @@ impl<'a> FileWriter<'a> {
     }
 
     /// Writes the tree of buckets, the last pages of the file.
-    fn finish(mut self) -> Result<Plan, WriteError> {
+    fn finish(mut self) -> Result<PageLayout, WriteError> {
         self.buckets.sort();
         let mut tree = Tree::default();
         for (name, root) in &self.buckets {
@@ -196,7 +196,7 @@ impl<'a> FileWriter<'a> {
             Some(root) => root,
             None => self.pages.write(PageKind::Leaf, 0, |_| {})?,
         };
-        Ok(Plan { root, pages: self.pages.next.0 })
+        Ok(PageLayout { root, pages: self.pages.next.0 })
     }
 }
 

@@ -12,12 +12,14 @@ enum Verdict {
     Refused,
 }
 
-fn verdict(kind: Kind, files: &Files) -> Verdict {
+fn verdict(kind: DatastoreKind, files: &Files) -> Verdict {
     let dir = tempfile::tempdir().unwrap();
     match import(&host::env(), dir.path(), kind, files) {
-        Ok(Taken::Ready(Summary { revision, doubt: None, .. })) => Verdict::Verified(revision),
-        Ok(Taken::Ready(Summary { revision, .. })) => Verdict::Doubted(revision),
-        Err(ImportError::Read(ReadError::Log { .. })) => Verdict::Refused,
+        Ok(ImportOutcome::Ready(Summary { revision, doubt: None, .. })) => {
+            Verdict::Verified(revision)
+        }
+        Ok(ImportOutcome::Ready(Summary { revision, .. })) => Verdict::Doubted(revision),
+        Err(ImportError::Read(SourceReadError::Log { .. })) => Verdict::Refused,
         other => panic!("{other:?}"),
     }
 }
@@ -58,10 +60,11 @@ fn etcd_log_that_is_cut_anywhere_or_has_a_wrong_length_is_never_trusted() {
 
 #[test]
 fn etcd_log_that_has_lost_writes_is_refused_and_a_torn_end_is_not_verified() {
-    let with = |applied, log| verdict(Kind::Etcd, &vec![("db", database(applied)), (LOG, log)]);
+    let with =
+        |applied, log| verdict(DatastoreKind::Etcd, &vec![("db", database(applied)), (LOG, log)]);
     assert_eq!(with(9, log()), Verdict::Verified(9));
     assert_eq!(with(12, log()), Verdict::Refused, "it ends before what is applied");
-    assert_eq!(verdict(Kind::Etcd, &vec![("db", database(9))]), Verdict::Refused);
+    assert_eq!(verdict(DatastoreKind::Etcd, &vec![("db", database(9))]), Verdict::Refused);
 
     // A long record of which only the first sector has reached the card.
     let (mut torn, end) = (log(), used(&log()));
@@ -76,7 +79,7 @@ fn etcd_log_that_has_lost_writes_is_refused_and_a_torn_end_is_not_verified() {
 fn etcd_log_may_begin_at_a_snapshot_but_not_end_before_its_own_commit() {
     let after = |kind, data: &[u8]| {
         let records = [record(4, b"", 0).0, record(kind, data, 0).0, vec![0; 4_096]];
-        verdict(Kind::Etcd, &vec![("db", database(9)), (LOG, records.concat())])
+        verdict(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, records.concat())])
     };
     assert_eq!(after(5, &[8, 9]), Verdict::Verified(7));
     assert_eq!(after(5, &[8, 8]), Verdict::Refused);
@@ -115,13 +118,13 @@ fn sqlite_log_that_has_lost_commits_is_never_verified() {
         ("empty", Vec::new(), Verified(1)),
     ] {
         let mut files = vec![main.clone(), (name, log)];
-        assert_eq!(verdict(Kind::Sqlite, &files), alone, "{what}");
+        assert_eq!(verdict(DatastoreKind::Sqlite, &files), alone, "{what}");
         files.push((SQLITE_INDEX, index.clone()));
-        assert_eq!(verdict(Kind::Sqlite, &files), Refused, "{what}, with the index");
+        assert_eq!(verdict(DatastoreKind::Sqlite, &files), Refused, "{what}, with the index");
     }
     let index = (SQLITE_INDEX, index);
-    assert_eq!(verdict(Kind::Sqlite, &vec![main.clone(), index.clone()]), Refused);
-    assert_eq!(verdict(Kind::Sqlite, &vec![main, (name, whole), index]), Verified(11));
+    assert_eq!(verdict(DatastoreKind::Sqlite, &vec![main.clone(), index.clone()]), Refused);
+    assert_eq!(verdict(DatastoreKind::Sqlite, &vec![main, (name, whole), index]), Verified(11));
 }
 
 #[test]
@@ -132,7 +135,7 @@ fn frames_from_before_sqlites_log_began_anew_are_no_damage() {
     }
     model.connection.pragma_update(None, "wal_checkpoint", "RESTART").unwrap();
     model.put("/registry/last", b"value", 0);
-    assert_eq!(verdict(Kind::Sqlite, &model.files()), Verdict::Verified(12));
+    assert_eq!(verdict(DatastoreKind::Sqlite, &model.files()), Verdict::Verified(12));
 }
 
 #[test]
@@ -144,13 +147,18 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
             model.put(&format!("/registry/things/{}", at % keys), &random.noise(100_000), 0);
         }
         let dir = tempfile::tempdir().unwrap();
-        let taken =
-            import_within(Some(QUOTA), &host::env(), dir.path(), Kind::Sqlite, &model.files());
+        let taken = import_within(
+            Some(QUOTA),
+            &host::env(),
+            dir.path(),
+            DatastoreKind::Sqlite,
+            &model.files(),
+        );
         (taken, dir, model.expected())
     };
 
     let (taken, dir, expected) = filled(3);
-    let Ok(Taken::Ready(summary)) = taken else { panic!("{taken:?}") };
+    let Ok(ImportOutcome::Ready(summary)) = taken else { panic!("{taken:?}") };
     assert!(summary.shrunk_for == Some(QUOTA) && summary.bytes < QUOTA / 2, "{summary:?}");
     install(&host::env(), dir.path()).unwrap();
     let compacted = Some(expected.revision);
@@ -165,7 +173,7 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
 fn a_file_of_the_owner_whose_name_begins_like_ours_stays() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("import-old.db"), "a backup").unwrap();
-    import(&host::env(), dir.path(), Kind::Sqlite, &KineModel::new().files()).unwrap();
+    import(&host::env(), dir.path(), DatastoreKind::Sqlite, &KineModel::new().files()).unwrap();
     install(&host::env(), dir.path()).unwrap();
     let mut left = host::env().disk.list(dir.path()).unwrap();
     left.retain(|path| path.file_name().unwrap().as_encoded_bytes().starts_with(b"import"));

@@ -67,7 +67,7 @@ fn metrics() -> Arc<Metrics> {
 /// A connection to a server with this node behind it.
 fn connect(node: Node, metrics: &Arc<Metrics>) -> (DuplexStream, tokio::task::JoinHandle<()>) {
     let (client, server) = tokio::io::duplex(64 * 1024);
-    let version = Version { server: "3.6.5", cluster: "3.6.0", storage: "3.6.0" };
+    let version = VersionResponse { server: "3.6.5", cluster: "3.6.0", storage: "3.6.0" };
     let router = router(Arc::new(node), Arc::clone(metrics), version);
     let incoming = tokio_stream::iter([Ok(server)]).chain(tokio_stream::pending());
     let served = tokio::spawn(serve(incoming, router, std::future::pending()));

@@ -555,7 +555,7 @@ struct Small {
     asked: AtomicUsize,
 }
 
-impl Room for Small {
+impl ResponseBudget for Small {
     fn keep(&self, bytes: usize) -> bool {
         self.asked.fetch_add(bytes, Relaxed) + bytes <= self.bytes
     }
@@ -573,7 +573,7 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
     let ask = |bytes| {
         let room = Small { bytes, asked: Default::default() };
         let full =
-            matches!(range_within(&view, &all, Counting::Whole, &room), Err(ReadError::NoRoom));
+            matches!(range_within(&view, &all, Counting::Whole, &room), Err(QueryError::NoRoom));
         (full, room.asked.load(Relaxed))
     };
     let (full, needed) = ask(usize::MAX);
@@ -585,7 +585,7 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
     assert!(full && asked < 2_000, "{asked}");
 
     let room = |bytes| Small { bytes, asked: Default::default() };
-    assert!(matches!(read_only_txn_within(&view, &txn, &room(needed)), Err(ReadError::NoRoom)));
+    assert!(matches!(read_only_txn_within(&view, &txn, &room(needed)), Err(QueryError::NoRoom)));
     let twice = read_only_txn_within(&view, &txn, &room(2 * needed)).unwrap().unwrap();
     assert_eq!(twice, read_only_txn(&view, &txn).unwrap().unwrap());
     // What is counted or cut off takes no room.
@@ -615,7 +615,7 @@ fn long_list_is_the_same_whoever_reads_its_halves() {
     let (whole, needed) = list(usize::MAX);
     assert_eq!(whole.unwrap(), 1_001);
     assert!(list(needed).0.is_ok());
-    assert!(matches!(list(needed - 1).0, Err(ReadError::NoRoom)));
+    assert!(matches!(list(needed - 1).0, Err(QueryError::NoRoom)));
     assert!(list(needed / 2).1 < needed, "the rest is not read");
 }
 

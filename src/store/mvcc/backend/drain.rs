@@ -17,19 +17,21 @@ use std::thread::JoinHandle;
 
 use k3s_server_base::env::Env;
 
-use super::map::{self, COPIES, Record, Root};
-use super::overlay::Writes;
+use super::map::{self, COPIES, MapRecord, Root};
+use super::overlay::EpochWrites;
 use super::pack;
 use super::read::{From, read_packed};
-use super::space::{BLOCK_BYTES, Place, Space, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
+use super::space::{
+    BLOCK_BYTES, BlockLocation, FreeSpace, ZONE_BYTES, sector_offset, sectors_for, sectors_of,
+};
 use super::turn::Turn;
-use super::{Epoch, Failure, Operation, Shared};
+use super::{BackendFailure, BackendOperation, Epoch, Shared};
 
 /// The only writer of the file. See [`super`] for the order in which it writes.
-pub struct Drain {
+pub struct WriteBehind {
     pub(super) shared: Arc<Shared>,
     pub(super) env: Env,
-    pub(super) space: Space,
+    pub(super) space: FreeSpace,
     /// The newest one.
     pub(super) root: Root,
     /// Which copy of it is on the card for certain. The other one is written first.
@@ -44,27 +46,27 @@ pub struct Drain {
     pub(super) finished: bool,
 }
 
-impl std::fmt::Debug for Drain {
+impl std::fmt::Debug for WriteBehind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Drain").field("id", &self.shared.id).finish_non_exhaustive()
     }
 }
 
-impl Drop for Drain {
+impl Drop for WriteBehind {
     fn drop(&mut self) {
         if !self.finished {
             // What is held will never be written: say so to the tasks that wait for it.
-            self.shared.stop(&Failure::Abandoned);
+            self.shared.stop(&BackendFailure::Abandoned);
         }
     }
 }
 
-impl Drain {
+impl WriteBehind {
     /// Runs until the backend is closed and everything is durable, or something fails.
     ///
     /// In production this blocks its thread for as long as the card likes: see
-    /// [`Drain::spawn_thread`].
-    pub async fn run(mut self) -> Result<(), Failure> {
+    /// [`WriteBehind::spawn_thread`].
+    pub async fn run(mut self) -> Result<(), BackendFailure> {
         let mut result = self.drain().await;
         self.finished = true;
         if self.shared.lock().retired {
@@ -80,7 +82,7 @@ impl Drain {
 
     /// Runs on a thread of its own. From now on writes beyond the memory bound, and `close`, wait
     /// for it.
-    pub fn spawn_thread(self) -> io::Result<JoinHandle<Result<(), Failure>>> {
+    pub fn spawn_thread(self) -> io::Result<JoinHandle<Result<(), BackendFailure>>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let shared = self.shared.clone();
         let thread = std::thread::Builder::new()
@@ -90,7 +92,7 @@ impl Drain {
         Ok(thread)
     }
 
-    async fn drain(&mut self) -> Result<(), Failure> {
+    async fn drain(&mut self) -> Result<(), BackendFailure> {
         self.begin().await?;
         loop {
             // Asked before looking, so that a signal in between is not lost.
@@ -112,7 +114,7 @@ impl Drain {
         }
     }
 
-    async fn write_epoch(&mut self, writes: &Writes) -> Result<(), Failure> {
+    async fn write_epoch(&mut self, writes: &EpochWrites) -> Result<(), BackendFailure> {
         let mut row = Row::new(self.turn());
         let mut changes = BTreeMap::new();
         let mut packed = Vec::new();
@@ -137,7 +139,8 @@ impl Drain {
             self.sync().await?;
         }
         let changes = changes.into_iter().collect();
-        let record = Record { epoch: writes.epoch, floor: writes.floor, len: writes.len, changes };
+        let record =
+            MapRecord { epoch: writes.epoch, floor: writes.floor, len: writes.len, changes };
         self.write_record(&record).await?;
 
         {
@@ -158,9 +161,9 @@ impl Drain {
     fn in_the_way(
         &self,
         floor: u32,
-        changes: &BTreeMap<u32, Place>,
+        changes: &BTreeMap<u32, BlockLocation>,
         sectors: u32,
-    ) -> Vec<(u32, Place)> {
+    ) -> Vec<(u32, BlockLocation)> {
         let zones = self.space.to_empty(sectors);
         if zones.is_empty() {
             return Vec::new();
@@ -169,7 +172,7 @@ impl Drain {
         (0..floor)
             .zip(state.overlay.places().iter().copied())
             .filter(|(block, place)| {
-                *place != Place::NONE
+                *place != BlockLocation::NONE
                     && zones.contains(&place.zone())
                     && !changes.contains_key(block)
             })
@@ -177,9 +180,13 @@ impl Drain {
     }
 
     /// Puts a packed block behind the last one, and writes what has gathered once it is a chunk.
-    async fn append(&mut self, row: &mut Row, packed: &[u8]) -> Result<Place, Failure> {
+    async fn append(
+        &mut self,
+        row: &mut Row,
+        packed: &[u8],
+    ) -> Result<BlockLocation, BackendFailure> {
         let len = sectors_for(packed.len());
-        let place = Place { at: self.space.take(len), len, crc: crc32c::crc32c(packed) };
+        let place = BlockLocation { at: self.space.take(len), len, crc: crc32c::crc32c(packed) };
         if place.at != row.end() {
             self.write_rest(row).await?;
             row.at = place.at;
@@ -194,7 +201,7 @@ impl Drain {
     }
 
     /// Writes what has gathered, up to the end of a block of the card.
-    async fn write_rest(&self, row: &mut Row) -> Result<(), Failure> {
+    async fn write_rest(&self, row: &mut Row) -> Result<(), BackendFailure> {
         if row.bytes.is_empty() {
             return Ok(());
         }
@@ -205,7 +212,7 @@ impl Drain {
 
     /// Writes the first `len` bytes of what has gathered. Before that it is the log's turn, if it
     /// is.
-    async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), Failure> {
+    async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), BackendFailure> {
         if row.turn.is_over() {
             self.write_out().await?;
             self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
@@ -214,7 +221,7 @@ impl Drain {
             row.turn = self.next_turn().await;
         }
         self.shared.lock().stats.data_bytes += len as u64;
-        self.write(Operation::Write, &row.bytes[..len], sector_offset(row.at)).await?;
+        self.write(BackendOperation::Write, &row.bytes[..len], sector_offset(row.at)).await?;
         row.turn.take(len);
         row.at += sectors_for(len);
         row.bytes.drain(..len);
@@ -234,7 +241,7 @@ impl Drain {
         turn
     }
 
-    async fn write_record(&mut self, record: &Record) -> Result<(), Failure> {
+    async fn write_record(&mut self, record: &MapRecord) -> Result<(), BackendFailure> {
         let bytes = record.encode(self.shared.id);
         let room = self.root.zones[0].len() * ZONE_BYTES;
         let end = match self.map_end {
@@ -248,7 +255,7 @@ impl Drain {
 
     /// Writes the whole map to other zones, with room for a record of `room` bytes and more, and
     /// says in the root where it is. Returns where records go.
-    async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, Failure> {
+    async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, BackendFailure> {
         let (bytes, is_awaited) = {
             let state = self.shared.lock();
             let bytes = map::encode_snapshot(self.shared.id, epoch, state.overlay.places());
@@ -256,13 +263,17 @@ impl Drain {
             (bytes, self.map_end.is_none() || state.is_awaited())
         };
         let Some(count) = map::zones_for(bytes.len() + room) else {
-            return Err(Failure::io(Operation::Map, io::ErrorKind::FileTooLarge.into()));
+            return Err(BackendFailure::io(
+                BackendOperation::Map,
+                io::ErrorKind::FileTooLarge.into(),
+            ));
         };
         let mut zones = || (0..count).map(|_| self.space.take_zone()).collect::<Vec<_>>();
         let root =
             Root { id: self.shared.id, number: self.root.number + 1, zones: [zones(), zones()] };
         let old = std::mem::replace(&mut self.root, root);
-        self.reach(self.root.end()).map_err(|error| Failure::io(Operation::Map, error))?;
+        self.reach(self.root.end())
+            .map_err(|error| BackendFailure::io(BackendOperation::Map, error))?;
         let turn = if is_awaited { Turn::ENDLESS } else { self.turn() };
         self.write_map(&bytes, 0, turn).await?;
         self.sync().await?;
@@ -278,7 +289,12 @@ impl Drain {
     }
 
     /// Writes to both copies of the map.
-    async fn write_map(&self, bytes: &[u8], from: usize, mut turn: Turn) -> Result<(), Failure> {
+    async fn write_map(
+        &self,
+        bytes: &[u8],
+        from: usize,
+        mut turn: Turn,
+    ) -> Result<(), BackendFailure> {
         self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
         for zones in &self.root.zones {
             let mut done = 0;
@@ -291,7 +307,7 @@ impl Drain {
                 let len = turn.take((ZONE_BYTES - at % ZONE_BYTES).min(bytes.len() - done));
                 let zone = sectors_of(zones[at / ZONE_BYTES]);
                 let offset = sector_offset(zone.start) + (at % ZONE_BYTES) as u64;
-                self.write(Operation::Map, &bytes[done..done + len], offset).await?;
+                self.write(BackendOperation::Map, &bytes[done..done + len], offset).await?;
                 done += len;
             }
         }
@@ -300,20 +316,20 @@ impl Drain {
 
     /// One copy is durable before the other one is written. The next fsync, which is never far, is
     /// the other one's.
-    async fn write_root(&mut self) -> Result<(), Failure> {
+    async fn write_root(&mut self) -> Result<(), BackendFailure> {
         let bytes = self.root.encode();
         self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
         let first = COPIES - 1 - self.root_copy;
-        self.write(Operation::Map, &bytes, Root::OFFSETS[first]).await?;
+        self.write(BackendOperation::Map, &bytes, Root::OFFSETS[first]).await?;
         self.sync().await?;
         let second = std::mem::replace(&mut self.root_copy, first);
-        self.write(Operation::Map, &bytes, Root::OFFSETS[second]).await
+        self.write(BackendOperation::Map, &bytes, Root::OFFSETS[second]).await
     }
 
     /// Makes sure, before anything else is written, that what `open` found is on the card, and not
     /// only in the page cache. An fsync alone would not do: after one that failed the cache shows
     /// what is not on the card.
-    async fn begin(&mut self) -> Result<(), Failure> {
+    async fn begin(&mut self) -> Result<(), BackendFailure> {
         if self.root.number == 0 {
             self.root.number = 1;
             return self.write_root().await;
@@ -330,12 +346,17 @@ impl Drain {
     }
 
     /// Writes, again and again while the card is full: see [`super`] for why that is safe.
-    async fn write(&self, operation: Operation, bytes: &[u8], offset: u64) -> Result<(), Failure> {
+    async fn write(
+        &self,
+        operation: BackendOperation,
+        bytes: &[u8],
+        offset: u64,
+    ) -> Result<(), BackendFailure> {
         let mut patience = self.shared.options.starved_max;
         loop {
             let failure = match self.shared.file.write_at(bytes, offset) {
                 Ok(()) => break,
-                Err(error) => Failure::io(operation, error),
+                Err(error) => BackendFailure::io(operation, error),
             };
             let (closing, waiting) = {
                 let state = self.shared.lock();
@@ -358,13 +379,21 @@ impl Drain {
         Ok(())
     }
 
-    async fn write_out(&self) -> Result<(), Failure> {
-        self.shared.file.write_out().await.map_err(|error| Failure::io(Operation::Sync, error))
+    async fn write_out(&self) -> Result<(), BackendFailure> {
+        self.shared
+            .file
+            .write_out()
+            .await
+            .map_err(|error| BackendFailure::io(BackendOperation::Sync, error))
     }
 
-    async fn sync(&self) -> Result<(), Failure> {
+    async fn sync(&self) -> Result<(), BackendFailure> {
         self.shared.lock().stats.barriers += 1;
-        self.shared.file.sync().await.map_err(|error| Failure::io(Operation::Sync, error))
+        self.shared
+            .file
+            .sync()
+            .await
+            .map_err(|error| BackendFailure::io(BackendOperation::Sync, error))
     }
 }
 

@@ -31,16 +31,18 @@ impl DamagedBlock {
 
     /// The same for a bare I/O error.
     pub fn inside(error: &io::Error) -> Option<Self> {
-        match Failure::inside(error)? {
-            Failure::Damaged(damage) => Some(*damage),
-            Failure::Io { .. } | Failure::Record { .. } | Failure::Abandoned => None,
+        match BackendFailure::inside(error)? {
+            BackendFailure::Damaged(damage) => Some(*damage),
+            BackendFailure::Io { .. }
+            | BackendFailure::Record { .. }
+            | BackendFailure::Abandoned => None,
         }
     }
 }
 
 /// What the backend was doing when it failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum BackendOperation {
     /// Reading the database file.
     Read,
     /// Writing the database file.
@@ -53,7 +55,7 @@ pub enum Operation {
     Replace,
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for BackendOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Read => "reading the state file",
@@ -67,7 +69,7 @@ impl fmt::Display for Operation {
 
 /// What a failure means for the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum FailureKind {
     /// The card has no room. Nothing is wrong with what is on it: make room, open the file again.
     Full,
     /// What is on the card is not what was written: rebuild the node from the log or its peers.
@@ -78,12 +80,12 @@ pub enum Fault {
 
 /// Why the state file cannot be used any more by this process.
 #[derive(Clone, Debug, Error)]
-pub enum Failure {
+pub enum BackendFailure {
     /// The kernel said no.
     #[error("{operation} failed: {error}")]
     Io {
         /// What failed.
-        operation: Operation,
+        operation: BackendOperation,
         /// The kernel's answer.
         #[source]
         error: Arc<io::Error>,
@@ -104,24 +106,24 @@ pub enum Failure {
     Abandoned,
 }
 
-impl Failure {
+impl BackendFailure {
     /// The kernel's answer to an operation.
-    pub fn io(operation: Operation, error: io::Error) -> Self {
+    pub fn io(operation: BackendOperation, error: io::Error) -> Self {
         Self::Io { operation, error: Arc::new(error) }
     }
 
     /// What it means for the node.
-    pub fn fault(&self) -> Fault {
+    pub fn fault(&self) -> FailureKind {
         match self {
-            Self::Io { error, .. } if is_full(error) => Fault::Full,
-            Self::Io { .. } | Self::Abandoned => Fault::Card,
-            Self::Damaged(_) | Self::Record { .. } => Fault::Damaged,
+            Self::Io { error, .. } if is_full(error) => FailureKind::Full,
+            Self::Io { .. } | Self::Abandoned => FailureKind::Card,
+            Self::Damaged(_) | Self::Record { .. } => FailureKind::Damaged,
         }
     }
 
     /// Whether the file system is full: the one failure after which reopening makes sense.
     pub fn is_full(&self) -> bool {
-        self.fault() == Fault::Full
+        self.fault() == FailureKind::Full
     }
 
     /// The failure inside an error that redb passed on.
@@ -146,20 +148,20 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Where a backend tells its owner what happened to it. Clones tell the same owner.
 #[derive(Clone, Debug)]
-pub struct Reports {
-    failure: watch::Sender<Option<Failure>>,
+pub struct FailureReports {
+    failure: watch::Sender<Option<BackendFailure>>,
     starved: watch::Sender<bool>,
 }
 
-impl Default for Reports {
+impl Default for FailureReports {
     fn default() -> Self {
         Self { failure: watch::Sender::new(None), starved: watch::Sender::new(false) }
     }
 }
 
-impl Reports {
+impl FailureReports {
     /// The first failure.
-    pub fn failure(&self) -> watch::Receiver<Option<Failure>> {
+    pub fn failure(&self) -> watch::Receiver<Option<BackendFailure>> {
         self.failure.subscribe()
     }
 
@@ -173,7 +175,7 @@ impl Reports {
         *self.starved.borrow()
     }
 
-    pub(super) fn fail(&self, failure: &Failure) {
+    pub(super) fn fail(&self, failure: &BackendFailure) {
         self.failure.send_if_modified(|first| {
             let news = first.is_none();
             if news {

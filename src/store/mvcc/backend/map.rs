@@ -30,7 +30,7 @@
 //!   written" from "a record in the middle is gone" by what follows.
 
 use super::Epoch;
-use super::space::{BLOCK_BYTES, Place, ZONE_BYTES, sector_offset, sectors_of};
+use super::space::{BLOCK_BYTES, BlockLocation, ZONE_BYTES, sector_offset, sectors_of};
 
 const ROOT_MAGIC: [u8; 8] = *b"k3sroot1";
 const SNAPSHOT_MAGIC: [u8; 8] = *b"k3smap2\n";
@@ -91,7 +91,7 @@ impl Root {
 
 /// What one epoch changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct MapRecord {
     /// Its number.
     pub epoch: Epoch,
     /// Shortest length during the epoch, in blocks.
@@ -99,7 +99,7 @@ pub struct Record {
     /// Length at its end, in blocks.
     pub len: u32,
     /// Blocks, ascending, and where they are now.
-    pub changes: Vec<(u32, Place)>,
+    pub changes: Vec<(u32, BlockLocation)>,
 }
 
 /// A map read back.
@@ -108,9 +108,9 @@ pub struct Map {
     /// The newest epoch in it.
     pub epoch: Epoch,
     /// Where each block is.
-    pub places: Vec<Place>,
+    pub places: Vec<BlockLocation>,
     /// Places that only the epoch before needs.
-    pub before: Vec<Place>,
+    pub before: Vec<BlockLocation>,
 }
 
 /// Nothing of it can be believed.
@@ -118,7 +118,7 @@ pub struct Map {
 pub struct Unreadable;
 
 /// The bytes of a snapshot, padded.
-pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[Place]) -> Vec<u8> {
+pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[BlockLocation]) -> Vec<u8> {
     let mut bytes = start(SNAPSHOT_MAGIC, places.len(), id, epoch.get(), [0, 0]);
     for place in places {
         bytes.extend_from_slice(&encode_place(*place));
@@ -126,31 +126,31 @@ pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[Place]) -> Vec<u8> {
     finish(bytes)
 }
 
-fn encode_place(place: Place) -> [u8; PLACE_BYTES] {
-    let number = if place == Place::NONE { 0 } else { place.at << 3 | (place.len - 1) };
+fn encode_place(place: BlockLocation) -> [u8; PLACE_BYTES] {
+    let number = if place == BlockLocation::NONE { 0 } else { place.at << 3 | (place.len - 1) };
     let mut bytes = [0; PLACE_BYTES];
     bytes[..4].copy_from_slice(&number.to_le_bytes());
     bytes[4..].copy_from_slice(&place.crc.to_le_bytes());
     bytes
 }
 
-fn decode_place(bytes: &[u8]) -> Place {
+fn decode_place(bytes: &[u8]) -> BlockLocation {
     match u32_at(bytes, 0) {
-        0 => Place::NONE,
-        number => Place { at: number >> 3, len: (number & 7) + 1, crc: u32_at(bytes, 4) },
+        0 => BlockLocation::NONE,
+        number => BlockLocation { at: number >> 3, len: (number & 7) + 1, crc: u32_at(bytes, 4) },
     }
 }
 
-impl Record {
+impl MapRecord {
     /// Does to the places what the epoch did. Those that are not needed any more are told.
-    pub fn apply(&self, places: &mut Vec<Place>, mut unneeded: impl FnMut(Place)) {
-        let mut forget = |place: Place| {
-            if place != Place::NONE {
+    pub fn apply(&self, places: &mut Vec<BlockLocation>, mut unneeded: impl FnMut(BlockLocation)) {
+        let mut forget = |place: BlockLocation| {
+            if place != BlockLocation::NONE {
                 unneeded(place);
             }
         };
         places.drain(places.len().min(self.floor as usize)..).for_each(&mut forget);
-        places.resize(self.len as usize, Place::NONE);
+        places.resize(self.len as usize, BlockLocation::NONE);
         for (block, place) in &self.changes {
             forget(std::mem::replace(&mut places[*block as usize], *place));
         }
@@ -193,7 +193,8 @@ impl Map {
             before: Vec::new(),
         };
         let mut at = part.padded;
-        while let Some((record, padded)) = bytes.get(at..).and_then(|rest| Record::decode(rest, id))
+        while let Some((record, padded)) =
+            bytes.get(at..).and_then(|rest| MapRecord::decode(rest, id))
             && record.epoch == map.epoch.next()
         {
             map.before.clear();
@@ -204,7 +205,7 @@ impl Map {
         // A record of a later epoch: then the one that should come first is damaged, not torn,
         // because only one is ever being written.
         let goes_on = (at..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
-            Record::decode(&bytes[at..], id).is_some_and(|(record, _)| map.epoch < record.epoch)
+            MapRecord::decode(&bytes[at..], id).is_some_and(|(record, _)| map.epoch < record.epoch)
         });
         if goes_on { Err(Unreadable) } else { Ok(map) }
     }
@@ -292,13 +293,13 @@ mod tests {
 
     const ID: u64 = 0xfeed;
 
-    fn place(at: u32) -> Place {
-        Place { at, len: 1 + at % 8, crc: at * 3 }
+    fn place(at: u32) -> BlockLocation {
+        BlockLocation { at, len: 1 + at % 8, crc: at * 3 }
     }
 
-    fn record(epoch: u64, changes: &[(u32, u32)]) -> Record {
+    fn record(epoch: u64, changes: &[(u32, u32)]) -> MapRecord {
         let changes = changes.iter().map(|(block, at)| (*block, place(*at))).collect();
-        Record { epoch: Epoch::new(epoch), floor: 3, len: 4, changes }
+        MapRecord { epoch: Epoch::new(epoch), floor: 3, len: 4, changes }
     }
 
     /// A snapshot of epoch 5 and records of 6 and 7.

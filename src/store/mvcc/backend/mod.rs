@@ -15,7 +15,7 @@
 //! - [`map`] (pure): the bytes that tell which place holds which block, with its checksum.
 //! - [`pack`] (pure): a block, compressed.
 //! - `turn` (pure): how the state shares the card with the log.
-//! - [`Drain`]: one worker, the only code that writes. Takes sealed epochs in order.
+//! - [`WriteBehind`]: one worker, the only code that writes. Takes sealed epochs in order.
 //! - `open`: what a crash left. `read`: blocks, checked.
 //! - [`Backend`]: what redb sees.
 //!
@@ -39,11 +39,11 @@
 //!   [`DamagedBlock`].
 //! - A place is written to again only when a durable record says that its block is elsewhere.
 //! - A failed fsync is final, and so is a failed write, unless it failed for lack of room: the
-//!   drain stops, every later call fails with the same [`Failure`].
+//!   drain stops, every later call fails with the same [`BackendFailure`].
 //! - After `open` no path is used again, only handles: a file that takes this one's name is not
 //!   written to.
 //! - No call waits for the card, with two exceptions, and those only when the drain has a thread of
-//!   its own: a write beyond [`Options::held_bytes_max`], and `close`. In a simulation, where the
+//!   its own: a write beyond [`BackendOptions::held_bytes_max`], and `close`. In a simulation, where the
 //!   drain is a task of the same thread, waiting would hang it: there the memory bound is not
 //!   enforced, and the task that dropped the database awaits [`Backend::drained`].
 //! - A task that awaits [`Backend::eased`] before a batch of writes does not meet the first of
@@ -52,10 +52,10 @@
 //! # A full card
 //!
 //! A write that was refused for lack of room has lost nothing: its bytes are still held here. So
-//! the drain says that it is *starved* ([`Reports::starved`]) and tries again, every second and
+//! the drain says that it is *starved* ([`FailureReports::starved`]) and tries again, every second and
 //! when it is told that room was made ([`Backend::room_made`]). Until then reads and writes go on,
 //! but nothing becomes durable: [`Backend::wait_durable`] says so at once. Only when the memory for
-//! held writes is used up as well, and no room is made for [`Options::starved_max`] attempts, is it
+//! held writes is used up as well, and no room is made for [`BackendOptions::starved_max`] attempts, is it
 //! a failure. (An *fsync* that fails with "no space" is a failure like any other: the kernel has
 //! then dropped data.)
 //!
@@ -102,11 +102,13 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{DiskFile, Env};
 use k3s_server_base::limits;
 
-pub use drain::Drain;
-pub use failure::{DamagedBlock, Failure, Fault, Operation, Reports, is_full};
-pub use open::OpenError;
+pub use drain::WriteBehind;
+pub use failure::{
+    BackendFailure, BackendOperation, DamagedBlock, FailureKind, FailureReports, is_full,
+};
+pub use open::StateOpenError;
 
-use overlay::{Overlay, Source};
+use overlay::{BlockSource, Overlay};
 use read::{From, Miss};
 use space::BLOCK_BYTES;
 
@@ -140,7 +142,7 @@ impl fmt::Display for Epoch {
 
 /// How much is held back, and how fast it is given to the card.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct BackendOptions {
     /// Most bytes of writes held in memory. Beyond it a write waits for the drain, with all of
     /// redb.
     pub held_bytes_max: usize,
@@ -169,7 +171,7 @@ pub struct Options {
     pub starved_max: u32,
 }
 
-impl Default for Options {
+impl Default for BackendOptions {
     fn default() -> Self {
         let epoch_bytes_max = 4 << 20;
         Self {
@@ -194,14 +196,14 @@ pub struct Scrubbed {
     /// Blocks looked at.
     pub checked: u32,
     /// Those that cannot be read, or hold something else than was written.
-    pub damaged: Vec<Failure>,
+    pub damaged: Vec<BackendFailure>,
     /// The block to go on with; `None` at the end of the file.
     pub next: Option<u32>,
 }
 
 /// Counters since the start, and what is held now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct BackendStats {
     /// Bytes of writes held in memory.
     pub held_bytes: usize,
     /// Most bytes ever held.
@@ -231,13 +233,13 @@ struct Progress {
     /// Closed, and everything durable.
     finished: bool,
     /// The card is full; the drain is waiting for room.
-    starved: Option<Failure>,
-    stopped: Option<Failure>,
+    starved: Option<BackendFailure>,
+    stopped: Option<BackendFailure>,
 }
 
 struct State {
     overlay: Overlay,
-    stats: Stats,
+    stats: BackendStats,
     closing: bool,
     /// The drain has a thread of its own, so that waiting for it is allowed.
     threaded: bool,
@@ -253,7 +255,7 @@ struct State {
     written_bytes: usize,
     /// Another file has taken this one's place: nothing is written any more.
     retired: bool,
-    stopped: Option<Failure>,
+    stopped: Option<BackendFailure>,
 }
 
 impl State {
@@ -264,7 +266,7 @@ impl State {
 
     /// A checkpoint only moves what redb held to here. To wait until that is on the card would stop
     /// all writes for nothing.
-    fn is_eased(&self, options: &Options) -> bool {
+    fn is_eased(&self, options: &BackendOptions) -> bool {
         let has_room =
             self.overlay.held_bytes() + options.epoch_bytes_max <= options.held_bytes_max;
         self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_room)
@@ -280,7 +282,7 @@ impl State {
 }
 
 struct Shared {
-    options: Options,
+    options: BackendOptions,
     id: u64,
     file: Arc<dyn DiskFile>,
     state: Mutex<State>,
@@ -291,7 +293,7 @@ struct Shared {
     /// Signalled when a full card may have room again.
     room: Notify,
     progress: watch::Sender<Progress>,
-    reports: Reports,
+    reports: FailureReports,
 }
 
 impl Shared {
@@ -302,14 +304,14 @@ impl Shared {
     }
 
     /// Tells the owner, unless the file is none of its business any more.
-    fn report(&self, failure: &Failure) {
+    fn report(&self, failure: &BackendFailure) {
         if !self.lock().retired {
             self.reports.fail(failure);
         }
     }
 
     /// Ends everything: every later call gets `failure`.
-    fn stop(&self, failure: &Failure) {
+    fn stop(&self, failure: &BackendFailure) {
         self.lock().stopped.get_or_insert_with(|| failure.clone());
         self.report(failure);
         self.progress.send_modify(|progress| {
@@ -320,7 +322,7 @@ impl Shared {
     }
 
     /// The card is full, or is not any more.
-    fn starve(&self, failure: Option<&Failure>) {
+    fn starve(&self, failure: Option<&BackendFailure>) {
         self.progress.send_if_modified(|progress| {
             let news = progress.starved.is_some() != failure.is_some();
             progress.starved = failure.cloned();
@@ -345,19 +347,23 @@ impl fmt::Debug for Backend {
 impl Backend {
     /// Opens the file, making it if it is not there, and finds out what a crash left of it.
     ///
-    /// Nothing is written before the [`Drain`] runs. Give it a thread ([`Drain::spawn_thread`]) or,
-    /// in a simulation, a task ([`Drain::run`]).
-    pub fn open(env: &Env, path: &Path, options: Options) -> Result<(Self, Drain), OpenError> {
-        Self::open_reporting(env, path, options, Reports::default())
+    /// Nothing is written before the [`WriteBehind`] runs. Give it a thread ([`WriteBehind::spawn_thread`]) or,
+    /// in a simulation, a task ([`WriteBehind::run`]).
+    pub fn open(
+        env: &Env,
+        path: &Path,
+        options: BackendOptions,
+    ) -> Result<(Self, WriteBehind), StateOpenError> {
+        Self::open_reporting(env, path, options, FailureReports::default())
     }
 
     /// The same, for an owner that has several files one after the other and one place to be told.
     pub fn open_reporting(
         env: &Env,
         path: &Path,
-        options: Options,
-        reports: Reports,
-    ) -> Result<(Self, Drain), OpenError> {
+        options: BackendOptions,
+        reports: FailureReports,
+    ) -> Result<(Self, WriteBehind), StateOpenError> {
         open::open(env, path, options, reports)
     }
 
@@ -381,7 +387,7 @@ impl Backend {
     pub fn wait_durable(
         &self,
         epoch: Epoch,
-    ) -> impl Future<Output = Result<(), Failure>> + Send + 'static {
+    ) -> impl Future<Output = Result<(), BackendFailure>> + Send + 'static {
         self.wait_for(move |progress| epoch <= progress.durable)
     }
 
@@ -389,7 +395,7 @@ impl Backend {
     ///
     /// redb hides what goes wrong in its last commit, which it makes when the database is dropped.
     /// So this is also an error if anything, be it a read, failed before.
-    pub fn drained(&self) -> impl Future<Output = Result<(), Failure>> + Send + 'static {
+    pub fn drained(&self) -> impl Future<Output = Result<(), BackendFailure>> + Send + 'static {
         let done = self.wait_for(|progress| progress.finished);
         let failure = self.failure();
         async move {
@@ -416,12 +422,12 @@ impl Backend {
     }
 
     /// Ends everything: every later call gets `failure`.
-    pub fn fail(&self, failure: &Failure) {
+    pub fn fail(&self, failure: &BackendFailure) {
         self.shared.stop(failure);
     }
 
     /// Tells the owner of something that a reader of the file has found out.
-    pub fn report_failure(&self, failure: &Failure) {
+    pub fn report_failure(&self, failure: &BackendFailure) {
         self.shared.report(failure);
     }
 
@@ -433,14 +439,14 @@ impl Backend {
     fn wait_for(
         &self,
         done: impl Fn(&Progress) -> bool + Send + Sync + 'static,
-    ) -> impl Future<Output = Result<(), Failure>> + Send + 'static {
+    ) -> impl Future<Output = Result<(), BackendFailure>> + Send + 'static {
         let mut progress = self.shared.progress.subscribe();
         async move {
             let hopeless = |now: &Progress| now.stopped.clone().or_else(|| now.starved.clone());
             match progress.wait_for(|now| done(now) || hopeless(now).is_some()).await {
                 Ok(now) if done(&now) => Ok(()),
-                Ok(now) => Err(hopeless(&now).unwrap_or(Failure::Abandoned)),
-                Err(_) => Err(Failure::Abandoned),
+                Ok(now) => Err(hopeless(&now).unwrap_or(BackendFailure::Abandoned)),
+                Err(_) => Err(BackendFailure::Abandoned),
             }
         }
     }
@@ -466,7 +472,7 @@ impl Backend {
     }
 
     /// The first failure, be it of a read, a write or an fsync.
-    pub fn failure(&self) -> watch::Receiver<Option<Failure>> {
+    pub fn failure(&self) -> watch::Receiver<Option<BackendFailure>> {
         self.shared.reports.failure()
     }
 
@@ -477,9 +483,9 @@ impl Backend {
     }
 
     /// Counters.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> BackendStats {
         let state = self.shared.lock();
-        Stats { held_bytes: state.overlay.held_bytes(), ..state.stats }
+        BackendStats { held_bytes: state.overlay.held_bytes(), ..state.stats }
     }
 
     /// Reads and checks up to `count` blocks from block `from` on, on the card itself: the weekly
@@ -542,13 +548,13 @@ impl Backend {
             // used again: then the plan was stale, not the block damaged.
             let block = first + u32::try_from(miss.index).unwrap_or(u32::MAX);
             let source = self.shared.lock().overlay.source(block);
-            if source == Source::File(miss.place) {
+            if source == BlockSource::File(miss.place) {
                 return Ok(Err(miss));
             }
         }
     }
 
-    fn plan_read(&self, first: u32, count: usize) -> io::Result<Vec<Source>> {
+    fn plan_read(&self, first: u32, count: usize) -> io::Result<Vec<BlockSource>> {
         let mut state = self.shared.lock();
         if let Some(failure) = &state.stopped {
             return Err(failure.to_io());
@@ -557,8 +563,9 @@ impl Backend {
         let Some(end) = end.filter(|end| *end <= state.overlay.len()) else {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };
-        let plan: Vec<Source> = (first..end).map(|block| state.overlay.source(block)).collect();
-        let from_file = plan.iter().filter(|source| matches!(source, Source::File(_))).count();
+        let plan: Vec<BlockSource> =
+            (first..end).map(|block| state.overlay.source(block)).collect();
+        let from_file = plan.iter().filter(|source| matches!(source, BlockSource::File(_))).count();
         state.stats.blocks_read += from_file as u64;
         Ok(plan)
     }
@@ -721,11 +728,11 @@ mod tests {
         use futures_util::FutureExt as _;
         use redb::StorageBackend as _;
 
-        let options = Options {
+        let options = BackendOptions {
             eased_bytes: 2 * BLOCK_BYTES,
             epoch_bytes_max: 2 * BLOCK_BYTES,
             held_bytes_max: 6 * BLOCK_BYTES,
-            ..Options::default()
+            ..BackendOptions::default()
         };
         let (env, dir) = (k3s_server_base::env::host::env(), tempfile::tempdir().unwrap());
         let (backend, _drain) = Backend::open(&env, &dir.path().join("state"), options).unwrap();

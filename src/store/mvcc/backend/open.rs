@@ -9,7 +9,7 @@
 //! | neither copy of the root, or of the map | refused |
 //! | a file that ends before the last block of the map | refused |
 //!
-//! Nothing is written here: see [`Drain`].
+//! Nothing is written here: see [`WriteBehind`].
 
 use std::io;
 use std::ops::Range;
@@ -24,17 +24,20 @@ use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::events::EventId;
 
 use super::map::{COPIES, Map, Root};
-use super::overlay::{Overlay, Source};
+use super::overlay::{BlockSource, Overlay};
 use super::read::{From, read_place};
-use super::space::{BLOCK_BYTES, Space, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
-use super::{Backend, Drain, Options, Progress, Reports, Shared, State, Stats, parent};
+use super::space::{BLOCK_BYTES, FreeSpace, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
+use super::{
+    Backend, BackendOptions, BackendStats, FailureReports, Progress, Shared, State, WriteBehind,
+    parent,
+};
 
 /// How a redb file begins. redb writes this last when it makes one.
 const REDB_MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
 /// Why the state file cannot be opened.
 #[derive(Debug, Error)]
-pub enum OpenError {
+pub enum StateOpenError {
     /// The kernel said no.
     #[error("cannot open the state file: {0}")]
     Io(#[from] io::Error),
@@ -68,9 +71,9 @@ struct Found {
 pub(super) fn open(
     env: &Env,
     path: &Path,
-    options: Options,
-    reports: Reports,
-) -> Result<(Backend, Drain), OpenError> {
+    options: BackendOptions,
+    reports: FailureReports,
+) -> Result<(Backend, WriteBehind), StateOpenError> {
     let how = if env.disk.exists(path)? { Open::Write } else { Open::Create };
     let file = env.disk.open(path, how)?;
     let Found { root, root_copy, map, doubtful } = match find(&*file)? {
@@ -92,7 +95,7 @@ pub(super) fn open(
     let blocks = map.places.iter().map(|place| place.sectors()).filter(|place| !place.is_empty());
     let of_map = root.zones.iter().flatten().copied().map(sectors_of);
     let in_use = [roots].into_iter().chain(blocks).chain(of_map).chain(doubtful.iter().cloned());
-    let space = Space::new(in_use, options.spare_zones);
+    let space = FreeSpace::new(in_use, options.spare_zones);
 
     let found = map.epoch;
     let mut overlay = Overlay::new(map.places, found);
@@ -100,7 +103,7 @@ pub(super) fn open(
         overlay.set_len(0);
     }
     let shared = shared(file, root.id, overlay, options, reports);
-    let drain = Drain {
+    let drain = WriteBehind {
         shared: Arc::clone(&shared),
         env: env.clone(),
         space,
@@ -119,12 +122,12 @@ fn is_unborn(file: &dyn DiskFile, overlay: &Overlay) -> bool {
     let mut header = vec![0; BLOCK_BYTES];
     match overlay.source(0) {
         // What cannot be read is not what redb left; it will be met, and said.
-        Source::File(place) => {
+        BlockSource::File(place) => {
             read_place(file, From::Cache, place, &mut header).is_ok()
                 && !header.starts_with(&REDB_MAGIC)
         }
-        Source::Zero => !overlay.is_empty(),
-        Source::Held(_) => false,
+        BlockSource::Zero => !overlay.is_empty(),
+        BlockSource::Held(_) => false,
     }
 }
 
@@ -132,8 +135,8 @@ fn shared(
     file: Arc<dyn DiskFile>,
     id: u64,
     overlay: Overlay,
-    options: Options,
-    reports: Reports,
+    options: BackendOptions,
+    reports: FailureReports,
 ) -> Arc<Shared> {
     Arc::new(Shared {
         options,
@@ -141,7 +144,7 @@ fn shared(
         file,
         state: Mutex::new(State {
             overlay,
-            stats: Stats::default(),
+            stats: BackendStats::default(),
             closing: false,
             threaded: false,
             waiting: false,
@@ -161,7 +164,7 @@ fn shared(
 }
 
 /// `None`: the file was never finished.
-fn find(file: &dyn DiskFile) -> Result<Option<Found>, OpenError> {
+fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
     let len = file.len()?;
     // From the card: after an fsync that failed, the page cache may show in both places what is in
     // one, and the next root would be written over that one.
@@ -174,13 +177,13 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, OpenError> {
     roots.sort_by_key(|(_, root)| root.number);
     let Some((root_copy, root)) = roots.pop() else {
         // The first copy is durable before anything behind it is written.
-        return if len <= BLOCK_BYTES as u64 { Ok(None) } else { Err(OpenError::Root) };
+        return if len <= BLOCK_BYTES as u64 { Ok(None) } else { Err(StateOpenError::Root) };
     };
     let map = find_map(file, len, &root)?;
     let end = map.places.iter().map(|place| place.sectors().end).max();
     let expected = sector_offset(end.unwrap_or(0)).max(root.end());
     if len < expected {
-        return Err(OpenError::Length { found: len, expected });
+        return Err(StateOpenError::Length { found: len, expected });
     }
     // A root that is not on the card yet leaves the older one there, with its map.
     let older = roots.into_iter().map(|(_, older)| older).filter(|older| *older != root);
@@ -190,7 +193,7 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, OpenError> {
 }
 
 /// The newest copy of the map. One that was being written when the power went has an epoch less.
-fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, OpenError> {
+fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, StateOpenError> {
     let [first, _] = &root.zones;
     if first.is_empty() {
         return Ok(Map::default());
@@ -209,7 +212,7 @@ fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, OpenError
             None => unreadable += 1,
         }
     }
-    let newest = newest.ok_or(OpenError::Map)?;
+    let newest = newest.ok_or(StateOpenError::Map)?;
     if unreadable != 0 {
         announce!(
             EventId::ReadHealed,
@@ -247,7 +250,7 @@ mod tests {
 
     use super::super::overlay::index;
     use super::*;
-    use k3s_server_base::testkit::disk::{Failure, Fate, Fault, Operation, Rest};
+    use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, Rest};
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock, wait};
 
     const FILE: &str = "/db/state";
@@ -255,7 +258,8 @@ mod tests {
     /// Opens the file, writes, and closes it, as far as the card allows.
     fn live(disk: &FaultDisk) {
         let env = testkit::env(disk, &ManualClock::new(), 1);
-        let Ok((backend, drain)) = Backend::open(&env, Path::new(FILE), Options::default()) else {
+        let Ok((backend, drain)) = Backend::open(&env, Path::new(FILE), BackendOptions::default())
+        else {
             return;
         };
         let write = || {
@@ -286,8 +290,8 @@ mod tests {
             let disk = FaultDisk::with_dir(Path::new("/db"));
             (0..lives).for_each(|_| live(&disk));
             disk.fail(Fault {
-                only: |op| op == Operation::Sync,
-                ..Fault::once(barrier, Failure::Eio)
+                only: |op| op == DiskOperation::Sync,
+                ..Fault::once(barrier, FailureMode::Eio)
             });
             live(&disk);
             disk.restart();

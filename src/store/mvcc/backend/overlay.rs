@@ -4,7 +4,7 @@
 //!
 //! A queue of epochs, oldest first; the last one is open and takes the writes. A block is looked up
 //! from the newest epoch to the oldest, then in the file. Pure: what is done with an epoch is
-//! [`super::Drain`]'s.
+//! [`super::WriteBehind`]'s.
 //!
 //! # Invariants
 //!
@@ -17,8 +17,8 @@ use std::io;
 use std::sync::Arc;
 
 use super::Epoch;
-use super::map::Record;
-use super::space::{BLOCK_BYTES, Place};
+use super::map::MapRecord;
+use super::space::{BLOCK_BYTES, BlockLocation};
 
 /// One block's bytes.
 pub type Block = Arc<[u8]>;
@@ -36,7 +36,7 @@ pub fn index(bytes: u64) -> usize {
 
 /// Everything one epoch changes.
 #[derive(Debug)]
-pub struct Writes {
+pub struct EpochWrites {
     /// Its number.
     pub epoch: Epoch,
     /// The shortest the file was during the epoch, in blocks. What was beyond is gone.
@@ -47,7 +47,7 @@ pub struct Writes {
     pub blocks: BTreeMap<u32, Block>,
 }
 
-impl Writes {
+impl EpochWrites {
     fn new(epoch: Epoch, len: u32) -> Self {
         Self { epoch, floor: len, len, blocks: BTreeMap::new() }
     }
@@ -55,21 +55,21 @@ impl Writes {
 
 /// Where to read a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum BlockSource {
     /// Here.
     Held(Block),
     /// The database was extended over it and it was not written since.
     Zero,
     /// In the file.
-    File(Place),
+    File(BlockLocation),
 }
 
 /// Where the newest bytes of every block are.
 #[derive(Debug)]
 pub struct Overlay {
-    places: Vec<Place>,
-    sealed: VecDeque<Arc<Writes>>,
-    open: Writes,
+    places: Vec<BlockLocation>,
+    sealed: VecDeque<Arc<EpochWrites>>,
+    open: EpochWrites,
     /// Length before the open epoch.
     open_base: u32,
     held_blocks: usize,
@@ -79,16 +79,16 @@ pub struct Overlay {
 
 impl Overlay {
     /// Starts with a file that holds these blocks. `last` is the newest epoch used up.
-    pub fn new(places: Vec<Place>, last: Epoch) -> Self {
+    pub fn new(places: Vec<BlockLocation>, last: Epoch) -> Self {
         let Ok(len) = u32::try_from(places.len()) else {
             unreachable!("the map has room for fewer than 2^32 blocks");
         };
-        let empty = places.iter().filter(|place| **place == Place::NONE).count();
+        let empty = places.iter().filter(|place| **place == BlockLocation::NONE).count();
         let filled_blocks = len - u32::try_from(empty).unwrap_or(len);
         Self {
             places,
             sealed: VecDeque::new(),
-            open: Writes::new(last.next(), len),
+            open: EpochWrites::new(last.next(), len),
             open_base: len,
             held_blocks: 0,
             filled_blocks,
@@ -106,7 +106,7 @@ impl Overlay {
     }
 
     /// Where the file has each block, without the queued epochs.
-    pub fn places(&self) -> &[Place] {
+    pub fn places(&self) -> &[BlockLocation] {
         &self.places
     }
 
@@ -132,25 +132,25 @@ impl Overlay {
     }
 
     /// Where the newest bytes of a block are. Beyond the end: zeros.
-    pub fn source(&self, block: u32) -> Source {
+    pub fn source(&self, block: u32) -> BlockSource {
         let newest_first =
             std::iter::once(&self.open).chain(self.sealed.iter().rev().map(Arc::as_ref));
         for writes in newest_first {
             if let Some(bytes) = writes.blocks.get(&block) {
-                return Source::Held(bytes.clone());
+                return BlockSource::Held(bytes.clone());
             }
             if writes.floor <= block {
-                return Source::Zero;
+                return BlockSource::Zero;
             }
         }
         match self.places.get(block as usize) {
-            Some(place) if *place != Place::NONE => Source::File(*place),
-            _ => Source::Zero,
+            Some(place) if *place != BlockLocation::NONE => BlockSource::File(*place),
+            _ => BlockSource::Zero,
         }
     }
 
     fn is_filled(&self, block: u32) -> bool {
-        self.source(block) != Source::Zero
+        self.source(block) != BlockSource::Zero
     }
 
     /// Takes a write into the open epoch, extending the file if it is beyond the end.
@@ -181,20 +181,20 @@ impl Overlay {
         if self.open.blocks.is_empty() && kept {
             return false;
         }
-        let next = Writes::new(self.open.epoch.next(), self.open.len);
+        let next = EpochWrites::new(self.open.epoch.next(), self.open.len);
         self.open_base = next.len;
         self.sealed.push_back(Arc::new(std::mem::replace(&mut self.open, next)));
         true
     }
 
     /// The oldest closed epoch, which stays until it is [`Overlay::complete`].
-    pub fn oldest_sealed(&self) -> Option<Arc<Writes>> {
+    pub fn oldest_sealed(&self) -> Option<Arc<EpochWrites>> {
         self.sealed.front().cloned()
     }
 
     /// The oldest closed epoch is durable, as this record says. Tells the places that are no longer
     /// needed.
-    pub fn complete(&mut self, record: &Record, unneeded: impl FnMut(Place)) {
+    pub fn complete(&mut self, record: &MapRecord, unneeded: impl FnMut(BlockLocation)) {
         let Some(writes) = self.sealed.pop_front() else {
             unreachable!("an epoch became durable that was never closed");
         };
@@ -216,25 +216,25 @@ mod tests {
         vec![fill; BLOCK_BYTES].into()
     }
 
-    fn place(at: u32) -> Place {
-        Place { at, len: 8, crc: at }
+    fn place(at: u32) -> BlockLocation {
+        BlockLocation { at, len: 8, crc: at }
     }
 
-    fn record(epoch: u64, floor: u32, len: u32, changes: &[(u32, Place)]) -> Record {
-        Record { epoch: Epoch::new(epoch), floor, len, changes: changes.to_vec() }
+    fn record(epoch: u64, floor: u32, len: u32, changes: &[(u32, BlockLocation)]) -> MapRecord {
+        MapRecord { epoch: Epoch::new(epoch), floor, len, changes: changes.to_vec() }
     }
 
     #[test]
     fn newest_write_wins_over_older_epochs_and_the_file() {
         let mut overlay = Overlay::new(vec![place(1), place(2)], Epoch::new(0));
-        assert_eq!(overlay.source(0), Source::File(place(1)));
+        assert_eq!(overlay.source(0), BlockSource::File(place(1)));
 
         overlay.write(0, block(3));
         assert!(overlay.seal());
         overlay.write(0, block(4));
 
-        assert_eq!(overlay.source(0), Source::Held(block(4)));
-        assert_eq!(overlay.source(1), Source::File(place(2)));
+        assert_eq!(overlay.source(0), BlockSource::Held(block(4)));
+        assert_eq!(overlay.source(1), BlockSource::File(place(2)));
         assert_eq!(overlay.held_bytes(), 2 * BLOCK_BYTES);
     }
 
@@ -248,7 +248,7 @@ mod tests {
         let mut unneeded = Vec::new();
         overlay.complete(&record(8, 1, 1, &[(0, place(3))]), |place| unneeded.push(place.at));
 
-        assert_eq!(overlay.source(0), Source::File(place(3)));
+        assert_eq!(overlay.source(0), BlockSource::File(place(3)));
         assert_eq!(unneeded, [1]);
         assert_eq!(overlay.held_bytes(), 0);
         assert!(overlay.is_drained());
@@ -263,20 +263,21 @@ mod tests {
         overlay.set_len(1);
         overlay.set_len(3);
 
-        assert_eq!(overlay.source(0), Source::File(place(1)));
-        assert_eq!(overlay.source(1), Source::Zero);
-        assert_eq!(overlay.source(2), Source::Zero);
+        assert_eq!(overlay.source(0), BlockSource::File(place(1)));
+        assert_eq!(overlay.source(1), BlockSource::Zero);
+        assert_eq!(overlay.source(2), BlockSource::Zero);
         overlay.seal();
         let mut unneeded = Vec::new();
         overlay.complete(&record(1, 3, 3, &[(2, place(9))]), |place| unneeded.push(place.at));
         overlay.complete(&record(2, 1, 3, &[]), |place| unneeded.push(place.at));
-        assert_eq!(overlay.places(), [place(1), Place::NONE, Place::NONE]);
+        assert_eq!(overlay.places(), [place(1), BlockLocation::NONE, BlockLocation::NONE]);
         assert_eq!(unneeded, [3, 2, 9]);
     }
 
     #[test]
     fn only_blocks_that_were_written_and_not_cut_off_count_as_filled() {
-        let mut overlay = Overlay::new(vec![place(1), Place::NONE, place(3)], Epoch::new(0));
+        let mut overlay =
+            Overlay::new(vec![place(1), BlockLocation::NONE, place(3)], Epoch::new(0));
         assert_eq!(overlay.filled_blocks(), 2);
         overlay.set_len(100);
         assert_eq!(overlay.filled_blocks(), 2, "an extension holds nothing");

@@ -8,10 +8,10 @@ use k3s_server_base::announce;
 use k3s_server_base::env::DiskFile;
 use k3s_server_base::events::EventId;
 
-use super::failure::{DamagedBlock, Failure, Operation};
-use super::overlay::{Source, index};
+use super::failure::{BackendFailure, BackendOperation, DamagedBlock};
+use super::overlay::{BlockSource, index};
 use super::pack;
-use super::space::{BLOCK_BYTES, Place, SECTOR_BYTES, sector_offset};
+use super::space::{BLOCK_BYTES, BlockLocation, SECTOR_BYTES, sector_offset};
 
 /// Where blocks that are not held are read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub struct Miss {
     /// Which of those that were asked for.
     pub index: usize,
     /// Where it should have been.
-    pub place: Place,
+    pub place: BlockLocation,
     /// What went wrong.
-    pub failure: Failure,
+    pub failure: BackendFailure,
 }
 
 /// Reads these sectors, with all of the file's 4 KiB blocks that they are in: the card is not read
@@ -57,14 +57,18 @@ fn read_sectors(file: &dyn DiskFile, from: From, sectors: &Range<u32>) -> io::Re
 }
 
 /// Reads what is stored at a place, one more time from the card if need be.
-pub fn read_packed(file: &dyn DiskFile, from: From, place: Place) -> Result<Vec<u8>, Failure> {
+pub fn read_packed(
+    file: &dyn DiskFile,
+    from: From,
+    place: BlockLocation,
+) -> Result<Vec<u8>, BackendFailure> {
     let sectors = place.sectors();
     let failure = match read_sectors(file, from, &sectors) {
         Ok(packed) => match crc32c::crc32c(&packed) {
             found if found == place.crc => return Ok(packed),
             found => DamagedBlock { offset: place.offset(), found, expected: place.crc }.into(),
         },
-        Err(error) => Failure::io(Operation::Read, error),
+        Err(error) => BackendFailure::io(BackendOperation::Read, error),
     };
     if from == From::Cache
         && let Ok(packed) = read_sectors(file, From::Card, &sectors)
@@ -84,28 +88,33 @@ pub fn read_packed(file: &dyn DiskFile, from: From, place: Place) -> Result<Vec<
 pub fn read_place(
     file: &dyn DiskFile,
     from: From,
-    place: Place,
+    place: BlockLocation,
     block: &mut [u8],
-) -> Result<(), Failure> {
+) -> Result<(), BackendFailure> {
     unpack(&read_packed(file, from, place)?, place, block)
 }
 
 /// Of bytes whose checksum is right, so that only a mistake of this program makes it fail.
-fn unpack(packed: &[u8], place: Place, block: &mut [u8]) -> Result<(), Failure> {
+fn unpack(packed: &[u8], place: BlockLocation, block: &mut [u8]) -> Result<(), BackendFailure> {
     let crc = place.crc;
     let damaged = DamagedBlock { offset: place.offset(), found: crc, expected: crc };
     if pack::unpack(packed, block) { Ok(()) } else { Err(damaged.into()) }
 }
 
 /// Fills `out` as planned, one read per run of blocks that follow each other in the file.
-pub fn fill(file: &dyn DiskFile, from: From, plan: &[Source], out: &mut [u8]) -> Result<(), Miss> {
+pub fn fill(
+    file: &dyn DiskFile,
+    from: From,
+    plan: &[BlockSource],
+    out: &mut [u8],
+) -> Result<(), Miss> {
     let mut index = 0;
     while index < plan.len() {
         let block = &mut out[index * BLOCK_BYTES..][..BLOCK_BYTES];
         match &plan[index] {
-            Source::Held(bytes) => block.copy_from_slice(bytes),
-            Source::Zero => block.fill(0),
-            Source::File(_) => {
+            BlockSource::Held(bytes) => block.copy_from_slice(bytes),
+            BlockSource::Zero => block.fill(0),
+            BlockSource::File(_) => {
                 let run = run_of(&plan[index..]);
                 let blocks = out[index * BLOCK_BYTES..].chunks_exact_mut(BLOCK_BYTES);
                 fill_run(file, from, &run, blocks).map_err(|(nth, failure)| Miss {
@@ -126,9 +135,9 @@ pub fn fill(file: &dyn DiskFile, from: From, plan: &[Source], out: &mut [u8]) ->
 fn fill_run<'a>(
     file: &dyn DiskFile,
     from: From,
-    run: &[Place],
+    run: &[BlockLocation],
     blocks: impl Iterator<Item = &'a mut [u8]>,
-) -> Result<(), (usize, Failure)> {
+) -> Result<(), (usize, BackendFailure)> {
     let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(()) };
     let together = match run.len() {
         1 => Vec::new(),
@@ -149,9 +158,9 @@ fn fill_run<'a>(
 }
 
 /// The blocks at the beginning of the plan that follow each other in the file.
-fn run_of(plan: &[Source]) -> Vec<Place> {
-    let mut run: Vec<Place> = Vec::new();
-    while let Some(Source::File(place)) = plan.get(run.len())
+fn run_of(plan: &[BlockSource]) -> Vec<BlockLocation> {
+    let mut run: Vec<BlockLocation> = Vec::new();
+    while let Some(BlockSource::File(place)) = plan.get(run.len())
         && run.last().is_none_or(|last| last.sectors().end == place.at)
     {
         run.push(*place);

@@ -7,15 +7,15 @@
 //!
 //! # Shape
 //!
-//! Pure bookkeeping: how many sectors of each zone are in use. [`super::Drain`] asks where to
+//! Pure bookkeeping: how many sectors of each zone are in use. [`super::WriteBehind`] asks where to
 //! write, and says what is not needed any more once that is durable. While the file is small for
 //! what it holds it grows; after that the emptiest zones are emptied: the next write takes their
-//! blocks along ([`Space::to_empty`]).
+//! blocks along ([`FreeSpace::to_empty`]).
 //!
 //! # Invariants
 //!
 //! - A sector in use is not given out, and neither is another one of the same 4 KiB after
-//!   [`Space::settle`]: a card that loses power may lose all of what it was writing.
+//!   [`FreeSpace::settle`]: a card that loses power may lose all of what it was writing.
 //! - The file is at most about twice as long as what it holds, and three epochs.
 
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ const _: () = assert!(ZONE_SECTORS as usize * SECTOR_BYTES == ZONE_BYTES);
 
 /// Where in the file a block is, and what is there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct BlockLocation {
     /// Its first sector, counted from the beginning of the file.
     pub at: u32,
     /// Its length in sectors.
@@ -47,7 +47,7 @@ pub struct Place {
     pub crc: u32,
 }
 
-impl Place {
+impl BlockLocation {
     /// Of a block that was never written and reads as zeros. What begins the file is no block of
     /// redb's.
     pub const NONE: Self = Self { at: 0, len: 0, crc: 0 };
@@ -90,7 +90,7 @@ pub fn sectors_for(bytes: usize) -> u32 {
 
 /// The free space of the state's file.
 #[derive(Debug)]
-pub struct Space {
+pub struct FreeSpace {
     /// Sectors in use of each zone.
     used: Vec<u32>,
     /// Where the next block goes; at the beginning of a zone: into another one.
@@ -101,7 +101,7 @@ pub struct Space {
     spare: usize,
 }
 
-impl Space {
+impl FreeSpace {
     /// A file in which these sectors are in use, no range in more than one zone. Goes on behind the
     /// last of them.
     pub fn new(in_use: impl IntoIterator<Item = Range<u32>>, spare: usize) -> Self {
@@ -211,9 +211,9 @@ mod tests {
 
     #[test]
     fn blocks_follow_each_other_and_zones_are_used_again_once_empty() {
-        let mut space = Space::new([ROOTS], 8);
+        let mut space = FreeSpace::new([ROOTS], 8);
         let blocks = ZONE_SECTORS / BLOCK_SECTORS;
-        let take = |space: &mut Space| space.take(BLOCK_SECTORS);
+        let take = |space: &mut FreeSpace| space.take(BLOCK_SECTORS);
         let first: Vec<u32> = (0..2 * blocks).map(|_| take(&mut space)).collect();
         assert!(first.iter().copied().eq((2..2 * blocks + 2).map(|block| block * BLOCK_SECTORS)));
         let zone = space.take_zone();
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn block_is_in_one_zone_and_the_next_epoch_in_other_blocks_of_the_card() {
-        let mut space = Space::new([ROOTS], 8);
+        let mut space = FreeSpace::new([ROOTS], 8);
         assert_eq!([space.take(3), space.take(1)], [16, 19]);
         space.settle();
         assert_eq!(space.take(2), 24);
@@ -241,14 +241,14 @@ mod tests {
 
     #[test]
     fn after_a_start_it_goes_on_behind_the_last_place_in_use() {
-        let mut space = Space::new([ROOTS, 560..563, 24..30], 8);
+        let mut space = FreeSpace::new([ROOTS, 560..563, 24..30], 8);
         assert_eq!(space.take(1), 568);
     }
 
     #[test]
     fn zone_that_is_being_filled_is_not_free_although_nothing_in_it_is_needed() {
         let block = ZONE_SECTORS..ZONE_SECTORS + 8;
-        let mut space = Space::new([ROOTS, block.clone()], 8);
+        let mut space = FreeSpace::new([ROOTS, block.clone()], 8);
         space.release(&block);
         assert_eq!(space.take_zone(), 2);
         assert_eq!(space.take(8), block.end);
@@ -260,8 +260,8 @@ mod tests {
         const BLOCKS: usize = 6_400;
         const EPOCH: usize = 1_000;
         let (mut lengths, mut random) = (Random::new(1), Random::new(2));
-        let mut space = Space::new([ROOTS], 8);
-        let mut put = |space: &mut Space| {
+        let mut space = FreeSpace::new([ROOTS], 8);
+        let mut put = |space: &mut FreeSpace| {
             let len = 1 + u32::try_from(lengths.below(8)).unwrap();
             let at = space.take(len);
             at..at + len
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn zone_that_cannot_be_emptied_is_not_tried_again() {
         let one_in_each = (0..40).map(|zone| zone * ZONE_SECTORS + 40);
-        let mut space = Space::new(one_in_each.map(|at| at..at + 8), 8);
+        let mut space = FreeSpace::new(one_in_each.map(|at| at..at + 8), 8);
         let zones = space.to_empty(16_000);
         assert!(zones.contains(&3), "{zones:?}");
         space.mark_stuck(3);

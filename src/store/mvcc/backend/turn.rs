@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::Options;
+use super::BackendOptions;
 
 /// While so many MiB wait, turns stay as they are. A checkpoint brings this much at once, but it
 /// also empties redb's own buffer, so nothing more comes for a while.
@@ -32,7 +32,7 @@ impl Turn {
     pub(super) const ENDLESS: Self = Self { pause: Duration::ZERO, bytes: usize::MAX };
 
     /// The turn while so many bytes wait for the card.
-    pub(super) fn new(options: &Options, waiting_bytes: usize, has_time: bool) -> Self {
+    pub(super) fn new(options: &BackendOptions, waiting_bytes: usize, has_time: bool) -> Self {
         if has_time && waiting_bytes < options.eased_bytes.saturating_sub(options.epoch_bytes_max) {
             return Self { pause: options.pause, bytes: options.chunk_bytes };
         }
@@ -67,7 +67,7 @@ mod tests {
 
     /// Milliseconds of the log, and KiB of the state.
     fn shares(waiting_mib: usize, has_time: bool) -> (u128, usize) {
-        let turn = Turn::new(&Options::default(), waiting_mib << 20, has_time);
+        let turn = Turn::new(&BackendOptions::default(), waiting_mib << 20, has_time);
         (turn.pause.as_millis(), turn.bytes >> 10)
     }
 

@@ -39,7 +39,7 @@ fn read_everything(store: &Store) -> Result<Vec<KeyValue>, StoreError> {
     Ok(found)
 }
 
-fn rewrite_rev(store: &Store, at: Position, change: impl FnOnce(&mut Vec<u8>)) {
+fn rewrite_rev(store: &Store, at: RevisionPosition, change: impl FnOnce(&mut Vec<u8>)) {
     store
         .write(|txn| {
             let mut record = txn.rev.get(&at.to_key())?.unwrap().value().to_vec();
@@ -58,7 +58,7 @@ fn assert_damaged(error: &StoreError) {
 fn flipped_bits_in_stored_records_are_reported_and_never_served() {
     let whole = read_everything(&history().store).unwrap();
     for at in 2..=6 {
-        let position = Position::new(at, 0);
+        let position = RevisionPosition::new(at, 0);
         let len = {
             let Fixture { store, .. } = history();
             let read = store.read().unwrap();
@@ -80,9 +80,9 @@ fn records_in_the_wrong_place_are_damage() {
     let Fixture { store, .. } = history();
     let stolen = {
         let read = store.read().unwrap();
-        read.rev.get(&Position::new(6, 0).to_key()).unwrap().unwrap().value().to_vec()
+        read.rev.get(&RevisionPosition::new(6, 0).to_key()).unwrap().unwrap().value().to_vec()
     };
-    rewrite_rev(&store, Position::new(4, 0), |record| *record = stolen);
+    rewrite_rev(&store, RevisionPosition::new(4, 0), |record| *record = stolen);
     assert_damaged(&store.read().unwrap().get(b"a", None).unwrap_err());
 
     let Fixture { store, .. } = history();
@@ -103,7 +103,7 @@ fn missing_records_are_damage_and_not_absence() {
         let Fixture { store, .. } = history();
         store
             .write(|txn| {
-                txn.rev.remove(&Position::new(missing, 0).to_key())?;
+                txn.rev.remove(&RevisionPosition::new(missing, 0).to_key())?;
                 Ok(())
             })
             .unwrap();
@@ -117,7 +117,7 @@ fn a_key_index_that_disagrees_with_history_is_damage() {
     store
         .write(|txn| {
             let stale = CurRecord {
-                at: Position::new(4, 0),
+                at: RevisionPosition::new(4, 0),
                 tombstone: false,
                 create: 2,
                 version: 1,
@@ -134,10 +134,10 @@ fn a_key_index_that_disagrees_with_history_is_damage() {
 #[test]
 fn a_link_that_leads_forward_is_damage_and_not_an_endless_walk() {
     let Fixture { store, .. } = history();
-    let at = Position::new(4, 0);
+    let at = RevisionPosition::new(4, 0);
     let record = RevRecord {
         tombstone: false,
-        previous: Some(Position::new(6, 0)),
+        previous: Some(RevisionPosition::new(6, 0)),
         create: 2,
         version: 2,
         lease: 0,

@@ -10,12 +10,12 @@ fn id(term: u64, leader: u64, index: u64) -> LogId {
     LogId { term: Term::new(term), leader: NodeId::new(leader), index: LogIndex::new(index) }
 }
 
-fn identity() -> Identity {
-    Identity { cluster: ClusterId::new(0x0c), node: NodeId::new(0x0d) }
+fn identity() -> LogIdentity {
+    LogIdentity { cluster: ClusterId::new(0x0c), node: NodeId::new(0x0d) }
 }
 
-fn place() -> Place {
-    Place {
+fn place() -> FramePosition {
+    FramePosition {
         segment: SegmentNo::new(3),
         generation: 0x1122_3344_5566_7788,
         block: 5,
@@ -26,18 +26,18 @@ fn place() -> Place {
     }
 }
 
-fn samples() -> Vec<Record> {
+fn samples() -> Vec<LogRecord> {
     vec![
-        Record::Entry { id: id(1, 2, 3), payload: Bytes::from_static(b"hi") },
-        Record::Vote(Vote { term: Term::new(4), node: NodeId::new(5), committed: true }),
-        Record::Committed(id(6, 7, 8)),
-        Record::TruncateAfter(Some(id(9, 10, 11))),
-        Record::TruncateAfter(None),
-        Record::Purge(id(12, 13, 14)),
+        LogRecord::Entry { id: id(1, 2, 3), payload: Bytes::from_static(b"hi") },
+        LogRecord::Vote(Vote { term: Term::new(4), node: NodeId::new(5), committed: true }),
+        LogRecord::Committed(id(6, 7, 8)),
+        LogRecord::TruncateAfter(Some(id(9, 10, 11))),
+        LogRecord::TruncateAfter(None),
+        LogRecord::Purge(id(12, 13, 14)),
     ]
 }
 
-fn sealed(records: &[Record]) -> (Vec<u8>, u32) {
+fn sealed(records: &[LogRecord]) -> (Vec<u8>, u32) {
     let mut frame = FrameBuffer::new();
     for record in records {
         frame.push(record);
@@ -170,29 +170,32 @@ fn decoding_gives_back_what_was_encoded() {
 
 #[test]
 fn frame_is_compressed_only_when_that_saves_a_block() {
-    let large = |payload: Vec<u8>| Record::Entry { id: id(1, 1, 1), payload: payload.into() };
+    let large = |payload: Vec<u8>| LogRecord::Entry { id: id(1, 1, 1), payload: payload.into() };
     let mut noise = vec![0; 9000];
     Random::new(3).fill(&mut noise);
 
     let (bytes, _) = sealed(&[large(vec![b'x'; 9000])]);
     assert_eq!(bytes.len(), BLOCK);
     let (header, records) = decode_frame(&bytes).unwrap();
-    assert!(header.flags.has(Flags::LZ4));
+    assert!(header.flags.has(FrameFlags::LZ4));
     assert_eq!(records, [large(vec![b'x'; 9000])]);
 
     let (bytes, _) = sealed(&[large(noise.clone())]);
     assert_eq!(bytes.len(), 3 * BLOCK);
-    assert!(!FrameHeader::decode(&bytes).unwrap().flags.has(Flags::LZ4));
+    assert!(!FrameHeader::decode(&bytes).unwrap().flags.has(FrameFlags::LZ4));
     assert_eq!(decode_frame(&bytes).unwrap().1, [large(noise)]);
 
     let (bytes, _) = sealed(&[large(vec![b'x'; 3000])]);
-    assert!(!FrameHeader::decode(&bytes).unwrap().flags.has(Flags::LZ4), "one block is one block");
+    assert!(
+        !FrameHeader::decode(&bytes).unwrap().flags.has(FrameFlags::LZ4),
+        "one block is one block"
+    );
 }
 
 #[test]
 fn every_flipped_bit_of_a_frame_is_noticed() {
     for records in
-        [samples(), vec![Record::Entry { id: id(1, 1, 1), payload: vec![5; 9000].into() }]]
+        [samples(), vec![LogRecord::Entry { id: id(1, 1, 1), payload: vec![5; 9000].into() }]]
     {
         let (bytes, _) = sealed(&records);
         let header = FrameHeader::decode(&bytes).unwrap();
