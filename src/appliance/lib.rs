@@ -9,7 +9,7 @@ pub mod doctor;
 pub mod cluster_address;
 pub mod rollout;
 
-pub mod node_lifecycle;
+pub mod node_failure;
 
 pub mod conditions;
 

@@ -17,8 +17,8 @@ pub mod hardware;
 pub mod metrics;
 pub mod timings;
 
-pub mod duty;
 pub mod events;
+pub mod task_health;
 
 pub mod systemd;
 

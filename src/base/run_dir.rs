@@ -7,7 +7,7 @@
 //!     hand-over-address      a socket: K3s' unit asks for the cluster address to move
 //!     server-address         on a worker, where the `.local` name of its server leads
 //!     members                its own id, and those of removed members
-//!     handover, role, look   requests to root; see `k3s_server_host::requests`
+//!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
 //!     order, abort           a job for root, and the id of a drain that is to end
 //!     removed                why the cluster has removed this server
 //! /run/k3s-server-handover/  root's, around K3s

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 
+use super::environment::CommandEnvironment;
 use super::failure::CommandFailure;
 use super::options::{Format, SERVER, given, without_supervisor};
-use super::world::CommandEnvironment;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, Loaded};
 
 /// What every command gets.

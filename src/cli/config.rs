@@ -14,7 +14,7 @@ use super::options::{Format, output, with_keys};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
-use k3s_server_k3s::nodes::new_board::NewBoard;
+use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::owner_file::problems_of;
 use k3s_server_k3s::server_file;
 use k3s_server_k3s::token::take;

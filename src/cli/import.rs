@@ -8,10 +8,10 @@ use clap::Arg;
 use super::call::Call;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, directory_argument, switch, with_keys};
-use k3s_server_data::import::offer::ImportRefusal;
+use k3s_server_data::import::protocol::ImportRefusal;
 use k3s_server_data::import::{self, ImportCommandError, ImportRequest, TAKE};
-use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_k3s::existing::{carry, differences};
+use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_settings::config::{Config, Loaded};
 
 pub(super) fn parser() -> clap::Command {

@@ -22,13 +22,13 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::token::{Token, TokenError};
 use k3s_server_host::systemctl;
-use k3s_server_k3s::existing::differences::same;
-use k3s_server_k3s::existing::effective::{Effective, texts};
+use k3s_server_k3s::detect::Installation;
+use k3s_server_k3s::existing_config::differences::same;
+use k3s_server_k3s::existing_config::effective::{Effective, texts};
 use k3s_server_k3s::handover::config_owner;
 use k3s_server_k3s::handover::settings::{self, K3sSetting};
-use k3s_server_k3s::installation::Installation;
-use k3s_server_k3s::installer::release::{CHANNELS, K3sVersion, RELEASES};
-use k3s_server_k3s::installer::{self, BinaryChange, InstallError};
+use k3s_server_k3s::install::release::{CHANNELS, K3sVersion, RELEASES};
+use k3s_server_k3s::install::{self, BinaryChange, InstallError};
 use k3s_server_k3s::{K3sPaths, grant, program, worker};
 use k3s_server_settings::config::keys::{self, KEYS};
 use k3s_server_settings::config::{
@@ -94,7 +94,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     line.left_out.iter().for_each(|what| say(format!("left out: {what}")));
     // K3s first: a board with a configuration founds or joins a cluster at its next boot.
     let change = match download {
-        Some(request) => block_on(installer::install(&host::env(), &request, &mut say))?,
+        Some(request) => block_on(install::install(&host::env(), &request, &mut say))?,
         None => Ok(BinaryChange::Kept),
     };
     let change = change.map_err(not_installed)?;
@@ -361,7 +361,7 @@ fn beside_k3s(config: &Config, places: &K3sPaths) -> Result<(), CommandFailure> 
 fn download(
     line: &Line,
     config: &Config,
-) -> Result<Option<installer::InstallRequest>, CommandFailure> {
+) -> Result<Option<install::InstallRequest>, CommandFailure> {
     if line.skips_download {
         let path = program::path();
         let lacks =
@@ -371,10 +371,10 @@ fn download(
     }
     let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
     let channel = line.channel.as_ref().filter(|_| line.version.is_none());
-    let newest = channel.map(|name| installer::newest_in(mirror.unwrap_or(CHANNELS), name));
+    let newest = channel.map(|name| install::newest_in(mirror.unwrap_or(CHANNELS), name));
     let version = newest.transpose().map_err(not_installed)?.or(line.version);
     let releases = mirror.unwrap_or(RELEASES).to_owned();
-    Ok(Some(installer::InstallRequest {
+    Ok(Some(install::InstallRequest {
         file: None,
         version,
         checksum: None,

@@ -44,8 +44,15 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
         }
         None => None,
     };
-    recovery::command::run(&host::env(), config, call.flag("yes"), &refusal, &confirm, call.out)
-        .map_err(|error| {
-            failed(&error).of_configuration_if(error.is_configuration()).remedied(error.remedy())
-        })
+    recovery::join_command::run(
+        &host::env(),
+        config,
+        call.flag("yes"),
+        &refusal,
+        &confirm,
+        call.out,
+    )
+    .map_err(|error| {
+        failed(&error).of_configuration_if(error.is_configuration()).remedied(error.remedy())
+    })
 }

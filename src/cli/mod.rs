@@ -9,11 +9,11 @@
 
 mod address;
 mod admin;
-mod aside;
 mod call;
 mod check;
 mod config;
 mod doctor;
+mod environment;
 mod failure;
 mod flags;
 mod health;
@@ -26,17 +26,17 @@ mod man;
 mod member;
 mod notify;
 mod options;
+mod quarantine;
+mod resolve_split;
 mod restore;
 mod rollout;
 mod server;
 mod snapshot;
-mod split;
 mod status;
 mod table;
 mod token;
 mod upgrade;
 mod wal;
-mod world;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -46,10 +46,10 @@ use clap::error::ErrorKind;
 use clap_complete::Shell;
 
 use self::call::Call;
+pub use self::environment::CommandEnvironment;
 use self::failure::CommandFailure;
 pub use self::failure::Exit;
 use self::options::{AFTER_HELP, directory_argument, with_two_dashes};
-pub use self::world::CommandEnvironment;
 use k3s_server_base::wrap::hanging;
 
 const NAME: &str = "k3s-server";
@@ -99,8 +99,8 @@ const COMMANDS: [(&str, &[Command]); 5] = [
         &[
             (snapshot::parser, snapshot::run),
             (restore::parser, restore::run),
-            (aside::parser, aside::run),
-            (split::parser, split::run),
+            (quarantine::parser, quarantine::run),
+            (resolve_split::parser, resolve_split::run),
             (join::parser, join::run),
             (wal::parser, wal::run),
         ],

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use k3s_server_appliance::boards;
-use k3s_server_appliance::notify::{self, trial};
+use k3s_server_appliance::notify::{self, test_message};
 use k3s_server_base::proto::node::TestMessagesReply;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, ClientTarget};
@@ -43,7 +43,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
         true => "sent by the running server",
         false => "sent by this command: the server runs with other URLs until it is restarted",
     });
-    let reply = reply.filter(|reply| reply.tried).unwrap_or_else(|| trial::send(config));
+    let reply = reply.filter(|reply| reply.tried).unwrap_or_else(|| test_message::send(config));
     if let Some(receiver) = receiver.filter(|_| reply.message_error.is_empty()) {
         delivered(&receiver, reply.by_ntfy, config, out)?;
     }
@@ -64,7 +64,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
 
 async fn by_the_server(config: &Config) -> Option<TestMessagesReply> {
     let mut server = AdminClient::new(ClientTarget::of(config).open().await.ok()?);
-    Some(server.test_messages(trial::request(config)).await.ok()?.into_inner())
+    Some(server.test_messages(test_message::request(config)).await.ok()?.into_inner())
 }
 
 fn delivered(

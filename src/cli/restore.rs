@@ -21,10 +21,10 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};
 
 use super::call::{Call, confirm};
+use super::environment::CommandEnvironment;
 use super::failure::failed;
 use super::failure::{CommandFailure, Exit};
 use super::options::{AFTER_HELP, with_keys};
-use super::world::CommandEnvironment;
 
 const STEP: &str = "step";
 const PREVIEW: &str = "preview";

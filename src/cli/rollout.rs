@@ -13,7 +13,7 @@ use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::certificates::Renewal;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
-use k3s_server_appliance::rollout::turns::{self, OperatorRequest};
+use k3s_server_appliance::rollout::sequencing::{self, OperatorRequest};
 use k3s_server_appliance::rollout::{
     Action, Rollout, RolloutBoard, RolloutError, RolloutPlan, RolloutState, RolloutView, Scope,
     command,
@@ -220,7 +220,9 @@ fn show_table(
                 let remedy = RolloutError::Stopped(why.clone()).remedy();
                 writeln!(out, "  fix: {}", remedy.unwrap_or_default())?;
             }
-            turns::doing(rollout, view).iter().try_for_each(|doing| writeln!(out, "  {doing}"))?;
+            sequencing::doing(rollout, view)
+                .iter()
+                .try_for_each(|doing| writeln!(out, "  {doing}"))?;
             if let Some(node) = &rollout.cordoned {
                 writeln!(out, "  the node {node} is cordoned for now")?;
             }

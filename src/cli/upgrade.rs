@@ -21,8 +21,8 @@ use k3s_server_appliance::upgrade::files::IncomingFile;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_k3s::installer::release::{Checksum, K3sVersion};
-use k3s_server_k3s::installer::{self, InstallError};
+use k3s_server_k3s::install::release::{Checksum, K3sVersion};
+use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::worker;
 
 const NAME: &str = "upgrade";
@@ -186,7 +186,7 @@ async fn hand_in(
         let label = match kind {
             FileKind::Deb => apt::label(copy.path()).map_err(about(&origin))?,
             FileKind::K3s => {
-                let named = installer::examine(copy.path(), origin.clone(), None).map_err(unfit)?;
+                let named = install::examine(copy.path(), origin.clone(), None).map_err(unfit)?;
                 k3s = Some(named.parse().map_err(about(format!("{origin} is K3s {named}")))?);
                 format!("K3s {named}")
             }

@@ -3,8 +3,8 @@
 //! No module of this package depends on another one; see docs/architecture.md.
 
 pub mod dbus;
-pub mod requests;
-pub mod supply;
+pub mod http_client;
+pub mod root_requests;
 pub mod systemctl;
 pub mod telemetry;
-pub mod web;
+pub mod undervoltage;

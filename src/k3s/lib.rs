@@ -2,8 +2,8 @@
 //!
 //! # Shape
 //!
-//! [`installation`] finds its unit and its program. [`handover`] writes K3s' configuration before
-//! each of its starts. [`existing`] reads what a K3s that was there before is told by its unit and
+//! [`detect`] finds its unit and its program. [`handover`] writes K3s' configuration before
+//! each of its starts. [`existing_config`] reads what a K3s that was there before is told by its unit and
 //! its files. [`token`] keeps one token for K3s and the datastore. [`objects`] reads Kubernetes'
 //! objects in the datastore. On a board with `agent: true` there is no datastore, and K3s becomes a
 //! [`worker`].
@@ -20,11 +20,11 @@
 //!
 //! When K3s is started and stopped: the units in `systemd/`.
 
+pub mod detect;
 pub mod empty_keys;
-pub mod existing;
+pub mod existing_config;
 pub mod grant;
 pub mod handover;
-pub mod installation;
 pub mod kubeconfig;
 pub mod kubectl;
 pub mod objects;
@@ -37,9 +37,9 @@ pub mod units;
 pub mod unpacked;
 pub mod worker;
 
-pub mod installer;
+pub mod install;
 pub mod inventory;
-pub mod nodes;
+pub mod node_sync;
 
 use std::path::{Path, PathBuf};
 

@@ -18,11 +18,11 @@ use std::time::Duration;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::RootRequest;
+use k3s_server_base::task_health;
+use k3s_server_host::root_requests::RootRequest;
 
 /// In the handover's runtime directory.
 const FILE: &str = "own-address";
@@ -86,7 +86,7 @@ pub async fn follow(clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
     loop {
-        duty::rest(clock, INTERVAL).await;
+        task_health::rest(clock, INTERVAL).await;
         if let Some(noted) = noted(&handover)
             && let Some(now) = addresses()
             && watch.see(noted, now)

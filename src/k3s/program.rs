@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::existing::effective::Effective;
-use super::installation::{Installation, USUAL_PROGRAM};
+use super::detect::{Installation, USUAL_PROGRAM};
+use super::existing_config::effective::Effective;
 use k3s_server_settings::config::Config;
 
 /// The program of this board's K3s, else the place where one is installed.

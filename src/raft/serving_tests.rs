@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::change::{ChangeError, Leaving};
-use super::leadership::duties::Duty;
+use super::leadership::leader_tasks::Duty;
 use super::runtime::seed_this_thread;
 use super::storage::checkpoint::CheckpointPolicy;
 use super::types::Membership;

@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use super::context::ProcessContext;
 use super::host::status_text;
 use super::live::Live;
-use super::start::enter::Entered;
+use super::start::bootstrap_or_join::Entered;
 use super::tasks::Tasks;
-use super::upkeep::{certificates, contacts, failures, lost_peers, pulse, space};
+use super::upkeep::{certificates, contacts, failures, liveness, lost_peers, space};
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
@@ -24,9 +24,9 @@ use k3s_server_cluster::start_check::Finder;
 use k3s_server_cluster::token::rotation;
 use k3s_server_data::backup;
 use k3s_server_data::data_dir::scrub::{self, Scrubber};
-use k3s_server_data::recovery::ending::stopped;
-use k3s_server_data::recovery::{named_server, split};
-use k3s_server_k3s::nodes;
+use k3s_server_data::recovery::instance_end::stopped;
+use k3s_server_data::recovery::{copied_card, split_brain};
+use k3s_server_k3s::node_sync;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 
@@ -101,7 +101,7 @@ impl Background<'_> {
             AddressController { node: self.node(), boards: boards.clone(), handle, written };
         tasks.duty("exchanging reports", boards::exchange(boards.clone(), Arc::clone(transport)));
         tasks.duty("watching K3s", K3sWatch::new(config).run(boards.clone()));
-        tasks.duty("labelling Nodes", nodes::members::follow(self.node()));
+        tasks.duty("labelling Nodes", node_sync::members::follow(self.node()));
         tasks.duty("finding boards that are off", lifecycle.clone().run());
         tasks.duty("watching Nodes and pods", lifecycle.clone().tend_pods());
         tasks.duty("following the cluster's address", keeper.follow());
@@ -175,11 +175,11 @@ impl Background<'_> {
         tasks.duty("telling systemd", status_text::report_status(self.node(), *notifier));
         tasks.duty("logging alarms", status_text::report_alarms(self.node()));
         tasks.duty("counting lines", status_text::keep_count(env.clone(), repeats.clone()));
-        tasks.duty("logging a split", split::tell(self.node(), Arc::clone(book)));
+        tasks.duty("logging a split", split_brain::tell(self.node(), Arc::clone(book)));
         tasks.follower("showing conditions", outlook.clone().follow(boards.clone()));
-        tasks.follower("testing the watchdog", pulse::hang_on_signal(self.node()));
+        tasks.follower("testing the watchdog", liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {
-            tasks.follower("advising the founder", named_server::advise_founder(self.node()));
+            tasks.follower("advising the founder", copied_card::advise_founder(self.node()));
         }
     }
 }

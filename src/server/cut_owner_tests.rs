@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::*;
 use crate::server::restart_loop::RestartLoop;
 use k3s_server_base::systemd::StopReason;
-use k3s_server_data::recovery::depart;
+use k3s_server_data::recovery::leave_cluster;
 use k3s_server_raft::storage::stored;
 
 /// How many steps of each row are cut; `$CUT_ALL` cuts all.
@@ -50,7 +50,7 @@ fn first_alone(cards: &Cards) -> FaultDisk {
 fn lone_card(_cards: &Cards) -> FaultDisk {
     let (disk, _) = founded();
     let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
-    runtime().block_on(depart::ask(&env, Path::new(DIR))).unwrap();
+    runtime().block_on(leave_cluster::ask(&env, Path::new(DIR))).unwrap();
     disk
 }
 

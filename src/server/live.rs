@@ -1,7 +1,7 @@
 //! Starts a node with the parts that follow its store, and hands them to those that serve.
 
 use super::error::RunError;
-use super::start::enter::Entered;
+use super::start::bootstrap_or_join::Entered;
 use super::wiring::defragment;
 use super::wiring::dispatch::RunningNode;
 use super::wiring::follow::{LeaseClocks, NextStep, Watchers};
@@ -10,8 +10,8 @@ use super::wiring::membership::NodeMembership;
 use super::wiring::metrics::NodeMetrics;
 use k3s_server_api::etcd::{self, Api, ApiSettings, Leases};
 use k3s_server_appliance::boards::{self, Boards};
-use k3s_server_appliance::node_lifecycle::NodeFailureController;
-use k3s_server_appliance::notify::trial;
+use k3s_server_appliance::node_failure::NodeFailureController;
+use k3s_server_appliance::notify::test_message;
 use k3s_server_base::env::Env;
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
@@ -87,7 +87,9 @@ impl Live {
             backup: self.backups.source().for_clients(),
             backups: Arc::new(self.backups.clone()),
             boards: Arc::new(move || boards::reply(&boards)),
-            test_messages: Arc::new(move |asked| Box::pin(trial::answer(config.clone(), asked))),
+            test_messages: Arc::new(move |asked| {
+                Box::pin(test_message::answer(config.clone(), asked))
+            }),
             defragment: defragment::defragment(node.clone()),
             settings,
             flags: Arc::clone(&entered.flags),

@@ -22,7 +22,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
-use k3s_server_data::recovery::ending::Next;
+use k3s_server_data::recovery::instance_end::Next;
 use k3s_server_settings::config::Config;
 
 /// How long tasks of the previous instance may take to let go of its ports.

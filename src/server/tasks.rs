@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use k3s_server_base::duty::{self, TaskHealth};
 use k3s_server_base::env::Clock;
 use k3s_server_base::panics;
 use k3s_server_base::systemd::{Shutdown, StopReason};
+use k3s_server_base::task_health::{self, TaskHealth};
 
 /// Tasks that end when this is dropped.
 pub(super) struct Tasks {
@@ -21,14 +21,14 @@ impl Tasks {
         Self { running: JoinSet::new(), duties: duties.clone(), clock: Arc::clone(clock) }
     }
 
-    /// Starts one that works in rounds; see [`duty`]. The owner reads its name.
+    /// Starts one that works in rounds; see [`task_health`]. The owner reads its name.
     pub(super) fn duty(
         &mut self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
         #[cfg(feature = "testkit")]
-        let work = duty::planted::in_task(name, work);
+        let work = task_health::planted::in_task(name, work);
         self.running.spawn(self.duties.watch(name, &self.clock, work));
     }
 
@@ -38,7 +38,7 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.duty(name, async { duty::idle(work).await });
+        self.duty(name, async { task_health::idle(work).await });
     }
 
     pub(super) fn abort(&mut self) {
@@ -52,8 +52,8 @@ pub(super) fn stop_at_a_panic(shutdown: Shutdown) {
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
         if !panics::is_caught() {
-            let task =
-                duty::name().map_or(String::new(), |name| format!(" in the task \"{name}\""));
+            let task = task_health::name()
+                .map_or(String::new(), |name| format!(" in the task \"{name}\""));
             let place = panic.location().map(|at| format!(", at {at}")).unwrap_or_default();
             shutdown.begin(StopReason::Failed(format!("a bug{task}{place}")));
         }

@@ -36,7 +36,7 @@ use k3s_server::raft::transport::{
     Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
 };
 use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, NodeOptions, NodeParts, Status};
-use k3s_server::start_check::verdict::LocalState;
+use k3s_server::start_check::decision::LocalState;
 use k3s_server::start_check::{
     self, CheckResponder, DataProblem, PeerRecords, RecordingTransport, RunningCheck, StartupCheck,
     StartupCheckParts, StartupDecision,
@@ -656,7 +656,7 @@ impl Ties {
         let (book, incarnation) = (Arc::new(PeerRecords::default()), env.entropy.next_u64());
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(wire, Arc::clone(&book)));
-        let answerer = CheckResponder::new(start_check::answer::ResponderParts {
+        let answerer = CheckResponder::new(start_check::responder::ResponderParts {
             cluster: identity.cluster,
             node: identity.node,
             incarnation,

@@ -40,9 +40,9 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use super::ApiSettings;
-use k3s_server_base::duty;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::task_health;
 use k3s_server_base::types::{LeaseId, Term};
 use k3s_server_raft::{Node, ProposeError, Role, Status};
 use k3s_server_store::apply::{LeaseChange, Outcome, Refusal};
@@ -303,7 +303,7 @@ impl Leases {
             tokio::select! {
                 () = &mut stop => break,
                 () = task.leases.due.notified() => {}
-                () = duty::idle(task.leases.clock.sleep(sleep)) => {}
+                () = task_health::idle(task.leases.clock.sleep(sleep)) => {}
                 Some(_) = task.revocations.join_next() => {}
                 changed = task.status.changed() => {
                     if changed.is_err() {

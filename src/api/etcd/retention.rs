@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::api::Api;
-use k3s_server_base::duty;
 use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::task_health;
 use k3s_server_raft::Role;
 
 /// How much history is kept.
@@ -79,8 +79,8 @@ impl Schedule {
 pub async fn keep(api: Api, retention: Retention) {
     let mut schedule = Schedule::new(retention, api.now());
     loop {
-        duty::rest(&*api.parts().env.clock, schedule.pause()).await;
-        duty::allow(Duration::from_hours(1));
+        task_health::rest(&*api.parts().env.clock, schedule.pause()).await;
+        task_health::allow(Duration::from_hours(1));
         let Ok(view) = api.parts().node.store().read() else { continue };
         let (newest, compacted) = (view.revision(), view.compacted().get());
         drop(view);
@@ -94,7 +94,7 @@ pub async fn keep(api: Api, retention: Retention) {
             }
             Err(status) => {
                 tracing::warn!(revision, reason = status.message(), "history was not compacted");
-                duty::failed(status.message());
+                task_health::failed(status.message());
             }
         }
     }

@@ -13,9 +13,9 @@ use futures_util::stream::FuturesUnordered;
 
 use super::record::RecordError;
 use super::reports::{Boards, Report, ReportedBoard};
-use k3s_server_base::duty;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
+use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
@@ -35,10 +35,10 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
     loop {
         let is_round = tokio::select! {
             () = &mut tick => {
-                tick = boards.clock().sleep(duty::on_the_beat(INTERVAL));
+                tick = boards.clock().sleep(task_health::on_the_beat(INTERVAL));
                 true
             }
-            _ = duty::idle(own.changed()) => true,
+            _ = task_health::idle(own.changed()) => true,
             Some(id) = calls.next() => !called.remove(&id),
         };
         let status = boards.status();

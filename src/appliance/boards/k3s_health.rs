@@ -9,11 +9,11 @@ use tokio::time::timeout;
 
 use super::k3s_probe::Probe;
 use super::reports::{Boards, ReportSection};
-use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::installation::Installation;
+use k3s_server_k3s::detect::Installation;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -121,7 +121,7 @@ impl K3sWatch {
             let is_idle = health.state == K3sState::Absent;
             let pause =
                 if is_idle { Timings::of_process().pause(ABSENT_INTERVAL) } else { INTERVAL };
-            duty::rest(boards.clock(), pause).await;
+            task_health::rest(boards.clock(), pause).await;
         }
     }
 

@@ -14,7 +14,7 @@ use http::{Request, StatusCode};
 use hyper::client::conn::http1::SendRequest;
 
 use k3s_server_cluster::pki::call_stranger;
-use k3s_server_host::web;
+use k3s_server_host::http_client;
 
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
@@ -56,5 +56,5 @@ impl Probe {
 async fn connect(address: SocketAddr) -> io::Result<SendRequest<String>> {
     let mut config = Arc::unwrap_or_clone(call_stranger().map_err(io::Error::other)?);
     config.alpn_protocols.clear();
-    web::to_k3s(address, Arc::new(config)).await
+    http_client::to_k3s(address, Arc::new(config)).await
 }

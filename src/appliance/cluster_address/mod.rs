@@ -15,9 +15,9 @@
 //! - It is on an interface of its own that is down, so no program takes it for the board's own.
 
 mod arp;
+mod controller;
 pub mod election;
 mod interface;
-mod keeper;
 mod link;
 mod overview;
 pub mod protocol;
@@ -25,7 +25,7 @@ pub mod session;
 pub mod setting;
 pub mod unit;
 
+pub use controller::{AddressController, AddressHandle, hand_over};
 pub use election::AddressReport;
 pub use interface::INTERFACE;
-pub use keeper::{AddressController, AddressHandle, hand_over};
 pub use overview::AddressOverview;

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::task_health;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
@@ -68,9 +68,9 @@ pub(super) async fn follow(
                     tell(written, &to);
                 }
             }
-            Err(error) => duty::failed(error),
+            Err(error) => task_health::failed(error),
         }
-        duty::rest(&*node.env().clock, INTERVAL).await;
+        task_health::rest(&*node.env().clock, INTERVAL).await;
     }
 }
 

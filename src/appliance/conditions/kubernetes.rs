@@ -5,11 +5,11 @@ use std::time::Duration;
 use k3s_server_base::timings::Timings;
 
 use super::condition::{Kind, Severity};
-use super::own::{K3S_DOWN, K3S_REMEDY, K3S_STARTING};
+use super::formatting::one_line;
+use super::local_checks::{K3S_DOWN, K3S_REMEDY, K3S_STARTING};
 use super::tracker::Finding;
-use super::words::one_line;
 use crate::boards::K3sState;
-use crate::node_lifecycle::{NodeSeen, NodesSeen};
+use crate::node_failure::{NodeSeen, NodesSeen};
 use crate::rollout::{BoardState, RolloutBoard};
 
 /// A kubelet that has started reports within this time.

@@ -3,8 +3,8 @@
 //!
 //! # Shape
 //!
-//! Once a second [`run`] reads this board (`sensors`, `slow`), judges it (`own`) and the cluster
-//! (`cluster`, `shared`, `kubernetes`, `resets`), gives each finding its start (`tracker`), and
+//! Once a second [`run`] reads this board (`sensors`, `io_checks`), judges it (`local_checks`) and the cluster
+//! (`cluster_checks`, `cluster_feature_checks`, `kubernetes`, `resets`), gives each finding its start (`tracker`), and
 //! publishes the result in this server's report (`sections`). [`Overview::of`] puts the reports of
 //! all boards together, in the server and in a command alike. The [`Monitor`] keeps the latest
 //! overview, 24 hours of each card (`history`) and the recent events (`recent`).
@@ -16,41 +16,41 @@
 //! - Nothing here needs a quorum, and nothing is written to a card.
 //! - No sentence holds a secret: the page has no login.
 
-mod cluster;
+mod cluster_checks;
+mod cluster_feature_checks;
 mod condition;
-mod duties;
+pub mod formatting;
 mod history;
+mod io_checks;
 mod kubernetes;
-pub mod left_behind;
+mod local_checks;
 mod metrics;
+pub mod missing_servers;
 mod monitor;
 mod overview;
-mod own;
 mod recent;
 mod resets;
 mod sections;
 mod sensors;
 mod servers;
-mod shared;
-mod slow;
 mod task;
+mod task_checks;
 mod tracker;
-pub mod words;
 
 #[cfg(test)]
 pub(crate) mod examples;
 
+pub use cluster_feature_checks::ClusterOverview;
 pub use condition::{Condition, Kind, Severity};
-pub use duties::watch_duties;
 pub use history::{Graph, Usage};
+pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use monitor::{Monitor, Snapshot, Wait};
 pub use overview::Overview;
 pub use recent::Event;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
-pub use shared::ClusterOverview;
-pub use slow::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use task::run;
+pub use task_checks::watch_duties;
 
 use crate::boards::ReportedBoard;
 
@@ -65,5 +65,5 @@ pub(crate) fn not_taken_in(name: &str, wall: std::time::SystemTime) -> Condition
     let remedy = "start the other servers; if they are lost for good, restore a backup with `k3s-server restore`";
     tracker::Finding::new(Kind::NoQuorum, sentence, remedy)
         .with(Severity::Critical)
-        .at(words::unix(wall))
+        .at(formatting::unix(wall))
 }

@@ -9,13 +9,13 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::status::Outage;
 use k3s_server_raft::Member;
 
+use super::formatting::unix;
 use super::history::{Graph, History, Usage};
 use super::overview::Overview;
 use super::recent::{self, Event};
 use super::sections::Verdict;
 use super::tracker::Tracker;
-use super::words::unix;
-use super::{cluster, resets};
+use super::{cluster_checks, resets};
 use crate::boards::ReportedBoard;
 use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
@@ -136,11 +136,11 @@ impl Monitor {
         };
         let mut boards: Vec<ReportedBoard> = members.iter().map(board).collect();
         boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-        let facts = cluster::ClusterFacts {
+        let facts = cluster_checks::ClusterFacts {
             outage: lack.is_none().then(|| outage.clone()),
-            ..cluster::ClusterFacts::default()
+            ..cluster_checks::ClusterFacts::default()
         };
-        let mut found = cluster::judge(&facts, &Overview::of(&boards), now);
+        let mut found = cluster_checks::judge(&facts, &Overview::of(&boards), now);
         let lacking = members.iter().find(|one| one.id == own).zip(lack);
         found.extend(lacking.map(|(own, lack)| resets::no_room(&own.name, lack)));
         found.extend(resets::split(splits));

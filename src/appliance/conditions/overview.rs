@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
-use super::duties::Ailing;
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, Verdict};
 use super::servers::{self, BoardOverview};
-use super::shared::ClusterOverview;
+use super::task_checks::Ailing;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use k3s_server_base::timings::Timings;

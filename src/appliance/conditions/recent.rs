@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
+use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
+use super::formatting::{one_line, size};
 use super::overview::Overview;
 use super::servers::BoardOverview;
-use super::shared::ClusterOverview;
-use super::words::{one_line, size};
 
 /// Something that happened while this server ran.
 #[derive(Clone, Debug, PartialEq, Eq)]

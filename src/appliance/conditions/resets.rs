@@ -8,10 +8,10 @@ use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
 
 use super::condition::{Kind, Severity};
+use super::formatting::{one_line, size, to_the_minute, unix};
+use super::io_checks::SlowFacts;
 use super::sections::MissingServers;
-use super::slow::SlowFacts;
 use super::tracker::Finding;
-use super::words::{one_line, size, to_the_minute, unix};
 
 /// For so long what has happened is shown.
 const NEWS: Duration = Duration::from_hours(24);

@@ -10,10 +10,10 @@ use k3s_server_base::metrics::backups;
 use k3s_server_raft::Node;
 use nix::sys::statvfs::statvfs;
 
+use super::formatting::{one_line, unix};
 use super::sections::{BackupSummary, BoardMeasurements, Counters};
-use super::words::{one_line, unix};
 use k3s_server_base::run_dir;
-use k3s_server_host::supply::PowerSupply;
+use k3s_server_host::undervoltage::PowerSupply;
 
 /// The kernel counts in sectors of this size, whatever the device has.
 const SECTOR_BYTES: u64 = 512;

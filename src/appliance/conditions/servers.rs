@@ -6,9 +6,9 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
 
 use super::condition::{Kind, Severity};
+use super::formatting::one_line;
 use super::sections::BoardMeasurements;
 use super::tracker::Finding;
-use super::words::one_line;
 use crate::boards::silence::AWAY;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 

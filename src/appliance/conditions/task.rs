@@ -10,21 +10,21 @@ use k3s_server_cluster::status::{self, Outage};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::keys::KEYS;
 
-use super::cluster::{self, Copies};
+use super::cluster_checks::{self, Copies};
+use super::formatting::{one_line, unix};
+use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::Monitor;
 use super::overview::Overview;
 use super::sections::MissingServers;
 use super::sections::Verdict;
 use super::sensors::Sensors;
 use super::servers::BoardOverview;
-use super::slow::{IoCheckInputs, SlowFacts};
 use super::tracker::Tracker;
-use super::words::{one_line, unix};
-use super::{kubernetes, own, resets, shared};
+use super::{cluster_feature_checks, kubernetes, local_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
-use k3s_server_base::duty;
 use k3s_server_base::events::trouble;
+use k3s_server_base::task_health;
 
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,11 @@ pub async fn run(watched: IoCheckInputs, monitor: Monitor) {
     hear_all(&watched).await;
     let name = watched.config.node_name.clone();
     let mut looker = Looker {
-        facts: own::BoardFacts { name, worn: sensors.worn(), ..own::BoardFacts::default() },
+        facts: local_checks::BoardFacts {
+            name,
+            worn: sensors.worn(),
+            ..local_checks::BoardFacts::default()
+        },
         watched,
         monitor,
         sensors,
@@ -55,7 +59,7 @@ pub async fn run(watched: IoCheckInputs, monitor: Monitor) {
     loop {
         let slow = looker.watched.slowly.0.borrow().clone();
         looker.look(&slow.unwrap_or_default());
-        duty::rest(&*node.env().clock, LOOK).await;
+        task_health::rest(&*node.env().clock, LOOK).await;
     }
 }
 
@@ -92,7 +96,7 @@ impl Restarts {
             self.times.extend((before..count).map(|_| now));
         }
         self.counted = count.or(self.counted);
-        self.times.retain(|at| now.saturating_duration_since(*at) < own::RESTARTS_WITHIN);
+        self.times.retain(|at| now.saturating_duration_since(*at) < local_checks::RESTARTS_WITHIN);
         self.times.len()
     }
 }
@@ -120,7 +124,7 @@ struct Looker {
     monitor: Monitor,
     sensors: Sensors,
     measured: Option<Instant>,
-    facts: own::BoardFacts,
+    facts: local_checks::BoardFacts,
     restarts: Restarts,
     /// The last that each board has said of their end.
     certificates: BTreeMap<String, i64>,
@@ -148,7 +152,7 @@ impl Looker {
         self.facts.refuses_at = slow.refuses_at;
 
         let IoCheckInputs { node, boards, config, .. } = &self.watched;
-        let facts = cluster::ClusterFacts {
+        let facts = cluster_checks::ClusterFacts {
             outage: Outage::of(node),
             alarms: slow.alarms.clone(),
             backup_overdue: backups::seen().overdue,
@@ -158,14 +162,14 @@ impl Looker {
                 patience: Timings::of_process().backup_settle * COPY_PAUSES,
             },
         };
-        let (mut found, wall) = (own::judge(&self.facts, &self.own, now), self.facts.wall);
+        let (mut found, wall) = (local_checks::judge(&self.facts, &self.own, now), self.facts.wall);
         found.extend(resets::set_aside(&self.facts.name, slow, node.env().clock.wall()));
-        let mut of_all = cluster::judge(&facts, &overview, now);
+        let mut of_all = cluster_checks::judge(&facts, &overview, now);
         of_all.extend(
             overview.shared.judge(&self.certificates, |board| clock(&overview, board, wall)),
         );
         let view = RolloutView::of(&reports);
-        of_all.extend(shared::waiting(&view));
+        of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
         let mut splits = self.watched.book.splits.all(now);
         // This server is about to follow.
@@ -212,7 +216,7 @@ impl Looker {
         facts.clocks = others.map(|vitals| (vitals.clock, vitals.is_synchronized)).collect();
         (facts.is_full, facts.damaged) = (node.is_full(), scrub.damaged());
         facts.stalled = node.wal().stalled_for().unwrap_or_default();
-        facts.minutes = self.monitor.minutes(status.node, own::PACE_MINUTES);
+        facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
         let k3s = boards.own::<K3sHealth>();
         facts.k3s = k3s.map(|k3s| k3s.state);
         facts.k3s_restarts = self.restarts.lately(k3s.map(|k3s| k3s.restarts), now);

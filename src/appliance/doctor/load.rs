@@ -10,7 +10,7 @@ use k3s_server_base::hardware::{self, THROTTLING_CELSIUS, VoltageAlarm};
 use sha2::{Digest as _, Sha256};
 
 use super::finding::{DoctorFinding, TestResult};
-use k3s_server_host::supply::{PowerSupply, REMEDY};
+use k3s_server_host::undervoltage::{PowerSupply, REMEDY};
 
 const SAMPLE: Duration = Duration::from_millis(250);
 

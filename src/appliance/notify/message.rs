@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::ledger::Told;
+use super::delivery_state::Told;
 use crate::conditions::{Condition, Severity};
 use k3s_server_settings::config::MessageFormat;
 

@@ -2,7 +2,7 @@
 //!
 //! # Shape
 //!
-//! `ledger` decides what is due, `message` writes it, and `post` delivers it. `service` joins them:
+//! `delivery_state` decides what is due, `message` writes it, and `post` delivers it. `service` joins them:
 //! every server with a `notify-url` watches the conditions, the first of them by name sends, and
 //! all keep a copy of what was told in their reports.
 //!
@@ -13,11 +13,11 @@
 //! - A message is delivered at least once. It comes twice if the receiver's answer is lost, and
 //!   again from a server that starts without the others, because the ledger is in memory.
 
-mod ledger;
+mod delivery_state;
 mod message;
 mod post;
 mod service;
-pub mod trial;
+pub mod test_message;
 
 pub use service::{
     ConditionView, NotifyService, PublishedView, SenderSection, SharedConditionView,

@@ -10,7 +10,7 @@ use thiserror::Error;
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Notification;
-use k3s_server_host::web::{self, Trust};
+use k3s_server_host::http_client::{self, Trust};
 use k3s_server_settings::config::{Receiver, Secret};
 
 /// For one request as a whole.
@@ -69,13 +69,13 @@ fn of_tls(error: &rustls::Error) -> String {
 
 /// Blocks for up to 15 s. Each call reads the board's CAs again: the owner may have added one.
 fn client(url: &Secret) -> Agent {
-    let settings = web::settings(url.expose())
+    let settings = http_client::settings(url.expose())
         .http_status_as_error(false)
         // A redirected POST becomes a GET, which a receiver answers without taking anything.
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_global(Some(TIMEOUT));
-    web::client(settings, Trust::Board)
+    http_client::client(settings, Trust::Board)
 }
 
 /// Sends a message.

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::ledger::{Ledger, Teller};
+use super::delivery_state::{Ledger, Teller};
 use super::message::Notification;
 use super::post::{self, Delivered, Undelivered};
 use crate::boards::{Boards, K3sHealth, ReportSection, ReportedBoard};
 use crate::conditions::{self, Condition, Kind, Monitor};
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::{Clock, threads};
 use k3s_server_base::events::EventId;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::{Config, Receiver, Secret};
 
@@ -170,7 +170,7 @@ impl NotifyService {
                 (failures, retries) = (0, 0);
             }
             let Some(told) = due.filter(|_| is_own_turn && not_before <= now) else {
-                duty::rest(&*self.clock, LOOK).await;
+                task_health::rest(&*self.clock, LOOK).await;
                 continue;
             };
             let receiver = receiver.clone();
@@ -259,7 +259,7 @@ impl NotifyService {
     pub async fn call_heartbeat(self, url: Secret) {
         let (mut failures, mut not_before) = (0, self.clock.now());
         loop {
-            duty::rest(&*self.clock, LOOK).await;
+            task_health::rest(&*self.clock, LOOK).await;
             let ConditionView::Boards(boards) = self.outlook.view() else { continue };
             boards.publish(&Beats { failures });
             let all = boards.all();

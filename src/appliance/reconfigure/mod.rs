@@ -14,12 +14,12 @@
 //!   restart at any moment, and takes the cluster's value.
 
 mod flags;
+mod method;
 pub mod plans;
 mod secrets;
 mod token;
-mod way;
 
 pub use flags::ApplyFlagsHandler;
+pub use method::is_by_rollout;
 pub use secrets::{RemainingSecrets, SecretsEncryptHandler};
 pub use token::ApplyTokenHandler;
-pub use way::is_by_rollout;

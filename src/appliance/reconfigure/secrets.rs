@@ -18,7 +18,7 @@ use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::installer::release::Checksum;
+use k3s_server_k3s::install::release::Checksum;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::program;
 use k3s_server_k3s::token::store::TokenStoreError;

@@ -10,11 +10,11 @@ use super::job::{BoardState, JobOrder, JobTask, RootState};
 use super::mailbox::{Files, Mailbox};
 use crate::boards::K3sState;
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_k3s::inventory::Inventory;
@@ -104,7 +104,7 @@ impl BoardAgent {
     /// Has root end a drain. One that does not arrive is asked for again.
     pub(super) fn abort(&self, id: u64) {
         if let Err(error) = self.mailbox.abort(id) {
-            duty::failed(format_args!("a drain was not ended: {error}"));
+            task_health::failed(format_args!("a drain was not ended: {error}"));
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::error::RolloutError;
 use super::plan::{Rollout, RolloutPlan, RolloutState, Workers};
-use super::turns::{self, OperatorRequest};
+use super::sequencing::{self, OperatorRequest};
 use super::view::RolloutView;
 use crate::boards::{self, record};
 use k3s_server_base::env::Env;
@@ -28,7 +28,7 @@ pub async fn look(
 /// Whether a rollout could begin now: to be asked before a change that needs one.
 pub async fn admits(connection: &ClientTarget) -> Result<(), RolloutError> {
     let before = record::get_through::<Rollout>(connection).await?;
-    turns::admits(before.value.as_ref(), &view(connection).await?).map(drop)
+    sequencing::admits(before.value.as_ref(), &view(connection).await?).map(drop)
 }
 
 /// Begins a rollout. It waits by itself for boards that are not well.
@@ -38,7 +38,7 @@ pub async fn begin(
     plan: RolloutPlan,
 ) -> Result<Rollout, RolloutError> {
     let (view, id) = (view(connection).await?, env.entropy.next_u64());
-    change(connection, |before| turns::begin(before, &view, &plan, id)).await
+    change(connection, |before| sequencing::begin(before, &view, &plan, id)).await
 }
 
 /// Pauses, resumes or cancels.
@@ -46,7 +46,7 @@ pub async fn wish(
     connection: &ClientTarget,
     wish: OperatorRequest,
 ) -> Result<Rollout, RolloutError> {
-    change(connection, |before| turns::grant(before, wish)).await
+    change(connection, |before| sequencing::grant(before, wish)).await
 }
 
 /// Deletes the records of rollouts that cannot be read, and says whether there was one. Workers
@@ -118,7 +118,7 @@ pub async fn follow(
                     RolloutState::Running | RolloutState::Paused | RolloutState::Done => {}
                 }
                 show(0, Some(rollout.summary()))?;
-                show(1, turns::doing(&rollout, &view))?;
+                show(1, sequencing::doing(&rollout, &view))?;
                 if rollout.has_ended() {
                     return Ok(());
                 }

@@ -12,15 +12,15 @@ use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
 use super::job::{BoardState, Job, JobOrder};
 use super::plan::{Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
-use super::turns::{self, Stopwatch};
+use super::sequencing::{self, Stopwatch};
 use super::view::{RolloutReport, RolloutView};
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
 use crate::boards::{Boards, K3sHealth};
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, trouble};
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
 use k3s_server_raft::{Node, Role};
@@ -81,7 +81,7 @@ impl Coordinator {
     pub async fn begin(&self, plan: RolloutPlan) -> Result<Rollout, RolloutError> {
         let RevisedRecord { value, revision } = record::get::<Rollout>(&self.node)?;
         let id = self.node.env().entropy.next_u64();
-        let rollout = turns::begin(value.as_ref(), &self.view(), &plan, id)?;
+        let rollout = sequencing::begin(value.as_ref(), &self.view(), &plan, id)?;
         if record::swap(&self.node, revision, Some(&rollout)).await? {
             return Ok(rollout);
         }
@@ -100,7 +100,7 @@ impl Coordinator {
         {
             return false;
         }
-        turns::cancel(&mut rollout, "because its time is over");
+        sequencing::cancel(&mut rollout, "because its time is over");
         record::swap(&self.node, revision, Some(&rollout)).await.unwrap_or(false)
     }
 
@@ -118,12 +118,12 @@ impl Coordinator {
             match self.round(&mut rounds).await {
                 // That has a condition of its own.
                 Ok(()) | Err(RolloutError::Record(RecordError::Propose(_))) => {}
-                Err(error) => duty::failed(error),
+                Err(error) => task_health::failed(error),
             }
             tokio::select! {
                 biased;
                 () = changes.changed() => {}
-                () = duty::rest(&*self.node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
+                () = task_health::rest(&*self.node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
             }
         }
     }
@@ -133,7 +133,9 @@ impl Coordinator {
         // Reports and renewals go on without a record that cannot be read.
         let (RevisedRecord { value, revision }, is_readable) = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
-                duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
+                task_health::failed(format_args!(
+                    "{error}; `k3s-server rollout cancel` replaces it"
+                ));
                 (RevisedRecord { value: None, revision: 0 }, false)
             }
             found => (found?, true),
@@ -152,7 +154,9 @@ impl Coordinator {
             rounds.is_leaving = report.is_leaving;
         }
         rounds.end_unwanted_drain(rollout.as_ref(), &report.board, name);
-        if let Some(job) = rollout.as_ref().and_then(|rollout| turns::due(rollout, &view, name)) {
+        if let Some(job) =
+            rollout.as_ref().and_then(|rollout| sequencing::due(rollout, &view, name))
+        {
             self.take(rounds, job).await;
             return Ok(());
         }
@@ -166,7 +170,7 @@ impl Coordinator {
         match rollout {
             Some(rollout) if report.leads => {
                 let waited = rounds.stopwatch.read(&rollout, revision, &view, now);
-                if let Some(next) = turns::step(&rollout, &view, waited, self.patience) {
+                if let Some(next) = sequencing::step(&rollout, &view, waited, self.patience) {
                     record::swap(&self.node, revision, Some(&next)).await?;
                 }
             }
@@ -219,7 +223,7 @@ impl Coordinator {
     fn stored(&self) -> Result<Stored, RecordError> {
         let resets = apply::resets(&self.node.store().read()?)?;
         let workers = record::get(&self.node).unwrap_or_else(|error| {
-            duty::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
+            task_health::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
             RevisedRecord { value: None, revision: 0 }
         });
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
@@ -260,7 +264,7 @@ impl Coordinator {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
-        let order = JobOrder::from(turns::due(&rollout, &self.view(), name)?);
+        let order = JobOrder::from(sequencing::due(&rollout, &self.view(), name)?);
         Some(JobOrder { ignores_budgets: rollout.ignores_budgets, ..order })
     }
 
@@ -297,7 +301,7 @@ impl Rounds {
     /// Root ends no other job for this.
     fn end_unwanted_drain(&self, rollout: Option<&Rollout>, own: &BoardState, name: &str) {
         let errand = rollout.and_then(|it| it.errand.as_ref()).filter(|it| it.board == name);
-        let wanted = rollout.and_then(turns::wanted_errand).map(|errand| errand.id);
+        let wanted = rollout.and_then(sequencing::wanted_errand).map(|errand| errand.id);
         let id = own.working().map(|job| job.id).or(errand.map(|errand| errand.id));
         id.filter(|id| Some(*id) != wanted).into_iter().for_each(|id| self.local.abort(id));
     }

@@ -26,12 +26,12 @@ use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
-use k3s_server_host::requests::RootRequest;
+use k3s_server_host::root_requests::RootRequest;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::kubectl::Kubectl;
-use k3s_server_k3s::nodes::drain::Drain;
-use k3s_server_k3s::nodes::drain::DrainError;
+use k3s_server_k3s::node_sync::drain::Drain;
+use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 

@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::job::{JobOrder, JobState, RootState};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::RootRequest;
+use k3s_server_host::root_requests::RootRequest;
 use k3s_server_k3s::token::take::read_below;
 
 /// The daemon's files.

@@ -3,7 +3,7 @@
 //! # Shape
 //!
 //! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
-//! board that has the turn. The leader moves it on ([`turns`]) by what the boards report
+//! board that has the turn. The leader moves it on ([`sequencing`]) by what the boards report
 //! ([`RolloutView`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
 //! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerEndpoint`].
 //! [`job_runner`] does the job, by the [`ActionHandler`] of its [`Action`]. The drain of a node is an
@@ -26,23 +26,23 @@ pub mod certificates;
 pub mod command;
 mod coordinator;
 mod cordon;
-mod desk;
 mod error;
 mod job;
 pub mod job_runner;
 mod mailbox;
 mod plan;
-pub mod turns;
+pub mod sequencing;
 pub mod upgrade;
 mod view;
 pub mod worker;
+mod worker_endpoint;
 
 pub use action::{Action, ActionHandler, EncryptStep, FollowUp, JobContext, NodeName};
 pub use board_agent::BoardAgent;
 pub use coordinator::Coordinator;
-pub use desk::WorkerEndpoint;
 pub use error::{RolloutError, STOPPED_REMEDY};
 pub use job::{BoardState, Job, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 pub use mailbox::Mailbox;
 pub use plan::{Pass, PlannedStep, Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
+pub use worker_endpoint::WorkerEndpoint;

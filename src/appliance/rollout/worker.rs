@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::board_agent::BoardAgent;
-use super::desk::{Answer, Question};
 use super::job::BoardState;
+use super::worker_endpoint::{Answer, Question};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::join::visit::{VisitError, WorkerSession};
+use k3s_server_cluster::join::worker_session::{VisitError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
 use k3s_server_k3s::own_address;

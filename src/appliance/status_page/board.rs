@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::graph;
-use crate::conditions::words::{size, span};
+use crate::conditions::formatting::{size, span};
 use crate::conditions::{BoardMeasurements, BoardOverview, Graph, Overview};
 use crate::rollout::certificates::day;
 

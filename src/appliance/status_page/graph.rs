@@ -3,7 +3,7 @@
 
 use maud::{Markup, html};
 
-use crate::conditions::words::{micros, size};
+use crate::conditions::formatting::{micros, size};
 use crate::conditions::{Graph, Usage};
 
 /// Of the drawing, in its own units. Its width is the number of bars.

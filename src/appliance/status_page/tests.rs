@@ -9,7 +9,7 @@ use k3s_server_base::testkit::ManualClock;
 use super::view::page;
 use crate::boards::ReportedBoard;
 use crate::conditions::examples::{board, condition, counters, rollout};
-use crate::conditions::words::one_line;
+use crate::conditions::formatting::one_line;
 use crate::conditions::{BackupSummary, BoardMeasurements, Kind, Monitor, Overview, Severity};
 use crate::rollout::RolloutState;
 

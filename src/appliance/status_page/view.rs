@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
-use crate::conditions::words::{one_line, size, span, to_the_minute};
+use crate::conditions::formatting::{one_line, size, span, to_the_minute};
 use crate::conditions::{ClusterOverview, Condition, Overview, Severity, Snapshot};
 use crate::rollout::Rollout;
 use crate::rollout::certificates::day;

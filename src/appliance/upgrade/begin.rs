@@ -15,7 +15,7 @@ use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
 use crate::rollout::upgrade::{PublicKey, Upgrade};
 use crate::rollout::{Action, Pass, RolloutError, RolloutPlan, Scope, command};
-use k3s_server_k3s::installer::release::K3sVersion;
+use k3s_server_k3s::install::release::K3sVersion;
 
 /// Begins the names of the backups.
 const BACKUP: &str = "pre-upgrade";

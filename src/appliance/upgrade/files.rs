@@ -27,7 +27,7 @@ use k3s_server_cluster::peers::{join, names};
 use k3s_server_settings::config::ServerUrl;
 
 use crate::rollout::upgrade::{Signed, Statement, is_file_name};
-use k3s_server_k3s::installer::release::Checksum;
+use k3s_server_k3s::install::release::Checksum;
 
 /// Not below the data directory, which belongs to the daemon's user.
 const HOME: &str = "/var/lib/k3s-server-upgrade";

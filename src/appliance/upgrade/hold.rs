@@ -14,7 +14,7 @@ use k3s_server_raft::{Node, Role};
 use crate::boards::ReportChanges;
 use crate::boards::record::{self, ClusterRecord, RecordError, RevisedRecord};
 use crate::rollout::{Action, Rollout, RolloutState};
-use k3s_server_base::duty;
+use k3s_server_base::task_health;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -51,12 +51,12 @@ pub async fn release_format(node: Node, mut changes: ReportChanges) {
         tokio::select! {
             biased;
             () = changes.changed() => {}
-            () = duty::rest(&*node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
+            () = task_health::rest(&*node.env().clock, Timings::of_process().pause(INTERVAL)) => {}
         }
         if node.status().role == Role::Leader
             && let Err(error) = release(&node).await
         {
-            duty::failed(error);
+            task_health::failed(error);
         }
     }
 }
@@ -73,8 +73,8 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 mod tests {
     use super::*;
     use crate::rollout::upgrade::{K3sSource, Upgrade};
-    use crate::rollout::{RolloutBoard, RolloutPlan, RolloutView, Scope, turns};
-    use k3s_server_k3s::installer::release::PINNED;
+    use crate::rollout::{RolloutBoard, RolloutPlan, RolloutView, Scope, sequencing};
+    use k3s_server_k3s::install::release::PINNED;
 
     #[test]
     fn record_is_the_one_that_the_leader_obeys() {
@@ -105,7 +105,8 @@ mod tests {
             (Action::Reboot, RolloutState::Done, 11, false),
         ] {
             let begun =
-                turns::begin(None, &view, &RolloutPlan::one("", action, Scope::All), 1).unwrap();
+                sequencing::begin(None, &view, &RolloutPlan::one("", action, Scope::All), 1)
+                    .unwrap();
             let found = RevisedRecord { value: Some(Rollout { state, ..begun }), revision };
             assert_eq!(releases(&found, 10), expected, "{found:?}");
         }

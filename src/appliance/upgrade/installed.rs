@@ -13,10 +13,10 @@ use k3s_server_base::env::Clock;
 use super::{k3s, keys};
 use crate::boards::{Boards, ReportSection};
 use crate::rollout::upgrade::PublicKey;
-use k3s_server_base::duty;
 use k3s_server_base::env::threads::blocking;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::installer::release::K3sVersion;
+use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::program;
 
 /// Between two looks at the files.
@@ -62,7 +62,7 @@ impl Installed {
                 boards.publish(&installed);
                 known = stamps;
             }
-            duty::rest(&*clock, INTERVAL).await;
+            task_health::rest(&*clock, INTERVAL).await;
         }
     }
 }

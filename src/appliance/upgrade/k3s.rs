@@ -17,8 +17,8 @@ use k3s_server_cluster::client::block_on;
 
 use crate::rollout::upgrade::K3sSource;
 use crate::rollout::{FollowUp, JobContext};
-use k3s_server_k3s::installer::release::{K3sVersion, RELEASES};
-use k3s_server_k3s::installer::{self, InstallError, InstallRequest};
+use k3s_server_k3s::install::release::{K3sVersion, RELEASES};
+use k3s_server_k3s::install::{self, InstallError, InstallRequest};
 use k3s_server_k3s::program;
 
 /// After a power cut the turn goes on before the board has its network.
@@ -114,7 +114,7 @@ fn install(
         InstallRequest { file, version: Some(to), checksum: None, releases, replace: true };
     let (mut attempts, mut say) = (1, |said| tracing::info!("{said}"));
     loop {
-        let installed = block_on(installer::install(context.env, &request, &mut say));
+        let installed = block_on(install::install(context.env, &request, &mut say));
         match installed.map_err(|error| error.to_string())? {
             Err(InstallError::Download { .. }) if attempts < DOWNLOAD_ATTEMPTS => attempts += 1,
             ended => return ended.map(|_| FollowUp::RestartK3s).map_err(|error| error.to_string()),

@@ -22,11 +22,11 @@ use super::installed::Installed;
 use crate::boards::Boards;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::upgrade::{K3sSource, Upgrade};
-use crate::rollout::{Coordinator, Rollout, turns};
-use k3s_server_base::duty;
+use crate::rollout::{Coordinator, Rollout, sequencing};
+use k3s_server_base::task_health;
 use k3s_server_base::types::unix_seconds;
-use k3s_server_k3s::installer::newest_patch;
-use k3s_server_k3s::installer::release::CHANNELS;
+use k3s_server_k3s::install::newest_patch;
+use k3s_server_k3s::install::release::CHANNELS;
 
 /// The key, and the name of its rollouts.
 const NAME: &str = "auto-upgrade";
@@ -96,9 +96,9 @@ impl UpgradeScheduler {
         // Why the window that is open has not been tried yet.
         let mut obstacle = None;
         loop {
-            duty::rest(&**clock, timings.pause(INTERVAL)).await;
+            task_health::rest(&**clock, timings.pause(INTERVAL)).await;
             // An upgrade begins with a backup.
-            duty::allow(LENGTH);
+            task_health::allow(LENGTH);
             let now = clock.wall();
             if !is_believed(now, clock.is_synchronized(), settled <= clock.now()) {
                 continue;
@@ -110,7 +110,7 @@ impl UpgradeScheduler {
             }
             match self.look(now).await {
                 Ok(found) => obstacle = found,
-                Err(error) => duty::failed(error),
+                Err(error) => task_health::failed(error),
             }
         }
     }
@@ -133,7 +133,7 @@ impl UpgradeScheduler {
         if self.boards.own::<Installed>().is_none() {
             return Ok(Some("K3s has not told its release".to_owned()));
         }
-        let refusal = turns::admits(last.as_ref(), &view).err().map(|why| why.to_string());
+        let refusal = sequencing::admits(last.as_ref(), &view).err().map(|why| why.to_string());
         if let Some(why) = refusal.or_else(|| view.unwell(None)) {
             return Ok(Some(why));
         }

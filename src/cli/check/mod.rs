@@ -1,16 +1,16 @@
 //! `check`: whether a server with this configuration would start and be admitted.
 //!
-//! [`verdict`] decides it, with the help of [`rights`], and [`report`] prints it.
+//! [`outcome`] decides it, with the help of [`rights`], and [`report`] prints it.
 
+mod outcome;
 mod report;
 mod rights;
-mod verdict;
 
 use std::sync::Arc;
 
+pub(super) use self::outcome::refusal;
+use self::outcome::{CheckOutcome, NotAsked, RecordSources, ask_cluster};
 pub(super) use self::report::origin;
-pub(super) use self::verdict::refusal;
-use self::verdict::{CheckOutcome, NotAsked, RecordSources, ask_cluster};
 use super::call::Call;
 use super::failure::CommandFailure;
 use super::options::{AFTER_HELP, Format, output, with_keys};
@@ -21,8 +21,8 @@ use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::RelationQuery;
-use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_k3s::existing::{carry, differences};
+use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config};
 
@@ -106,5 +106,5 @@ fn judge(config: &Config, effective: &Effective, server_named: bool) -> CheckOut
         objection: &|| differences::objection(config, effective),
         named: server_named,
     };
-    verdict::check(config, &sources)
+    outcome::check(config, &sources)
 }

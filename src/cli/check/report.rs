@@ -8,7 +8,7 @@ use k3s_server_settings::config::{
     FIRST_STEPS, Loaded, Origin, Problem, ProblemSeverity, Problems,
 };
 
-use super::verdict::{CheckOutcome, FlagComparison};
+use super::outcome::{CheckOutcome, FlagComparison};
 use crate::cli::options::Format;
 use k3s_server_cluster::join::StartPlan;
 use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
@@ -186,7 +186,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::cli::check::verdict::NotAsked;
+    use crate::cli::check::outcome::NotAsked;
     use k3s_server_settings::config::{
         self, ConfigPaths, ConfigSources, Host, SourceFile, Variables,
     };

@@ -10,9 +10,9 @@ use k3s_server_base::hardware;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
-use k3s_server_k3s::installer::release::{Checksum, K3sVersion, PINNED, RELEASES};
-use k3s_server_k3s::installer::start::{self, StartOutcome};
-use k3s_server_k3s::installer::{self, BinaryChange, InstallRequest};
+use k3s_server_k3s::install::release::{Checksum, K3sVersion, PINNED, RELEASES};
+use k3s_server_k3s::install::start::{self, StartOutcome};
+use k3s_server_k3s::install::{self, BinaryChange, InstallRequest};
 use k3s_server_settings::config::FIRST_STEPS;
 
 use crate::cli::call::Call;
@@ -20,7 +20,7 @@ use crate::cli::failure::CommandFailure;
 use crate::cli::server::is_configured;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::installer::InstallError;
+use k3s_server_k3s::install::InstallError;
 
 pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 
@@ -77,7 +77,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     };
     let wait = call.value("wait").map(Duration::from_secs).filter(|_| !call.flag("no-start"));
     let installed =
-        client::block_on(installer::install(&host::env(), &request, &mut teller(call.out)))?;
+        client::block_on(install::install(&host::env(), &request, &mut teller(call.out)))?;
     finish(call, installed.map_err(refused)?, wait)
 }
 
@@ -98,7 +98,7 @@ pub(in crate::cli) fn finish(
     wait: Option<Duration>,
 ) -> Result<(), CommandFailure> {
     let (is_configured, mut say) = (is_configured(&call.world.paths), teller(call.out));
-    let proxy = client::block_on(installer::keep_proxy(&host::env(), &call.world.variables))?;
+    let proxy = client::block_on(install::keep_proxy(&host::env(), &call.world.variables))?;
     if let Some(file) = proxy.map_err(refused)? {
         say(format!("K3s uses the same proxy: see {}", file.display()));
     }

@@ -6,7 +6,7 @@ use crate::cli::call::{Call, confirm};
 use crate::cli::failure::CommandFailure;
 use crate::cli::options::with_keys;
 use k3s_server_base::env::host;
-use k3s_server_k3s::installer::{InstallError, uninstall};
+use k3s_server_k3s::install::{InstallError, uninstall};
 
 pub(super) fn parser() -> clap::Command {
     with_keys(clap::Command::new("uninstall"), false)

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::cli::call::Call;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::directory_argument;
-use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_k3s::installation::{self, Installation};
+use k3s_server_k3s::detect::{self, Installation};
+use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::{empty_keys, program, unpacked};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{Settings, Variables, read_layer};
@@ -25,7 +25,7 @@ pub(super) fn parsers() -> [clap::Command; 3] {
 
 pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
-    if let Some((why, fix)) = installation::doubt(&call.places(), is_worker) {
+    if let Some((why, fix)) = detect::doubt(&call.places(), is_worker) {
         writeln!(call.out, "{why}\n  fix: {fix}")?;
     }
     let found = Installation::find(&call.places(), is_worker);
@@ -34,7 +34,7 @@ pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
 }
 
 pub(super) fn alias(call: &Call<'_>) -> Result<(), CommandFailure> {
-    installation::write_aliases(&call.places(), &call.directory()).map_err(failed)
+    detect::write_aliases(&call.places(), &call.directory()).map_err(failed)
 }
 
 /// It runs in K3s' unit, with K3s' variables, so it reads what K3s reads and not our configuration.

@@ -25,7 +25,7 @@ use super::options::Format;
 use super::options::{AFTER_HELP, formats, on_server};
 use super::rollout;
 use super::table;
-use k3s_server_appliance::conditions::left_behind;
+use k3s_server_appliance::conditions::missing_servers;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -404,7 +404,7 @@ async fn remove(
     majority(&channel).await?;
     let roll = Roll::gather(connection, channel).await?;
     if roll.find(wanted).is_err()
-        && left_behind::give_up(connection, wanted)
+        && missing_servers::give_up(connection, wanted)
             .await
             .map_err(|error| AdminError::Refused(error.to_string()))?
     {

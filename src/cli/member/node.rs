@@ -10,9 +10,9 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::kubectl::Kubectl;
-use k3s_server_k3s::nodes::departure::{DRAIN_LIMIT, Departure};
-use k3s_server_k3s::nodes::drain::DrainError;
-use k3s_server_k3s::nodes::volumes;
+use k3s_server_k3s::node_sync::departure::{DRAIN_LIMIT, Departure};
+use k3s_server_k3s::node_sync::drain::DrainError;
+use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::token::store::Tokens as _;
 
 /// The Node, where this board can reach it.

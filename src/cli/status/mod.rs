@@ -23,7 +23,7 @@ use super::options::Format;
 use super::options::{formats, on_server};
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::Overview;
-use k3s_server_appliance::conditions::words::{micros, size, to_the_minute};
+use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware::{self, BoardHardware, Card, Mount, THROTTLING_CELSIUS, Weight};
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -34,12 +34,12 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{self, ClientTarget, ConnectionError};
 use k3s_server_cluster::identity::Identity;
-use k3s_server_data::recovery::aside::{self, QuarantineDirectory};
-use k3s_server_host::supply::{self, PowerSupply};
+use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;
-use k3s_server_k3s::installation::Installation;
-use k3s_server_k3s::nodes::volumes::{self, LocalVolume};
+use k3s_server_host::undervoltage::{self, PowerSupply};
+use k3s_server_k3s::detect::Installation;
+use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_k3s::program;
 use k3s_server_k3s::worker::is_worker;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
@@ -209,7 +209,7 @@ impl Page {
             has_k3s,
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
-            aside: aside::list(directory).unwrap_or_default(),
+            aside: quarantined::list(directory).unwrap_or_default(),
             board: hardware::look(Path::new("/"), directory),
             celsius: hardware::temperature(Path::new("/")),
             supply: PowerSupply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
@@ -317,7 +317,7 @@ impl Page {
         if let Some(supply) = &self.supply {
             line(&mut text, "supply", &supply.sentence());
             if supply.is_weak() {
-                line(&mut text, "fix", supply::REMEDY);
+                line(&mut text, "fix", undervoltage::REMEDY);
             }
         }
         if let Some(card) = &self.board.card {
@@ -327,7 +327,7 @@ impl Page {
             line(&mut text, "mount", &mounted(mount, self.free_bytes));
         }
         for one in &self.aside {
-            line(&mut text, "set aside", &super::aside::sentence(one));
+            line(&mut text, "set aside", &super::quarantine::sentence(one));
         }
         line(&mut text, "clock", clock(self.synchronized));
         text
@@ -386,7 +386,7 @@ impl Page {
                 "cluster": self.disk.known().map(|identity| identity.cluster.to_string()),
                 "starts": self.disk.known().map(|identity| identity.epoch),
             },
-            "aside": super::aside::as_json(&self.aside),
+            "aside": super::quarantine::as_json(&self.aside),
             "board": self.board.model,
             "temperature_celsius": self.celsius,
             "supply": self.supply.map(supply_json),

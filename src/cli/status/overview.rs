@@ -6,11 +6,11 @@ use serde_json::{Value as Json, json};
 
 use crate::cli::member::{self, Roll};
 use crate::cli::table;
-use k3s_server_appliance::conditions::words::{one_line, size, to_the_minute};
+use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::nodes::volumes::{self, LocalVolume};
+use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
 /// The answer comes last: that is what a terminal shows of a long output.
 pub(super) fn print(

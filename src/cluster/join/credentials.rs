@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::join::JoinGrant;
 use crate::pki::Pki;
 use crate::start_check::PeerRecords;
-use crate::start_check::seeker::PreviousMember;
+use crate::start_check::discovery_request::PreviousMember;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;

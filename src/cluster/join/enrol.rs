@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 
 use super::pake::{ExchangeContext, Joiner, PakeError};
 use crate::pki::{self, CertificateClock, ChannelBinding};
-use crate::start_check::seeker::DiscoveryRequest;
+use crate::start_check::discovery_request::DiscoveryRequest;
 use crate::token::{AuthorityHash, Token};
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::proto::node::join_client::JoinClient;

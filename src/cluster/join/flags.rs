@@ -23,11 +23,11 @@ use prost::Message;
 use thiserror::Error;
 
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster};
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::{Node, ProposeError};
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, matching};
@@ -147,14 +147,17 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    duty::failed(format_args!("the critical flags cannot be read: {error}"));
+                    task_health::failed(format_args!("the critical flags cannot be read: {error}"));
                     looked_at = None;
                 }
             }
         }
         let interval = Timings::of_process().pause(LOOK_INTERVAL);
-        duty::rest(&*clock, if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval })
-            .await;
+        task_health::rest(
+            &*clock,
+            if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval },
+        )
+        .await;
     }
 }
 

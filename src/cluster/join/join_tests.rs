@@ -15,10 +15,10 @@ use rustls::{ClientConnection, ServerConnection};
 use tonic::{Request, Response, Status};
 
 use super::adopt::{self, adopt, undo_unfinished};
-use super::door::{JoinGrant, JoinService, JoinServiceState};
 use super::enrol::{
     Dial, Enrolled, Enrolment, JoinCall, JoinCalls, JoinError, UnverifiedServer, is_own,
 };
+use super::service::{JoinGrant, JoinService, JoinServiceState};
 use crate::identity::{Identity, MembershipPhase};
 use crate::pki::{Caller, CertificateOwner, ChannelBinding, Names, Pki, Port, call_stranger};
 use crate::token::rotation;

@@ -4,9 +4,9 @@
 //!
 //! - [`plan`]: what a start does at all. [`flags`]: whether its settings are the cluster's.
 //! - [`pake`]: the proof that both sides know the token. [`attempts`]: how often a source may try.
-//! - [`door`]: the member's side of joining. [`enrol`]: the joiner's side; [`adopt`](mod@adopt):
+//! - [`service`]: the member's side of joining. [`enrol`]: the joiner's side; [`adopt`](mod@adopt):
 //!   what it keeps. [`admission`]: how the leader makes it a member.
-//! - [`visit`]: how a worker talks to a server, without becoming a member.
+//! - [`worker_session`]: how a worker talks to a server, without becoming a member.
 //!
 //! # Invariants
 //!
@@ -24,11 +24,11 @@ pub mod attempts;
 
 pub mod credentials;
 pub mod dial;
-pub mod door;
 pub mod enrol;
+pub mod service;
 
 pub mod adopt;
-pub mod visit;
+pub mod worker_session;
 
 pub mod admission;
 
@@ -37,6 +37,6 @@ mod join_tests;
 
 pub use adopt::{AdoptError, adopt, contacts, has_others, keep_contacts, undo_unfinished};
 pub use dial::NetworkDialer;
-pub use door::{JoinGrant, JoinRefused, JoinService, JoinServiceState};
 pub use enrol::{Enrolled, Enrolment, JoinError};
 pub use plan::{PlanError, StartPlan, remedy_of_removal, start_plan};
+pub use service::{JoinGrant, JoinRefused, JoinService, JoinServiceState};

@@ -54,14 +54,14 @@ use k3s_server_base::env::threads::blocking_steps;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::ConnectionMetrics;
 
+mod connection_slots;
 mod inherited;
 mod outbox;
-mod places;
 mod port_owner;
 
+pub use connection_slots::{Caps, ConnectionSlot, ConnectionSlots};
 pub use inherited::Inherited;
 use outbox::Outbox;
-pub use places::{Caps, ConnectionSlot, ConnectionSlots};
 
 /// A client has this long to finish its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

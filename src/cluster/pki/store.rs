@@ -20,7 +20,7 @@ use super::validity::{self, CertificateClock, CertificateFacts, Due};
 use super::{
     CertificateIdentity, CertificateOwner, CertificateRole, Names, PkiError, WrongIdentity, files,
 };
-use k3s_server_base::duty;
+use k3s_server_base::task_health;
 
 /// A certificate that was issued, for the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl Pki {
                 Ok(issued) => issued.into_iter().for_each(|one| report(Ok(one))),
                 Err(error) => report(Err(error)),
             }
-            let hour = duty::rest(&*self.0.dir.env.clock, validity::CHECK_INTERVAL);
+            let hour = task_health::rest(&*self.0.dir.env.clock, validity::CHECK_INTERVAL);
             if names_may_change {
                 tokio::select! {
                     changed = names.changed() => names_may_change = changed.is_ok(),

@@ -1,9 +1,9 @@
 //! Puts the answer of another node beside what this one has, for `sides` to decide.
 
-use super::book::PeerRecords;
+use super::decision::{LocalState, Restored};
+use super::peer_records::PeerRecords;
 use super::sides::{self, Cause, Here, Side, There};
 use super::splits::Split;
-use super::verdict::{LocalState, Restored};
 use super::wire::{member, members};
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, OtherSide};

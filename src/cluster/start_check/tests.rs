@@ -9,9 +9,9 @@ use bytes::Bytes;
 use prost::Message;
 use tempfile::TempDir;
 
-use super::ask::{StartupCheck, StartupCheckParts};
-use super::book::{Incarnation, PeerRecords};
-use super::{CheckResponder, LostState, RecordingTransport, StartupDecision, answer};
+use super::peer_records::{Incarnation, PeerRecords};
+use super::requester::{StartupCheck, StartupCheckParts};
+use super::{CheckResponder, LostState, RecordingTransport, StartupDecision, responder};
 use crate::identity::{Identity, MembershipPhase};
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
@@ -170,7 +170,7 @@ impl Card {
     /// Starts to answer at an address.
     fn answer(&self, wires: &Arc<Wires>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
         let book = Arc::clone(&self.book);
-        let parts = answer::ResponderParts {
+        let parts = responder::ResponderParts {
             cluster: CLUSTER,
             node: NodeId::new(self.id),
             incarnation,
@@ -638,7 +638,7 @@ fn book_keeps_the_highest() {
     let known = book.known(node);
     assert_eq!((known.kept, known.vote), (Some(log_id(1, 1, 9)), Some(vote(4, 1))));
     book.forget(node);
-    assert_eq!(book.known(node), super::book::PeerRecord::default());
+    assert_eq!(book.known(node), super::peer_records::PeerRecord::default());
 }
 
 #[tokio::test]

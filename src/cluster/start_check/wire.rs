@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 
+use super::decision::PeerResponse;
 use super::history::Voters;
-use super::verdict::PeerResponse;
 use k3s_server_base::proto::node::{self as wire, HelloReply, HelloRequest};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_base::versions;

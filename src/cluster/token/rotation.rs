@@ -20,10 +20,10 @@ use ring::{aead, hkdf};
 use super::former_tokens;
 use super::{AuthorityHash, ObtainError, Password, Token};
 use crate::pki::Pki;
-use k3s_server_base::duty;
 use k3s_server_base::env::{Entropy, Env};
 use k3s_server_base::layout::FORMER_TOKENS;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::LogIndex;
 use k3s_server_raft::storage::stored::{self, EntryContent};
@@ -204,12 +204,14 @@ impl Follower {
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        duty::failed(format_args!("the cluster's token cannot be read: {error}"));
+                        task_health::failed(format_args!(
+                            "the cluster's token cannot be read: {error}"
+                        ));
                         looked_at = None;
                     }
                 }
             }
-            duty::rest(&*clock, Timings::of_process().pause(LOOK_INTERVAL)).await;
+            task_health::rest(&*clock, Timings::of_process().pause(LOOK_INTERVAL)).await;
         }
     }
 

@@ -22,7 +22,7 @@ use k3s_server_settings::config::CronSchedule;
 use super::copies::{self, Inventory};
 use super::service::{BackupService, Job, Named, Step};
 use super::{peers, retention};
-use k3s_server_base::duty;
+use k3s_server_base::task_health;
 
 /// Between two looks at the clock, which may be set meanwhile.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(20);
@@ -46,7 +46,7 @@ pub(super) fn compare_every(service: &BackupService) -> Duration {
 /// Looks for as long as it is polled.
 pub async fn run(service: BackupService) {
     let Some(schedule) = service.options().schedule.clone() else {
-        return duty::idle(std::future::pending()).await;
+        return task_health::idle(std::future::pending()).await;
     };
     let clock = Arc::clone(&service.node().env().clock);
     let settle = Timings::of_process().backup_settle;
@@ -64,11 +64,11 @@ pub async fn run(service: BackupService) {
     };
     // What there is can be told at once. What is missing cannot: others may still be starting.
     scheduler.learn().await;
-    duty::rest(&*clock, settle).await;
+    task_health::rest(&*clock, settle).await;
     loop {
-        duty::allow(super::ROUND_MAX);
+        task_health::allow(super::ROUND_MAX);
         scheduler.look().await;
-        duty::rest(&*clock, LOOK_EVERY.min(settle)).await;
+        task_health::rest(&*clock, LOOK_EVERY.min(settle)).await;
     }
 }
 

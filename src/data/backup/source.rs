@@ -11,7 +11,7 @@ use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
 use crate::etcd_file::label::BackupStamp;
 use crate::etcd_file::origin::{self, BackupOrigin};
-use crate::recovery::ending::stopped;
+use crate::recovery::instance_end::stopped;
 use k3s_server_api::etcd::{self, BackupSource, BackupStream};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::mvccpb::event::EventType;

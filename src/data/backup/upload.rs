@@ -26,7 +26,7 @@ use super::service::{BackupService, Step};
 use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
 use super::{name, retention};
 use crate::etcd_file::label;
-use k3s_server_base::duty;
+use k3s_server_base::task_health;
 use k3s_server_k3s::objects::secret;
 
 /// What K3s calls the holder of these backups.
@@ -52,14 +52,14 @@ pub(super) enum Task {
 pub async fn run(service: BackupService) {
     let options = service.options();
     if options.schedule.is_none() || !options.s3.is_on() {
-        return duty::idle(std::future::pending()).await;
+        return task_health::idle(std::future::pending()).await;
     }
     let clock = Arc::clone(&service.node().env().clock);
     let look_every = LOOK_EVERY.min(Timings::of_process().backup_settle);
     let (mut brought, mut told) = (None, None);
     loop {
-        duty::rest(&*clock, look_every).await;
-        duty::allow(super::ROUND_MAX);
+        task_health::rest(&*clock, look_every).await;
+        task_health::allow(super::ROUND_MAX);
         // The scheduler warns of a directory that cannot be listed.
         let files = service.directory().list().unwrap_or_default();
         let is_own = |file: &&BackupFile| {
@@ -82,7 +82,7 @@ pub async fn run(service: BackupService) {
         }
         told = Some(text);
         service.trouble(Step::Upload, told.clone());
-        duty::rest(&*clock, compare_every(&service)).await;
+        task_health::rest(&*clock, compare_every(&service)).await;
     }
 }
 

@@ -34,11 +34,11 @@ use tokio::sync::watch;
 
 use super::stamp;
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::metrics::Page;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
@@ -196,7 +196,7 @@ pub async fn run(scrubber: Scrubber) {
     while !scrubber.store.is_closed() {
         let wait = schedule.wait(clock.now(), clock.wall());
         if !wait.is_zero() {
-            duty::rest(&*clock, wait.min(LOOK_EVERY)).await;
+            task_health::rest(&*clock, wait.min(LOOK_EVERY)).await;
             continue;
         }
         let result = scrubber.scrub().await;
@@ -282,7 +282,7 @@ impl Scrubber {
     async fn pace(&self, bytes: u64) {
         self.progress.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         let millis = bytes * 1_000 / limits::SCRUB_BYTES_PER_SECOND;
-        duty::idle(self.env.clock.sleep(Duration::from_millis(millis))).await;
+        task_health::idle(self.env.clock.sleep(Duration::from_millis(millis))).await;
     }
 
     /// Tells and remembers that everything was read.

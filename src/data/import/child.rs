@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::ImportProgress;
-use super::offer::{self, ImportRefusal, RootSide};
+use super::protocol::{self, ImportRefusal, RootSide};
 use super::root_side::ImportCommandError;
 use super::unprivileged_side::{Answer, Importer};
 use k3s_server_base::env::host;
@@ -32,7 +32,7 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
             // The sender of a file tells that itself. If it listens no more, the next question
             // fails.
             if !matches!(progress, ImportProgress::Copying { .. }) {
-                offer::say(&mut io::stdout(), &text).ok();
+                protocol::say(&mut io::stdout(), &text).ok();
             }
             told = Some(now);
         }

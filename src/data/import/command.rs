@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::path::Path;
 
-use super::beside::EMPTY;
+use super::bootstrap_guard::EMPTY;
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
-use super::hold::{self, LockedSource};
-use super::offer::{DatastoreKind, ImportRefusal, ReplyHeader};
+use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report::{self, DryRun};
 use super::root_side::{ImportCommandError, import, refused, with_taker};
+use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::ImportOutcome;
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
@@ -72,7 +72,7 @@ pub(super) fn dry_run(
         }
         ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
     };
-    let runs = hold::is_open(&datastore)?;
+    let runs = source_locks::is_open(&datastore)?;
     let mut odd = datastore.odd.clone();
     odd.extend(objection.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
     if runs {
@@ -119,14 +119,14 @@ fn measure(
     let clock = host::env().clock;
     for attempt in 1..=LOOKS {
         let LockedSource { offer, mut files, lock } =
-            hold::hold(datastore, &config.node_name, !runs)?;
+            source_locks::hold(datastore, &config.node_name, !runs)?;
         let begin = clock.now();
         let taken = with_taker(config, &ReplyHeader::Look(offer.clone()), &mut files);
         let took = clock.now() - begin;
         drop(lock);
         // SQLite writes to its main file now and then only. Where that stood still, the copy is
         // whole.
-        let stood_still = hold::stamp(&datastore.path)? == offer.files[0].stamp;
+        let stood_still = source_locks::stamp(&datastore.path)? == offer.files[0].stamp;
         match taken {
             Ok(ImportOutcome::Seen(summary)) if !runs || stood_still => {
                 return Ok(Some(DryRun { summary, copied: offer.bytes(), took }));

@@ -9,10 +9,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::offer::{DatastoreKind, ImportRefusal};
+use super::protocol::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_k3s as k3s;
-use k3s_server_k3s::existing::effective::Effective;
+use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 
 /// Where a K3s that is not run by root keeps its data; here that of a root who told it to.

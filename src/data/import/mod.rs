@@ -8,8 +8,8 @@
 //!
 //! | stage | done by | a power cut during it leaves | the next start |
 //! |---|---|---|---|
-//! | look | root (`hold`, `find`) | nothing | looks again |
-//! | copy | root gives ([`offer`]), the daemon's user takes (`take`) | half a copy | copies again |
+//! | look | root (`source_locks`, `find`) | nothing | looks again |
+//! | copy | root gives ([`protocol`]), the daemon's user takes (`take`) | half a copy | copies again |
 //! | convert, compare | the daemon's user ([`convert`], `compare`) | the copy, half a state | converts again; copies only if K3s has written since |
 //! | set aside | root | a verified state, the old etcd under one of its two names | goes on with the state |
 //! | install | the daemon ([`stage::install`]) | state and log, perhaps without `node.json` | installs again, from the beginning |
@@ -32,8 +32,7 @@
 //! - The new state is what the store itself would have written; there is no format of its own.
 //! - Memory does not grow with the datastore.
 
-mod around_start;
-pub mod beside;
+pub mod bootstrap_guard;
 mod child;
 mod command;
 mod compare;
@@ -41,14 +40,15 @@ pub mod convert;
 mod etcd;
 mod etcd_log;
 mod find;
-mod hold;
 mod kine;
-pub mod offer;
+pub mod protocol;
 mod report;
 mod root_side;
 pub mod source;
+mod source_locks;
 mod sqlite_log;
 pub mod stage;
+mod unit_hooks;
 mod unprivileged_side;
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ use k3s_server_cluster::token::ObtainError;
 use k3s_server_settings::config::Config;
 use k3s_server_store::mvcc::StoreError;
 use k3s_server_store::wal;
-use offer::ImportRefusal;
+use protocol::ImportRefusal;
 use source::SourceReadError;
 
 /// What is asked for.
@@ -104,8 +104,8 @@ pub fn run(
             command::dry_run(config, source.as_deref(), objection, out)
         }
         ImportRequest::Back => command::back(config, out),
-        ImportRequest::BeforeStart => around_start::before(config, objection, out),
-        ImportRequest::AfterStart => around_start::after(config, out),
+        ImportRequest::BeforeStart => unit_hooks::before(config, objection, out),
+        ImportRequest::AfterStart => unit_hooks::after(config, out),
     }
 }
 

@@ -17,8 +17,8 @@ use thiserror::Error;
 
 use super::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
-use super::hold::{self, LockedSource};
-use super::offer::{self, DatastoreKind, ImportRefusal, Offer, ReplyHeader};
+use super::protocol::{self, DatastoreKind, ImportRefusal, Offer, ReplyHeader};
+use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::{Answer, ImportOutcome};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
@@ -77,7 +77,7 @@ pub(super) fn import(
     word: fn(Offer) -> ReplyHeader,
 ) -> Result<ImportOutcome, ImportCommandError> {
     let held = |datastore: &SourceDatastore| {
-        hold::hold(datastore, &config.node_name, true).map_err(|error| {
+        source_locks::hold(datastore, &config.node_name, true).map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
                 in_use(datastore)
             } else if error.kind() == ErrorKind::NotFound && datastore.kind == DatastoreKind::Etcd {
@@ -92,7 +92,7 @@ pub(super) fn import(
     let etcd = SourceDatastore::new(DatastoreKind::Etcd, places.etcd());
     let is_other =
         places.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
-    let is_beside = is_other && hold::has_database(&etcd)?;
+    let is_beside = is_other && source_locks::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = with_taker(config, &word(offer), &mut files)?;
     if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
@@ -140,8 +140,9 @@ pub(super) fn with_taker(
         Quota::Bytes(bytes) => Some(bytes),
         Quota::Unlimited => None,
     };
-    let given = writeln!(to, "{}", serde_json::Value::from(quota))
-        .and_then(|()| offer::give(word, files, &mut to, &mut BufReader::new(from), &mut teller()));
+    let given = writeln!(to, "{}", serde_json::Value::from(quota)).and_then(|()| {
+        protocol::give(word, files, &mut to, &mut BufReader::new(from), &mut teller())
+    });
     drop(to);
     let ended = child.wait()?;
     match given.map(|line| serde_json::from_str(&line)) {

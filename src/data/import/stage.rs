@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::ImportError;
 use super::convert::Summary;
 use super::etcd_log::LogFile;
-use super::offer::{ETCD_FILE, ImportRefusal, Offer, SQLITE_INDEX};
+use super::protocol::{ETCD_FILE, ImportRefusal, Offer, SQLITE_INDEX};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;

@@ -11,7 +11,7 @@ use expect_test::expect;
 use prost::Message;
 use rusqlite::Connection;
 
-use super::offer::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, give};
+use super::protocol::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, give};
 use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::etcd_file::bolt::WriteError;

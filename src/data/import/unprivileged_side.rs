@@ -1,7 +1,7 @@
 //! The part of an import that owns the data directory: copies the old datastore, converts the copy,
 //! verifies the result.
 //!
-//! Runs as the daemon's user, as a child of the part that may read K3s' files ([`super::offer`]).
+//! Runs as the daemon's user, as a child of the part that may read K3s' files ([`super::protocol`]).
 //! Whatever it is told, it begins with what the last attempt has left: a verified state of the same
 //! files is kept, and so is a complete copy.
 
@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::beside::give_back;
+use super::bootstrap_guard::give_back;
 use super::convert::{self, Summary, TargetNode};
 use super::etcd::{self, Etcd};
 use super::etcd_log::{self, LogFile};
 use super::find::with_end;
 use super::kine::Kine;
-use super::offer::{
+use super::protocol::{
     DatastoreKind, ETCD_FILE, ImportRefusal, Offer, Offered, ReplyHeader, RootSide, SQLITE_INDEX,
     SQLITE_LOG,
 };

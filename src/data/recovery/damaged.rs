@@ -9,8 +9,8 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use nix::errno::Errno;
 
-use super::ending::HealError;
-use super::ending::Next;
+use super::instance_end::HealError;
+use super::instance_end::Next;
 use super::quarantine;
 use crate::data_dir::DataDirError;
 use k3s_server_base::announce;

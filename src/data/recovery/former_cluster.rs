@@ -17,7 +17,7 @@ use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::enrol::{Dial, Enrolment};
 use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_cluster::start_check::seeker::{DiscoveryRequest, PreviousMember};
+use k3s_server_cluster::start_check::discovery_request::{DiscoveryRequest, PreviousMember};
 use k3s_server_cluster::token::{Password, Token};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::ServerUrl;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 
-use super::ending::HealError;
-use super::ending::Next;
+use super::instance_end::HealError;
+use super::instance_end::Next;
 use super::quarantine;
 use crate::data_dir::DataDir;
 use k3s_server_base::env::Env;

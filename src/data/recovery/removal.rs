@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::ending::HealError;
-use super::ending::{Next, stopped};
+use super::instance_end::HealError;
+use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};

@@ -17,10 +17,10 @@ use k3s_server_cluster::start_check::Restored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 
-use super::ending::{HealError, Next};
+use super::instance_end::{HealError, Next};
 use super::rejoin::Rejoin;
 use k3s_server_cluster::start_check::sides::Cause;
-use k3s_server_host::requests::RootRequest;
+use k3s_server_host::root_requests::RootRequest;
 
 /// Gives this node a new id, under which it joins the other side.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {

@@ -18,8 +18,8 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 
-use super::ending::HealError;
-use super::ending::{Next, stopped};
+use super::instance_end::HealError;
+use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use super::removal;
 use crate::data_dir::stamp;

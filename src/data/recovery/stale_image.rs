@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
 use super::diverged_writes;
-use super::ending::HealError;
-use super::ending::{Next, stopped};
+use super::instance_end::HealError;
+use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use super::restored;
 use k3s_server_base::announce;

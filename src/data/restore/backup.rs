@@ -48,7 +48,8 @@ impl RestoreRequest {
         // A file that may not be looked at is told as that, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(places.first().filter(is_hidden));
-        let aside = found.filter(|path| path.is_dir() && crate::recovery::aside::is_named_so(path));
+        let aside =
+            found.filter(|path| path.is_dir() && crate::recovery::quarantined::is_named_so(path));
         let file = match found.filter(|_| aside.is_none()) {
             Some(path) => Some((path.clone(), open(env, path)?)),
             None => None,
@@ -75,7 +76,7 @@ impl RestoreRequest {
             return Ok(found);
         }
         if let Some(path) = &self.aside {
-            let made = super::from_aside::export(env, path, scratch).await;
+            let made = super::from_quarantine::export(env, path, scratch).await;
             let made = made.map_err(|why| RestoreError::Aside { path: path.clone(), why })?;
             return Ok((path.clone(), open(env, &made)?));
         }

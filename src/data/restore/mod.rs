@@ -6,7 +6,7 @@
 //! `others` asks the servers that answer. [`former`] gathers from all three what the restored data
 //! must remember, `cluster` decides whose authority goes on, and `run` puts these steps in order;
 //! `replace_files` replaces the files. [`unit`] stops and starts the service for
-//! `k3s-server restore`. `from_aside` makes a backup of data that was set aside, and [`yielding`]
+//! `k3s-server restore`. `from_quarantine` makes a backup of data that was set aside, and [`resolve_split`]
 //! ends a split.
 //!
 //! # Invariants
@@ -22,13 +22,13 @@ mod backup;
 mod cluster;
 mod error;
 pub mod former;
-mod from_aside;
+mod from_quarantine;
 mod here;
 mod others;
 pub mod replace_files;
+pub mod resolve_split;
 mod run;
 pub mod unit;
-pub mod yielding;
 
 #[cfg(test)]
 mod tests;

@@ -11,14 +11,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::recovery::depart::{self, Successor};
+use crate::recovery::leave_cluster::{self, Successor};
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
 use crate::import::convert::{self, Summary, TargetNode};
-use crate::import::offer::{DatastoreKind, Offer};
+use crate::import::protocol::{DatastoreKind, Offer};
 use crate::import::source::ImportSource;
 use crate::import::stage::{self, Converted, Credentials, ImportStage};
 use crate::import::{ImportError, ImportProgress};
@@ -75,7 +75,7 @@ pub async fn prepare(
 /// Steps 3 and 4. Returns where the old data is, if there was any.
 pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
     if Identity::load(env, dir)?.is_some() {
-        depart::ask(env, dir).await?;
+        leave_cluster::ask(env, dir).await?;
     }
     finish(env, dir).await
 }
@@ -88,8 +88,8 @@ pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErro
         return Ok(None);
     }
     let mut aside = None;
-    if depart::is_asked(env, dir)? {
-        aside = Some(depart::leave(env, dir, Successor::Backup).await?);
+    if leave_cluster::is_asked(env, dir)? {
+        aside = Some(leave_cluster::leave(env, dir, Successor::Backup).await?);
     }
     stage::install(env, dir).await?;
     Ok(aside)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::recovery::depart::{self, Successor};
+use crate::recovery::leave_cluster::{self, Successor};
 use crate::recovery::reset_flag;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{LOCK, TLS};
@@ -340,8 +340,8 @@ impl Restore<'_> {
 async fn finish_others(env: &Env, dir: &Path) -> Result<(), ImportError> {
     restore::finish(env, dir).await?;
     join::undo_unfinished(env, dir).await?;
-    if depart::has_begun(env, dir)? {
-        depart::leave(env, dir, Successor::Backup).await?;
+    if leave_cluster::has_begun(env, dir)? {
+        leave_cluster::leave(env, dir, Successor::Backup).await?;
     }
     Ok(())
 }

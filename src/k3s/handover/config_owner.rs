@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::K3sPaths;
-use crate::existing::effective::Effective;
+use crate::existing_config::effective::Effective;
 
 /// Who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub fn look(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::existing::effective::tests::Board;
+    use crate::existing_config::effective::tests::Board;
 
     fn with(files: &[(&str, &str)], imported: bool) -> String {
         let board = Board::new(files);

@@ -18,8 +18,8 @@ use thiserror::Error;
 
 use super::config_owner::{self, ConfigOwner};
 use super::settings::{self, DatastoreEndpoint, K3sSetting};
-use crate::existing::differences;
-use crate::existing::effective::{Effective, is_written_here};
+use crate::existing_config::differences;
+use crate::existing_config::effective::{Effective, is_written_here};
 use crate::token::bootstrap::{self, Choice};
 use crate::token::rotate;
 use crate::token::store::{TokenStoreError, Tokens};

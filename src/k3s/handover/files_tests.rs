@@ -371,7 +371,7 @@ fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
 async fn lists_of_the_command_line_reach_k3s_once_and_never_two_networks_of_a_family() {
     let board = Board::new("cluster-cidr: 10.52.0.0/16\ndisable: [traefik, coredns]\n");
     let flags = "--cluster-cidr=10.52.0.0/16 --service-cidr=10.53.0.0/16 --disable traefik";
-    board.put("units/k3s.service", &crate::existing::effective::tests::unit(flags));
+    board.put("units/k3s.service", &crate::existing_config::effective::tests::unit(flags));
 
     board.hand_over().await.unwrap();
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::lease_policy::Owners;
-use crate::existing::effective::{Effective, texts};
+use crate::existing_config::effective::{Effective, texts};
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{

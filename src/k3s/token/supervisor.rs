@@ -14,7 +14,7 @@ use http::{HeaderValue, Request};
 
 use k3s_server_base::env::host;
 use k3s_server_cluster::pki::{CertificateClock, call_with_authority};
-use k3s_server_host::web;
+use k3s_server_host::http_client;
 use k3s_server_settings::config::Secret;
 
 /// K3s encrypts a few files again and writes them once.
@@ -43,7 +43,8 @@ impl Supervisor<'_> {
     async fn put(&self, path: &str, body: String) -> io::Result<()> {
         let clock = CertificateClock::new(host::env().clock);
         let config = call_with_authority(self.authority, clock).map_err(io::Error::other)?;
-        let mut sender = web::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config).await?;
+        let mut sender =
+            http_client::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config).await?;
         let request = self.request(path, body).map_err(io::Error::other)?;
         let answer = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = answer.status();

@@ -26,7 +26,7 @@ use tokio::net::TcpStream;
 use crate::K3sPaths;
 use crate::handover::settings;
 use k3s_server_base::run_dir;
-use k3s_server_host::requests::RootRequest;
+use k3s_server_host::root_requests::RootRequest;
 
 /// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
 const FILE: &str = "server-address";

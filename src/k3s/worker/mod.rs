@@ -14,8 +14,8 @@ use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 
 use super::own_address;
-use k3s_server_host::supply;
 use k3s_server_host::telemetry::logging::{self, Logging};
+use k3s_server_host::undervoltage;
 use k3s_server_settings::config::{Config, Loaded, Problem};
 
 /// Far below the unit's `WatchdogSec`. There is no work that could hang, so time is all that has to
@@ -74,7 +74,7 @@ pub fn run(
         };
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), supply::count(clock), duties) => {}
+            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), duties) => {}
         }
         notifier.stopping();
         farewell.await;

@@ -17,7 +17,7 @@ use crate::Node;
 use crate::quorum::QuorumNumbers;
 use crate::replication::wire::{LeaderNews, decode_following_reply, encode_following};
 use crate::requests::forward::asked_timeout;
-use crate::storage::room::Health;
+use crate::storage::free_space::Health;
 use crate::transport::{Method, Refused};
 use crate::types::{self, Contact, TypeConfig};
 use k3s_server_base::announce;

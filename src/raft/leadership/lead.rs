@@ -1,5 +1,5 @@
 //! Carries out what a leader does by itself: looks at the members once a second, asks
-//! [`super::duties`], acts.
+//! [`super::leader_tasks`], acts.
 //!
 //! # Shape
 //!
@@ -16,11 +16,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::duties::{Duties, Duty, Peer, View, is_backed, successor};
+use super::leader_tasks::{Duties, Duty, Peer, View, is_backed, successor};
 use crate::change::{Change, ChangeError, Leaving, Roster};
 use crate::node::Shared;
 use crate::quorum::majority;
-use crate::storage::room::Health;
+use crate::storage::free_space::Health;
 use crate::{Node, ProposeError, Role, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};

@@ -22,7 +22,7 @@ use k3s_server_base::{announce, limits};
 
 use super::links::{BrokenLink, Followers, Link, Links, Observed, Resignation};
 use crate::change::{PROBE, Roster};
-use crate::storage::room::Health;
+use crate::storage::free_space::Health;
 use crate::transport::{CallError, Method};
 use crate::{Member, Node, Role, Status};
 

@@ -25,7 +25,7 @@ use prost::Message;
 use thiserror::Error;
 
 use crate::Member;
-use crate::storage::room::Health;
+use crate::storage::free_space::Health;
 use crate::transport::Refused;
 use crate::types::{self, Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig};
 use k3s_server_base::proto::node as wire;

@@ -54,7 +54,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::quorum::{Tally, Verdict};
 use crate::replication::wire;
-use crate::storage::room::Health;
+use crate::storage::free_space::Health;
 use crate::storage::state_machine::Raft;
 use crate::transport::{CallError, Method, Refused, Transport};
 use crate::types::{self, RaftVote};

@@ -36,7 +36,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
-use k3s_server_data::recovery::ending::{Next, stopped};
+use k3s_server_data::recovery::instance_end::{Next, stopped};
 use k3s_server_settings::config::global_addresses;
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
 

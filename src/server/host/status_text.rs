@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::Notifier;
+use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::status::{self, NodeStatus, Outage, WriteStatus, written_today};
 use k3s_server_host::telemetry::repeat::Repeats;
@@ -73,7 +73,7 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = silence.changed() => if changed.is_err() { return },
-            () = duty::rest(&*node.env().clock, RENEW) => {}
+            () = task_health::rest(&*node.env().clock, RENEW) => {}
         }
     }
 }
@@ -130,7 +130,7 @@ pub(crate) async fn report_alarms(node: Node) {
             announce_alarms(&node.status(), &known, &now);
             known = now;
         }
-        duty::rest(&*node.env().clock, RENEW).await;
+        task_health::rest(&*node.env().clock, RENEW).await;
     }
 }
 
@@ -162,7 +162,7 @@ fn announce_alarms(
 /// Says how often lines were left out, and keeps the day's count of bytes.
 pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
     loop {
-        duty::rest(&*env.clock, RENEW).await;
+        task_health::rest(&*env.clock, RENEW).await;
         repeats.tell(false);
         let _so_far = written_today(env.clock.wall());
     }

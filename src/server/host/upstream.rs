@@ -8,8 +8,8 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::existing::effective::Effective;
-use k3s_server_k3s::installation::Installation;
+use k3s_server_k3s::detect::Installation;
+use k3s_server_k3s::existing_config::effective::Effective;
 
 /// The better error, if K3s is behind this one: then starting again is of no use.
 pub(crate) fn explain(error: ListenError) -> RunError {

@@ -1,15 +1,15 @@
 //! How a start becomes a node that takes part: from the ports to the cluster's record of it.
 //!
-//! [`enter`] finds out this node's identity and proves it to the others; [`settle`] takes the steps
+//! [`bootstrap_or_join`] finds out this node's identity and proves it to the others; [`admission`] takes the steps
 //! that need a running node; [`ready`] is the last of them. [`early`] refuses before anything is
-//! touched, [`founding`] has what stands before a new cluster, and [`missed`] says for which peers
+//! touched, [`bootstrap_checks`] has what stands before a new cluster, and [`missing_peers`] says for which peers
 //! a server waits.
 
-pub(super) mod enter;
+pub(super) mod admission;
+pub(super) mod bootstrap_or_join;
 pub(super) mod ready;
-pub(super) mod settle;
 
+mod bootstrap_checks;
 mod early;
-mod founding;
 mod member;
-mod missed;
+mod missing_peers;

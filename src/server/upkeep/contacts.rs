@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_base::duty;
 use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_base::task_health;
 use k3s_server_cluster::join;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::storage::stored;
@@ -37,7 +37,7 @@ pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
         }
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
-            () = duty::rest(&*node.env().clock, LOOK) => {}
+            () = task_health::rest(&*node.env().clock, LOOK) => {}
         }
     }
 }

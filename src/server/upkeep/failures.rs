@@ -5,10 +5,10 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::systemd::{Shutdown, StopReason};
+use k3s_server_base::task_health;
 use k3s_server_data::recovery::resync;
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::{BackendFailure, FailureKind};
@@ -49,7 +49,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                 shutdown.begin(StopReason::Failed(reason));
                 return;
             }
-            () = duty::rest(&*node.env().clock, TICK) => {
+            () = task_health::rest(&*node.env().clock, TICK) => {
                 let stalled = node.wal().stats().stalled_for.unwrap_or_default();
                 if limits::CARD_HUNG_EXIT <= stalled {
                     let seconds = stalled.as_secs();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_base::duty;
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::NetworkDialer;
@@ -13,7 +13,7 @@ use k3s_server_cluster::join::enrol::Dial;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::start_check::Finder;
-use k3s_server_cluster::start_check::seeker::DiscoveryRequest;
+use k3s_server_cluster::start_check::discovery_request::DiscoveryRequest;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_data::recovery::former_cluster;
@@ -48,8 +48,11 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
     let dial: Arc<dyn Dial> = Arc::new(NetworkDialer);
     for round in 0_usize.. {
-        duty::rest(&*node.env().clock, Timings::of_process().pause(former_cluster::CALL_EVERY))
-            .await;
+        task_health::rest(
+            &*node.env().clock,
+            Timings::of_process().pause(former_cluster::CALL_EVERY),
+        )
+        .await;
         let status = node.status();
         let (own, others): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.id == status.node);
@@ -67,7 +70,7 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
 /// Asks others where members are that this node cannot find.
 pub(crate) async fn find_lost(node: Node, peers: Peers, finder: Finder) {
     loop {
-        duty::rest(&*node.env().clock, Timings::of_process().pause(FIND_INTERVAL)).await;
+        task_health::rest(&*node.env().clock, Timings::of_process().pause(FIND_INTERVAL)).await;
         let status = node.status();
         let others = status.members.iter().filter(|member| member.id != status.node);
         let (lost, there): (Vec<_>, Vec<_>) = others.partition(|member| peers.is_lost(member.id));

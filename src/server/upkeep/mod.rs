@@ -4,6 +4,6 @@ pub(super) mod backoff;
 pub(super) mod certificates;
 pub(super) mod contacts;
 pub(super) mod failures;
+pub(super) mod liveness;
 pub(super) mod lost_peers;
-pub(super) mod pulse;
 pub(super) mod space;

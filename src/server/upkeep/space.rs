@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use k3s_server_base::announce;
-use k3s_server_base::duty;
 use k3s_server_base::env::small_file;
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
 use k3s_server_base::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
@@ -80,7 +80,10 @@ impl Alarm {
 pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
     keep_room_for_starts(&node).await;
     // Before that the leader cannot say whether the others have room.
-    if duty::idle(node.watch_status().wait_for(|status| status.leader.is_some())).await.is_err() {
+    if task_health::idle(node.watch_status().wait_for(|status| status.leader.is_some()))
+        .await
+        .is_err()
+    {
         return;
     }
     let own = node.status().node;
@@ -120,7 +123,7 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
                 false => Alarm::Unknown,
             };
         }
-        duty::rest(&*node.env().clock, LOOK).await;
+        task_health::rest(&*node.env().clock, LOOK).await;
     }
 }
 
@@ -169,7 +172,8 @@ fn tell(node: &Node, standing: Standing) {
 pub(crate) async fn clear_alarms_of_former_members(node: Node) {
     let mut absent_before = BTreeSet::new();
     loop {
-        duty::rest(&*node.env().clock, Timings::of_process().pause(ALARM_CHECK_INTERVAL)).await;
+        task_health::rest(&*node.env().clock, Timings::of_process().pause(ALARM_CHECK_INTERVAL))
+            .await;
         let status = node.status();
         let mut absent = if status.role == Role::Leader { alarmed(&node) } else { BTreeSet::new() };
         if !absent.is_empty() {

@@ -4,11 +4,11 @@
 //! # Invariants
 //!
 //! - Such a line is a warning, as in K3s, unless it may have been meant to decide which server
-//!   bootstraps a cluster ([`founding`]). Then it is also among the doubts that keep a server from
+//!   bootstraps a cluster ([`misspelled_roles`]). Then it is also among the doubts that keep a server from
 //!   its first start.
 
-use super::founding;
 use super::keys::{KEYS, RETIRED, find_any};
+use super::misspelled_roles;
 use super::origin::Origin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::suggest;
@@ -41,7 +41,7 @@ impl Said {
         if entry.name.starts_with("x-") {
             return;
         }
-        self.say(of_name(origin, &entry.name), founding::meant(&entry.name).is_some());
+        self.say(of_name(origin, &entry.name), misspelled_roles::meant(&entry.name).is_some());
         if let YamlValue::Mapping(keys) = &entry.value {
             self.inside(&entry.name, keys);
         }
@@ -81,11 +81,12 @@ impl Said {
 }
 
 fn decides(name: &str) -> bool {
-    founding::decides(name) || find_any(name).is_none() && founding::meant(name).is_some()
+    misspelled_roles::decides(name)
+        || find_any(name).is_none() && misspelled_roles::meant(name).is_some()
 }
 
 fn meant(name: &str) -> &str {
-    founding::meant(name).unwrap_or(name)
+    misspelled_roles::meant(name).unwrap_or(name)
 }
 
 fn shown(name: &str) -> String {
@@ -94,7 +95,7 @@ fn shown(name: &str) -> String {
 
 /// The warning for a name that is no key.
 fn of_name(origin: Origin, name: &str) -> Problem {
-    if let Some(key) = founding::meant(name) {
+    if let Some(key) = misspelled_roles::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
         return Problem::warning(origin, what)
             .expected(format!("`{key}`, which decides whether this server bootstraps a cluster"))

@@ -17,10 +17,10 @@ use super::keys::KEYS;
 use super::kinds::{self, ParseProblem};
 use super::layer::Item;
 use super::merge::Settings;
-use super::odd;
 use super::origin::Origin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::secret::Secret;
+use super::suspicious_text;
 use super::url::{CLIENT_PORT, ServerUrl};
 use super::values::{Listen, Passthrough, StartMode, StorageMedium, TokenSource, Values};
 use super::{Host, etcd_args};
@@ -374,7 +374,7 @@ fn problem(key: &ConfigKey, item: &Item, wrong: ParseProblem) -> Problem {
     if !key.is_secret() && !item.text.is_empty() {
         problem = problem.found(&item.text);
     }
-    if odd::is_unfilled(&item.text) {
+    if suspicious_text::is_unfilled(&item.text) {
         return problem.fix(UNFILLED);
     }
     match (wrong.value.or_else(|| meant(key, &item.text)), wrong.advice) {
@@ -393,7 +393,7 @@ const UNFILLED: &str = "write the value itself: nothing fills in variables here"
 /// The right value inside of a wrong one: without quotes that are none, or several in one.
 fn meant(key: &ConfigKey, text: &str) -> Option<String> {
     let is_right = |text: &str| kinds::check(key.kind, text).is_ok();
-    let clean = odd::cleaned(text);
+    let clean = suspicious_text::cleaned(text);
     let words: Vec<&str> = clean
         .as_deref()
         .unwrap_or(text)
@@ -414,12 +414,12 @@ fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
         return None;
     }
     let problem = |what| Problem::warning(item.origin.clone(), format!("{} {what}", key.name));
-    if odd::is_unfilled(&item.text) {
+    if suspicious_text::is_unfilled(&item.text) {
         return Some(problem("holds a variable that was not expanded").fix(UNFILLED));
     }
-    let name = odd::disguised(&item.text)?;
+    let name = suspicious_text::disguised(&item.text)?;
     let problem = problem("holds a character that looks like another").found(name);
-    Some(match odd::cleaned(&item.text).filter(|_| !key.is_secret()) {
+    Some(match suspicious_text::cleaned(&item.text).filter(|_| !key.is_secret()) {
         Some(clean) => problem.fix(written(key, item, &clean)),
         None => problem.fix(format!("type the value of `{}` again", key.name)),
     })

@@ -26,7 +26,7 @@ use serde::de::{
 
 use super::origin::{Origin, TextPosition};
 use super::problem::{Problem, Problems};
-use super::slips::{self, Complaint};
+use super::syntax_hints::{self, Complaint};
 use super::text;
 
 /// Largest file that is read. K3s configurations are a few KiB.
@@ -192,7 +192,7 @@ impl<'a> Document<'a> {
         let offset = self.first_content();
         let place = self.position(offset);
         let typed = self.text.lines().nth(place.line - 1).unwrap_or_default();
-        if let Some(slip) = slips::on_line(place.line, typed) {
+        if let Some(slip) = syntax_hints::on_line(place.line, typed) {
             return self.slip(slip);
         }
         Problem::error(self.origin(offset), "the file is not a mapping")
@@ -204,10 +204,10 @@ impl<'a> Document<'a> {
     /// The parser's complaint in the words of the person who wrote the file.
     fn problem(&self, error: &serde_yaml::Error) -> Problem {
         let at = error.location().map(|place| (place.line(), place.column()));
-        self.slip(slips::explain(self.text, &Complaint::new(&error.to_string(), at)))
+        self.slip(syntax_hints::explain(self.text, &Complaint::new(&error.to_string(), at)))
     }
 
-    fn slip(&self, slip: slips::Slip) -> Problem {
+    fn slip(&self, slip: syntax_hints::Slip) -> Problem {
         let file = Arc::clone(self.file);
         let position = TextPosition { file, line: slip.line, column: slip.column };
         Problem::error(Origin::File(position), format!("not readable as YAML: {}", slip.what))

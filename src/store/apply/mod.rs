@@ -25,6 +25,7 @@
 //! leases end (`lease`).
 
 mod alarm;
+mod budget;
 mod cluster;
 mod known_nodes;
 mod kv;
@@ -32,7 +33,6 @@ mod lease;
 mod list;
 mod operations;
 mod range;
-mod room;
 mod txn;
 
 #[cfg(test)]
@@ -46,12 +46,12 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node::ClusterReply;
 use k3s_server_base::types::{LeaseId, LogId, Revision};
 
+pub use budget::{ResponseBudget, Unbounded};
 pub use cluster::{flags, format, node, nodes, nodes_in, resets, resets_in};
 pub use known_nodes::KnownNodes;
 pub use list::List;
 pub use operations::Operations;
 pub use range::{Counted, Counting, has_filters, has_natural_order};
-pub use room::{ResponseBudget, Unbounded};
 
 /// A definite "no" that changed nothing. Mapped to etcd's status code and text in `etcd::error`.
 #[derive(Clone, Debug, PartialEq, Eq)]

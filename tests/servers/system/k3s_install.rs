@@ -14,7 +14,7 @@ use super::host::{Host, until};
 use super::k3s::{K3S, TOKEN, property};
 use super::lab::Lab;
 use super::story::CONFIG;
-use k3s_server::k3s::installer::release::{Architecture, PINNED};
+use k3s_server::k3s::install::release::{Architecture, PINNED};
 use k3s_server::systemctl::HANDOVER;
 
 const NEXT: &str = "v1.37.1+k3s1";

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
-use k3s_server::rollout::turns::{self, OperatorRequest};
+use k3s_server::rollout::sequencing::{self, OperatorRequest};
 use k3s_server::rollout::{
     Action, BoardAgent, Coordinator, JobOrder, JobOutcome, JobState, JobTask, Mailbox, Rollout,
     RolloutPlan, RolloutState, RolloutView, RootFacts, RootState, Scope,
@@ -347,9 +347,9 @@ impl Scene {
                     RolloutView::of(&live.boards.all()),
                     RolloutPlan::one("sim", action, Scope::All),
                 );
-                turns::begin(before, &view, &plan, id).ok()
+                sequencing::begin(before, &view, &plan, id).ok()
             }
-            Some(wish) => turns::grant(before, wish).ok().filter(|next| Some(next) != before),
+            Some(wish) => sequencing::grant(before, wish).ok().filter(|next| Some(next) != before),
             None => None,
         };
         if let Some(next) = next {

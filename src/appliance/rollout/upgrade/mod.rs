@@ -13,7 +13,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::signed::{FileKind, KeyPair, PublicKey, Signed, Statement, is_file_name};
-use k3s_server_k3s::installer::release::K3sVersion;
+use k3s_server_k3s::install::release::K3sVersion;
 
 /// Root's list of the packages whose updates apt has kept back in the last upgrade.
 pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";

@@ -27,7 +27,7 @@ use ureq::http::{Request, Response, StatusCode};
 use ureq::{Agent, Body, BodyReader, Proxy};
 
 use super::catalog::Entry;
-use k3s_server_host::web::{self, Trust};
+use k3s_server_host::http_client::{self, Trust};
 
 /// What one request brings there; S3 takes no smaller parts, but for the last one.
 const PART_BYTES: u64 = 5 << 20;
@@ -178,7 +178,7 @@ pub(super) async fn apart<T: Send + 'static>(
 
 fn agent(s3: &S3) -> Result<Agent, BucketError> {
     let timeout = Some(s3.timeout).filter(|timeout| !timeout.is_zero());
-    let mut config = web::settings(&s3.endpoint)
+    let mut config = http_client::settings(&s3.endpoint)
         .http_status_as_error(false)
         // A signature counts for one host.
         .max_redirects(0)
@@ -202,7 +202,7 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
         [] => Trust::Board,
         texts => Trust::Only(certificates(texts).map_err(BucketError::Unusable)?),
     };
-    Ok(web::client(config, trust))
+    Ok(http_client::client(config, trust))
 }
 
 /// The certificates in these texts: each is a PEM file's path, or its content in base64.

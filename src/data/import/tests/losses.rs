@@ -1,7 +1,7 @@
 //! Nothing is lost in silence: not to a damaged log, and not to the quota.
 
 use super::super::convert::Summary;
-use super::super::offer::SQLITE_INDEX;
+use super::super::protocol::SQLITE_INDEX;
 use super::*;
 
 #[derive(Debug, PartialEq, Eq)]

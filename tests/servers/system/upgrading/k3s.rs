@@ -1,6 +1,6 @@
 //! `upgrade --k3s` from a mirror: steps that are refused, and releases that never become ready.
 
-use k3s_server::k3s::installer::release::Architecture;
+use k3s_server::k3s::install::release::Architecture;
 
 use super::repository::Repository;
 use crate::system::host::{Host, until};

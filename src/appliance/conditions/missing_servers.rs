@@ -1,0 +1,85 @@
+//! Decides which servers are missed since a reset or a restore. They are no members any more, so
+//! nothing else would miss them.
+
+use std::collections::BTreeSet;
+
+use super::sections::MissingServers;
+use k3s_server_base::proto::node::{NodeRecord, Reset};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_raft::Leaving;
+use serde::{Deserialize, Serialize};
+
+use super::formatting::one_line;
+use super::overview::Overview;
+use crate::boards::record::{self, ClusterRecord, RecordError};
+
+/// The ids of those that the owner has given up.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct GivenUp(BTreeSet<u64>);
+
+impl ClusterRecord for GivenUp {
+    const NAME: &'static str = "given-up";
+}
+
+/// Of the last reset. One without a time is of a release that has missed none, perhaps years ago.
+pub(super) fn missed(
+    reset: &Reset,
+    nodes: &[(NodeId, NodeRecord)],
+    given_up: &GivenUp,
+) -> Vec<MissingServers> {
+    let has_started_since = |name: &String| {
+        let is_later = |record: &NodeRecord| !Leaving::was_reset(&record.retired_reason);
+        nodes.iter().any(|(_, record)| record.name == *name && is_later(record))
+    };
+    let left = reset.left.iter().filter(|one| 0 < reset.at_millis && !given_up.0.contains(&one.id));
+    let left = left.filter(|one| !has_started_since(&one.name));
+    left.map(|one| MissingServers { id: one.id, name: one_line(&one.name) }).collect()
+}
+
+/// Stops missing the server with this name. Returns whether one was missed.
+pub async fn give_up(connection: &ClientTarget, name: &str) -> Result<bool, RecordError> {
+    let missed = Overview::of(&crate::boards::ask(connection).await?).left_behind;
+    let Some(server) = missed.iter().find(|one| one.name == name) else { return Ok(false) };
+    record::discard_unreadable::<GivenUp>(connection).await?;
+    loop {
+        let before = record::get_through::<GivenUp>(connection).await?;
+        let mut given_up = before.value.unwrap_or_default();
+        given_up.0.insert(server.id);
+        if record::swap_through(connection, before.revision, Some(&given_up)).await? {
+            return Ok(true);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::proto::node::Member;
+
+    use super::*;
+
+    #[test]
+    fn server_is_missed_until_it_has_started_in_the_cluster_again_or_is_given_up() {
+        let member = |id| Member { id, name: format!("pi-{id}"), ..Member::default() };
+        let reset = Reset { left: (2..=5).map(member).collect(), at_millis: 1, ..Reset::default() };
+        let node = |id, name: &str, reason: String| {
+            let (name, retired) = (name.to_owned(), !reason.is_empty());
+            (
+                NodeId::new(id),
+                NodeRecord { name, retired, retired_reason: reason, ..NodeRecord::default() },
+            )
+        };
+        let by_reset = k3s_server_raft::reset::reason(&reset);
+        let nodes = [
+            node(2, "pi-2", by_reset),
+            node(13, "pi-3", String::new()),
+            node(14, "pi-4", "removed".to_owned()),
+        ];
+        let given_up = GivenUp([5].into());
+        assert_eq!(
+            missed(&reset, &nodes, &given_up),
+            [MissingServers { id: 2, name: "pi-2".to_owned() }]
+        );
+        assert_eq!(missed(&Reset { at_millis: 0, ..reset }, &nodes, &given_up), []);
+    }
+}

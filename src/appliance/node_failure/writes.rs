@@ -1,0 +1,261 @@
+//! Carries out what was decided, in the datastore.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+
+use super::decision::Mark;
+use super::pods::Objects;
+use k3s_server_base::announce;
+use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::types::{NodeId, unix_seconds};
+use k3s_server_k3s::handover::lease_policy::LEASE_SECONDS;
+use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
+use k3s_server_k3s::objects::{
+    Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,
+};
+use k3s_server_raft::{self as raft, fence};
+use k3s_server_store::apply::Reply;
+use k3s_server_store::command::{Class, Command, lease_id_from};
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+/// What is not written by then is decided again.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pods that are written at once.
+const BATCH: usize = 32;
+
+/// A fence outlasts the lease, counted from the latest moment at which its holder can hear that its
+/// last renewal was written.
+const FENCE_SECONDS: u64 = LEASE_SECONDS + limits::WRITE_WAIT_MAX.as_secs();
+
+/// The namespaces of the controllers' leases, and of the kubelets'.
+pub(super) const CONTROLLERS: &str = "kube-system/";
+pub(super) const KUBELETS: &str = "kube-node-lease/";
+
+/// A mark is a taint that keeps new pods away. Its value is the revision of the kubelet's lease.
+const MARKS: &str = "board.k3s-server.io/";
+const KINDS: [(Mark, &str); 2] = [(Mark::Off, "off"), (Mark::ShutDown, "shut-down")];
+
+/// The mark of a Node, with its revision.
+pub(super) fn mark_of(node: &NodeObject) -> Option<(Mark, i64)> {
+    node.spec.taints.iter().find_map(|taint| {
+        let kind = taint.key.strip_prefix(MARKS)?;
+        let (mark, _) = KINDS.into_iter().find(|(_, name)| *name == kind)?;
+        Some((mark, taint.value.parse().unwrap_or(-1)))
+    })
+}
+
+fn taint(mark: Mark, kubelet: i64) -> Option<Taint> {
+    let (_, kind) = KINDS.into_iter().find(|(known, _)| *known == mark)?;
+    let (key, value) = (format!("{MARKS}{kind}"), kubelet.to_string());
+    Some(Taint { key, value, effect: "NoSchedule".to_owned() })
+}
+
+/// Shows `see` every pod that has changed since a revision, with the objects beside it.
+pub(super) fn each_pod(
+    view: &ReadTxn,
+    since: i64,
+    see: &mut dyn FnMut(&Objects<'_>, Pod, KeyValue),
+) -> Result<(), StoreError> {
+    let get = |key: &[u8]| Some(view.get(key, None).ok()??.value);
+    each_stored(view, Pod::PREFIX, since, &mut |stored| {
+        if let Some(pod) = Pod::read(&stored.value) {
+            see(&Objects(&get), pod, stored);
+        }
+    })
+}
+
+/// The datastore of this server. Where a method returns `None`, something has changed or the
+/// outcome is unknown.
+#[derive(Clone, Debug)]
+pub(super) struct Writer(pub(super) raft::Node);
+
+impl Writer {
+    /// On another thread: a block may have to come from the card. A store that cannot be read stops
+    /// the node by its own channel.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&ReadTxn) -> Result<T, StoreError> + Send + 'static,
+    ) -> Option<T> {
+        let store = self.0.store().clone();
+        tokio::task::spawn_blocking(move || read(&store.read()?)).await.ok()?.ok()
+    }
+
+    /// One transaction: there is no release without its fence, and no fence without a release.
+    pub(super) async fn release(
+        &self,
+        board: &str,
+        leases: Vec<(String, i64)>,
+        fence: Option<NodeId>,
+    ) -> Option<()> {
+        let mut txn = TxnRequest::default();
+        for (name, revision) in &leases {
+            let key = KubernetesLease::key(&format!("{CONTROLLERS}{name}"));
+            let stored = self.read(move |view| view.get(&key, None)).await??;
+            let change = ObjectChange::Write(lease::released(&stored.value)?);
+            let one = unless_changed(&KeyValue { mod_revision: *revision, ..stored }, change);
+            txn.compare.extend(one.compare);
+            txn.success.extend(one.success);
+        }
+        if let Some(member) = fence {
+            let id = lease_id_from(self.0.env().entropy.next_u64()).get();
+            let grant = LeaseGrantRequest { ttl: FENCE_SECONDS.try_into().ok()?, id };
+            self.propose(Command::LeaseGrant(grant)).await?;
+            let fence = PutRequest { key: fence::key(member), lease: id, ..PutRequest::default() };
+            txn.success.push(RequestOp { request: Some(Request::RequestPut(fence)) });
+        }
+        self.write(txn).await?;
+        let why = if fence.is_some() { "answers nothing" } else { "has ended its K3s" };
+        let names = leases.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+        announce!(EventId::LeaseReleased, { fields::BY } = %board, "{board} {why}: released its lease of {names}");
+        Some(())
+    }
+
+    pub(super) async fn lift_fence(&self, revision: i64) -> Option<()> {
+        let key = fence::key(self.0.status().node);
+        let stored = KeyValue { key, mod_revision: revision, ..KeyValue::default() };
+        self.write(unless_changed(&stored, ObjectChange::Delete)).await?;
+        tracing::info!("the K3s that was fenced has ended: the next one may write");
+        Some(())
+    }
+
+    /// The pods first: a Node that has its mark is not looked at again.
+    pub(super) async fn mark(&self, name: &str, kubelet: i64, mark: Option<Mark>) -> Option<()> {
+        let (here, now) = (name.to_owned(), self.now());
+        let (pods, stored) = self
+            .read(move |view| {
+                let mut pods = Vec::new();
+                if mark.is_some() {
+                    each_pod(view, 0, &mut |_, pod, stored| {
+                        let marked = (pod.spec.node_name == here)
+                            .then(|| pod::not_ready(&stored.value, now));
+                        pods.extend(marked.flatten().map(|marked| (stored, marked)));
+                    })?;
+                }
+                Ok((pods, view.get(&NodeObject::key(&here), None)?))
+            })
+            .await?;
+        let (count, stored) = (pods.len(), stored?);
+        self.replace(pods, Some((name, kubelet))).await?;
+        let tainted =
+            node::tainted(&stored.value, MARKS, mark.and_then(|it| taint(it, kubelet)).as_ref());
+        self.replace(vec![(stored, tainted?)], Some((name, kubelet))).await?;
+        let why = match mark {
+            Some(Mark::Off) => "answers nothing",
+            Some(Mark::ShutDown) => "shuts down",
+            None => {
+                tracing::info!("the kubelet of {name} is back: its Node takes pods again");
+                return Some(());
+            }
+        };
+        announce!(
+            EventId::NodeLost,
+            { fields::COUNT } = count,
+            "{name} {why}: took {count} of its pods out of their Services"
+        );
+        Some(())
+    }
+
+    pub(super) async fn evict(&self, name: &str, kubelet: i64) -> Option<()> {
+        let (here, now) = (name.to_owned(), self.now());
+        let (names, pods) = self.read(move |view| moving(view, &here, now)).await?;
+        self.replace(pods, Some((name, kubelet))).await?;
+        if !names.is_empty() {
+            let (count, names) = (names.len(), names.join(", "));
+            announce!(
+                EventId::NodeLost,
+                { fields::COUNT } = count,
+                "{name} stays off: deleted {names}, to be replaced elsewhere"
+            );
+        }
+        Some(())
+    }
+
+    /// Mends the pods that have changed since a revision. Returns the one to go on from.
+    pub(super) async fn mend_tolerations(&self, since: i64) -> Option<i64> {
+        let (pods, revision) = self
+            .read(move |view| {
+                let mut pods = Vec::new();
+                each_pod(view, since, &mut |objects, _, stored| {
+                    pods.extend(objects.mended(&stored.value).map(|mended| (stored, mended)));
+                })?;
+                Ok((pods, view.revision().get()))
+            })
+            .await?;
+        let count = pods.len();
+        self.replace(pods, None).await?;
+        if 0 < count {
+            tracing::info!(
+                "{count} pods stay on a lost node for Kubernetes' 300 s again, not 12 s"
+            );
+        }
+        Some(revision)
+    }
+
+    /// Writes each of these, unless it has changed or a Node's kubelet has reported.
+    async fn replace(
+        &self,
+        all: Vec<(KeyValue, Vec<u8>)>,
+        silent: Option<(&str, i64)>,
+    ) -> Option<()> {
+        let is_silent = silent
+            .map(|(node, at)| unchanged(KubernetesLease::key(&format!("{KUBELETS}{node}")), at));
+        let write = |(stored, value): &(KeyValue, Vec<u8>)| {
+            let mut txn = unless_changed(stored, ObjectChange::Write(value.clone()));
+            txn.compare.extend(is_silent.clone());
+            self.write(txn)
+        };
+        for some in all.chunks(BATCH) {
+            join_all(some.iter().map(write)).await.into_iter().collect::<Option<()>>()?;
+        }
+        Some(())
+    }
+
+    async fn write(&self, txn: TxnRequest) -> Option<()> {
+        matches!(self.propose(Command::Txn(txn)).await?, Reply::Txn(txn) if txn.succeeded)
+            .then_some(())
+    }
+
+    async fn propose(&self, command: Command) -> Option<Reply> {
+        self.0.propose_as(command, Class::Urgent, self.deadline()).await.ok()?.reply.ok()
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.0.env().clock.now() + WRITE_TIMEOUT
+    }
+
+    fn now(&self) -> i64 {
+        unix_seconds(self.0.env().clock.wall()).try_into().unwrap_or_default()
+    }
+}
+
+type Changed = Vec<(KeyValue, Vec<u8>)>;
+
+/// The pods of a Node that will run elsewhere: their names, and what each becomes.
+fn moving(view: &ReadTxn, here: &str, now: i64) -> Result<(Vec<String>, Changed), StoreError> {
+    let (mut nodes, mut neighbours) = (Vec::new(), BTreeSet::new());
+    each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
+        nodes.extend(NodeObject::read(&stored.value).filter(|node| mark_of(node).is_none()));
+    })?;
+    each_pod(view, 0, &mut |_, pod, _| {
+        let place = pod.controller().map(|it| [it.uid.clone(), pod.spec.node_name.clone()]);
+        neighbours.extend(place.filter(|_| !pod.has_ended()));
+    })?;
+    let (mut names, mut pods) = (Vec::new(), Vec::new());
+    each_pod(view, 0, &mut |objects, pod, stored| {
+        if pod.spec.node_name == here
+            && objects.moves(&pod, &nodes, &neighbours)
+            && let Some(deleted) = pod::deleted(&stored.value, now)
+        {
+            names.push(pod.path_of(&pod.metadata.name));
+            pods.push((stored, deleted));
+        }
+    })?;
+    Ok((names, pods))
+}

@@ -1,0 +1,135 @@
+//! A server's answers to workers: a key for one that knows the token, and a job for one that
+//! reports with its key.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tonic::Status;
+
+use super::action::NodeName;
+use super::coordinator::Coordinator;
+use super::job::{BoardState, JobOrder, JobTask};
+use super::plan::Workers;
+use super::sequencing;
+use crate::boards::record::{self, RecordError, RevisedRecord};
+use k3s_server_base::env::BoxFuture;
+use k3s_server_cluster::join::worker_session::WorkerHandler;
+use k3s_server_cluster::token::Password;
+use k3s_server_cluster::token::rotation::Current;
+use k3s_server_k3s::node_sync::address;
+use k3s_server_k3s::node_sync::password;
+
+/// Every server's report names all of them, each second.
+const WORKERS_MAX: usize = 64;
+
+/// A worker's message. With the proof of the token it has only the name.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Question {
+    pub(super) name: String,
+    pub(super) key: String,
+    pub(super) state: BoardState,
+    /// All that it has; none if that is not known.
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+/// A server's answer.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Answer {
+    /// After the proof of the token: the worker's new key.
+    pub(super) key: String,
+    /// The peer URLs of all servers.
+    pub(super) servers: Vec<String>,
+    /// A rollout is under way, so the worker should ask more often.
+    pub(super) is_busy: bool,
+    pub(super) order: Option<JobOrder>,
+}
+
+/// Answers the reports of workers.
+pub struct WorkerEndpoint {
+    /// The server.
+    pub server: Coordinator,
+    /// The password of the cluster's token.
+    pub password: Current,
+}
+
+fn digest(key: &str) -> String {
+    hex::encode(Sha256::digest(key))
+}
+
+fn unavailable(error: RecordError) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+impl WorkerEndpoint {
+    /// A new card under an old name takes that worker's place.
+    async fn enrol(&self, name: &str) -> Result<Answer, Status> {
+        name.parse::<NodeName>().map_err(Status::invalid_argument)?;
+        let node = &self.server.node;
+        if node.status().members.iter().any(|member| member.name == name) {
+            return Err(Status::already_exists(format!("a server has the name {name}")));
+        }
+        let RevisedRecord { value, revision } =
+            record::get::<Workers>(node).map_err(unavailable)?;
+        let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
+        // A worker that was known and has no key has a new card, and K3s would refuse its password.
+        if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {
+            password::forget_of_worker(node, name).await.map_err(|it| unavailable(it.into()))?;
+        }
+        if WORKERS_MAX < workers.keys.len() {
+            return Err(Status::out_of_range(format!(
+                "rollouts have {WORKERS_MAX} workers already"
+            )));
+        }
+        if !record::swap(node, revision, Some(&workers)).await.map_err(unavailable)? {
+            return Err(Status::unavailable("another worker was first"));
+        }
+        tracing::info!("the worker {name} has proved the token, and takes part in rollouts");
+        Ok(Answer { key, ..Answer::default() })
+    }
+
+    async fn hear(
+        &self,
+        Question { name, key, state, addresses }: Question,
+    ) -> Result<Answer, Status> {
+        let workers = record::get::<Workers>(&self.server.node).map_err(unavailable)?;
+        if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
+            return Err(Status::unauthenticated("no worker has this name and key"));
+        }
+        if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
+            address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
+        }
+        let view = self.server.view();
+        let is_due =
+            view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, &name)).is_some();
+        // The view may not have this report yet.
+        let job = if is_due { self.server.due_now(&name).await } else { None };
+        let job = job.filter(|job| state.hindrance().is_none() && !state.has_begun(job.id));
+        self.server.visited(&name, state);
+        let order = job.map(|job| {
+            let needs_token = matches!(&job.task, JobTask::Act(action) if action.needs_token());
+            let token = needs_token.then(|| self.password.password().text());
+            JobOrder { token, ..job }
+        });
+        Ok(Answer { order, is_busy: view.rollout.is_some(), ..Answer::default() })
+    }
+}
+
+impl WorkerHandler for WorkerEndpoint {
+    fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
+        Box::pin(async move {
+            let question: Question = serde_json::from_slice(&message)
+                .map_err(|_| Status::invalid_argument("not the message of a worker"))?;
+            let mut answer = match knows_token {
+                true => self.enrol(&question.name).await?,
+                false => self.hear(question).await?,
+            };
+            let members = self.server.node.status().members;
+            answer.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
+            Ok(serde_json::to_vec(&answer).unwrap_or_default().into())
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! `yield`: ends a split, on the side whose data is not to count.
+
+use std::time::Duration;
+
+use clap::{Arg, ArgAction};
+
+use super::call::{Call, confirm};
+use super::failure::{CommandFailure, failed};
+use super::options::{AFTER_HELP, with_keys};
+use k3s_server_appliance::boards;
+use k3s_server_base::env::account::become_owner;
+use k3s_server_base::env::{Env, host};
+use k3s_server_base::proto::node::OtherSide;
+use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::start_check::splits::YIELD_MAX;
+use k3s_server_data::restore::resolve_split;
+use k3s_server_raft::Member;
+use k3s_server_settings::config::Config;
+
+pub(super) fn parser() -> clap::Command {
+    let server = Arg::new("to").value_name("SERVER");
+    with_keys(clap::Command::new("yield"), false)
+        .about("End a split: this side sets its data aside and joins the other")
+        .long_about(
+            "End a split, in which two clusters go on where there was one. Run it as root on one server of the \
+             side whose data is not to count. All servers of this side set their data aside and join the other \
+             side; `aside list` shows the old data.",
+        )
+        .arg(server.help("A server of the other side, if there are several sides"))
+        .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
+        .after_help(AFTER_HELP)
+}
+
+pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let config = &call.config()?;
+    become_owner(&config.db_dir).map_err(failed)?;
+    block_on(give_way(call, config, &host::env()))?
+}
+
+fn names(members: &[Member]) -> String {
+    members.iter().map(|one| &*one.name).collect::<Vec<_>>().join(", ")
+}
+
+fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide, CommandFailure> {
+    let all: Vec<String> = sides.iter().map(|side| side.names.join(", ")).collect();
+    sides.retain(|side| wanted.as_ref().is_none_or(|name| side.names.contains(name)));
+    match (sides.pop(), sides.is_empty()) {
+        (Some(side), true) => Ok(side),
+        _ if all.is_empty() => Err(failed("this side hears no other one; nothing was changed")),
+        _ => Err(failed(format!(
+            "expected the name of a server of one other side: {}",
+            all.join("; ")
+        ))),
+    }
+}
+
+async fn give_way(call: &mut Call<'_>, config: &Config, env: &Env) -> Result<(), CommandFailure> {
+    let dir = &config.db_dir;
+    let boards = boards::ask(&ClientTarget::of(config)).await.map_err(failed)?;
+    let mut side: Vec<Member> = boards.into_iter().map(|board| board.member).collect();
+    let to = choose(resolve_split::other_sides(env, dir, &mut side).await?, call.value("to"))?;
+    let theirs = to.names.join(", ");
+    let question = format!(
+        "The data of {theirs} takes the place of that on {}, and K3s restarts. Yield?",
+        names(&side)
+    );
+    if !call.flag("yes") && !confirm(&question) {
+        return Err(
+            failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
+        );
+    }
+    let node = || Identity::load(env, dir).ok().flatten().map(|own| own.node);
+    let (before, missed) = (node(), resolve_split::order(env, dir, &side, &to).await?);
+    if !missed.is_empty() {
+        writeln!(
+            call.out,
+            "not reached, or of an older release: {}; run `k3s-server join` there",
+            names(&missed)
+        )?;
+    }
+    let by = env.clock.now() + YIELD_MAX;
+    while node() == before {
+        if by <= env.clock.now() {
+            return Err(failed(format!(
+                "this server has not yielded: it does not find {theirs} serving"
+            )));
+        }
+        env.clock.sleep(Duration::from_millis(250)).await;
+    }
+    Ok(writeln!(
+        call.out,
+        "this server sets its data aside and joins {theirs}; `k3s-server status` shows how far all are"
+    )?)
+}

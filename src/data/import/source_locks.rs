@@ -1,0 +1,256 @@
+//! Holds a datastore of K3s open so that K3s cannot: the part of an import that needs root, and
+//! understands no format.
+//!
+//! SQLite and etcd lock their files as long as they are open. Taking the same locks tells whether a
+//! K3s runs, and keeps one that starts waiting.
+//!
+//! - SQLite: record locks on 512 bytes from 1 GiB on, of which every open connection shares the
+//!   last 510. Here the locks belong to the open file, not to the process.
+//! - etcd: an exclusive `flock` on `member/snap/db`.
+//!
+//! # Invariants
+//!
+//! - Only plain files are opened. Links are followed, as K3s follows them: they are root's.
+//! - Nothing is written.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
+use nix::libc;
+
+use super::find::{SourceDatastore, with_end};
+use super::protocol::{DatastoreKind, ETCD_FILE, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
+
+/// SQLite's lock bytes.
+const LOCK_START: i64 = 0x4000_0000;
+const LOCK_BYTES: i64 = 512;
+
+/// The kernel's numbers, in the type of its own structure.
+#[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
+const WRITE_LOCK: libc::c_short = libc::F_WRLCK as libc::c_short;
+#[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
+const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
+
+/// A datastore that no K3s has open.
+#[derive(Debug)]
+pub struct LockedSource {
+    /// Its files, as they stay until this is dropped.
+    pub offer: Offer,
+    /// The same, open.
+    pub files: Vec<File>,
+    /// Keeps K3s waiting.
+    pub lock: SourceLock,
+}
+
+/// Keeps others from opening a datastore until it is dropped.
+#[derive(Debug)]
+#[allow(dead_code, missing_docs, reason = "held, not used")]
+pub enum SourceLock {
+    Sqlite(File),
+    Etcd(Flock<File>),
+    None,
+}
+
+/// Takes the locks of a datastore. `WouldBlock`: a K3s has it open.
+fn lock(datastore: &SourceDatastore) -> io::Result<SourceLock> {
+    let path = &datastore.path;
+    match datastore.kind {
+        DatastoreKind::Sqlite => Ok(SourceLock::Sqlite(lock_sqlite(path)?)),
+        DatastoreKind::Etcd => {
+            let file = open(&database_of(path), false)?;
+            let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+            Ok(SourceLock::Etcd(lock.map_err(|(_, errno)| io::Error::from(errno))?))
+        }
+        DatastoreKind::Snapshot => Ok(SourceLock::None),
+    }
+}
+
+/// Whether a K3s has a datastore open.
+pub fn is_open(datastore: &SourceDatastore) -> io::Result<bool> {
+    match lock(datastore) {
+        Ok(_lock) => Ok(false),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens a datastore, and locks it unless it is only looked at.
+pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result<LockedSource> {
+    // SQLite keeps its log beside the file that a link leads to.
+    let is_link = datastore.kind == DatastoreKind::Sqlite && datastore.path.is_symlink();
+    let path = &if is_link { datastore.path.canonicalize()? } else { datastore.path.clone() };
+    let lock = if locked { lock(datastore)? } else { SourceLock::None };
+    let paths = match datastore.kind {
+        DatastoreKind::Sqlite => sqlite_files(path, locked)?,
+        DatastoreKind::Etcd => etcd_files(path)?,
+        DatastoreKind::Snapshot => vec![("snapshot".to_owned(), path.clone())],
+    };
+    let (mut offered, mut files) = (Vec::new(), Vec::new());
+    for (name, path) in paths {
+        let file = open(&path, false)?;
+        let data = file.metadata()?;
+        offered.push(Offered { name, bytes: data.len(), stamp: stamp_of(&data) });
+        files.push(file);
+    }
+    let offer = Offer {
+        kind: datastore.kind,
+        origin: path.clone(),
+        chosen: datastore.chosen,
+        name: name.to_owned(),
+        files: offered,
+    };
+    Ok(LockedSource { offer, files, lock })
+}
+
+/// Another one after every write to a file.
+pub fn stamp(path: &Path) -> io::Result<String> {
+    Ok(stamp_of(&fs::metadata(path)?))
+}
+
+fn stamp_of(data: &Metadata) -> String {
+    format!("{}-{}-{}.{:09}", data.dev(), data.ino(), data.mtime(), data.mtime_nsec())
+}
+
+/// Whether an etcd has its main file, without which no K3s can use it.
+pub fn has_database(etcd: &SourceDatastore) -> io::Result<bool> {
+    fs::exists(database_of(&etcd.path))
+}
+
+fn database_of(etcd: &Path) -> PathBuf {
+    etcd.join("member/snap/db")
+}
+
+/// The database and what was written since it was brought up to date. The index of its log tells
+/// how long that must be, unless K3s goes on writing while they are copied.
+fn sqlite_files(path: &Path, locked: bool) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut files = vec![("sqlite.db".to_owned(), path.to_owned())];
+    let index = locked.then_some(("-shm", SQLITE_INDEX));
+    for (end, name) in
+        [("-wal", SQLITE_LOG), ("-journal", "sqlite.db-journal")].into_iter().chain(index)
+    {
+        let beside = with_end(path, end);
+        if fs::exists(&beside)? {
+            files.push((name.to_owned(), beside));
+        }
+    }
+    Ok(files)
+}
+
+fn etcd_files(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut log = Vec::new();
+    for entry in fs::read_dir(path.join("member/wal"))? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
+        // The next file, filled with zeros, ends in `.tmp`.
+        if path.extension().is_some_and(|end| end == "wal") {
+            log.push((name, path));
+        }
+    }
+    log.sort();
+    log.insert(0, (ETCD_FILE.to_owned(), database_of(path)));
+    Ok(log)
+}
+
+fn open(path: &Path, write: bool) -> io::Result<File> {
+    let with_path =
+        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    let mut options = OpenOptions::new();
+    options.read(true).write(write).custom_flags(OFlag::O_NONBLOCK.bits());
+    let file = options.open(path).map_err(with_path)?;
+    if !file.metadata()?.is_file() {
+        return Err(with_path(io::Error::new(ErrorKind::InvalidInput, "not a plain file")));
+    }
+    Ok(file)
+}
+
+/// Takes what every connection shares, and what it would need to get there.
+fn lock_sqlite(path: &Path) -> io::Result<File> {
+    let file = open(path, true)?;
+    let lock = libc::flock {
+        l_type: WRITE_LOCK,
+        l_whence: FROM_START,
+        l_start: LOCK_START,
+        l_len: LOCK_BYTES,
+        l_pid: 0,
+    };
+    match fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)) {
+        Ok(_) => Ok(file),
+        Err(nix::Error::EAGAIN | nix::Error::EACCES) => Err(ErrorKind::WouldBlock.into()),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+
+    use super::*;
+
+    /// K3s leaves its connections open as long as it runs, whether it writes or not.
+    #[test]
+    fn sqlite_datastore_that_k3s_has_open_is_not_held_and_a_held_one_not_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.db");
+        let connect = || {
+            let connection = Connection::open(&path).unwrap();
+            connection.busy_timeout(std::time::Duration::ZERO).unwrap();
+            connection
+        };
+        // Another process in real life. This one loses its locks on a file whenever it closes it.
+        let with_k3s = |look: &dyn Fn()| {
+            let k3s = connect();
+            k3s.pragma_update(None, "journal_mode", "WAL").unwrap();
+            k3s.execute_batch("CREATE TABLE IF NOT EXISTS kine (id INTEGER)").unwrap();
+            look();
+        };
+        let found = SourceDatastore::new(DatastoreKind::Sqlite, path.clone());
+        with_k3s(&|| assert!(is_open(&found).unwrap()));
+        with_k3s(&|| {
+            let refused = hold(&found, "pi-1", true).unwrap_err();
+            assert_eq!(refused.kind(), ErrorKind::WouldBlock);
+        });
+        let held = hold(&found, "pi-1", true).unwrap();
+        assert_eq!(held.offer.files[0].bytes, fs::metadata(&path).unwrap().len());
+        let late = connect().execute_batch("INSERT INTO kine VALUES (1)").unwrap_err();
+        assert!(late.to_string().contains("locked"), "{late}");
+        drop(held);
+        connect().execute_batch("INSERT INTO kine VALUES (1)").unwrap();
+    }
+
+    #[test]
+    fn etcd_that_runs_is_not_held() {
+        let dir = tempfile::tempdir().unwrap();
+        let found = SourceDatastore::new(DatastoreKind::Etcd, dir.path().to_owned());
+        fs::create_dir_all(dir.path().join("member/snap")).unwrap();
+        fs::create_dir_all(dir.path().join("member/wal")).unwrap();
+        for name in ["snap/db", "wal/0000000000000000-0000000000000000.wal", "wal/0.tmp"] {
+            fs::write(dir.path().join("member").join(name), "x").unwrap();
+        }
+        let k3s = Flock::lock(
+            File::open(database_of(dir.path())).unwrap(),
+            FlockArg::LockExclusiveNonblock,
+        );
+        assert!(is_open(&found).unwrap());
+        drop(k3s);
+        let held = hold(&found, "pi-1", true).unwrap();
+        let names: Vec<&str> = held.offer.files.iter().map(|file| file.name.as_str()).collect();
+        assert_eq!(names, ["db", "0000000000000000-0000000000000000.wal"]);
+        assert!(is_open(&found).unwrap());
+    }
+
+    #[test]
+    fn log_of_sqlite_lies_beside_the_file_that_a_link_leads_to() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("ssd.db", "x"), ("ssd.db-wal", "log"), ("state.db-wal", "stale log")]
+        {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let link = dir.path().join("state.db");
+        std::os::unix::fs::symlink("ssd.db", &link).unwrap();
+        let held = hold(&SourceDatastore::new(DatastoreKind::Sqlite, link), "pi-1", true).unwrap();
+        assert_eq!(held.offer.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), [1, 3]);
+    }
+}

@@ -1,0 +1,171 @@
+//! Counts how often the power supply's voltage was too low since the board booted.
+//!
+//! The kernel's alarm covers the last 2 s only, so the daemon samples it, on servers and workers.
+//! The count lies in the unit's runtime directory: it outlasts a restart of the daemon, ends with
+//! the boot, and costs the card nothing.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use k3s_server_base::env::Clock;
+use k3s_server_base::env::small_file;
+use k3s_server_base::hardware::VoltageAlarm;
+use k3s_server_base::run_dir;
+use k3s_server_base::task_health;
+use serde::{Deserialize, Serialize};
+
+const FILE: &str = "supply.json";
+
+/// Half of the driver's period, so that no alarm falls between two samples.
+const SAMPLE: Duration = Duration::from_secs(1);
+
+/// The driver is a module, which may load after the daemon has started.
+const SEARCH: Duration = Duration::from_secs(30);
+
+/// A weak supply dips all day; the journal gets one line in this time.
+const QUIET: Duration = Duration::from_secs(3600);
+
+/// What helps against under-voltage.
+pub const REMEDY: &str = "use the board's official power supply and a short, thick cable; give USB \
+                          disks a supply of their own";
+
+/// Periods of under-voltage since the boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndervoltageEvents {
+    /// How many.
+    pub count: u64,
+    /// When the last one began, in seconds since 1970.
+    pub last: Option<i64>,
+    /// Whether it still lasted at the latest sample.
+    lasting: bool,
+}
+
+impl UndervoltageEvents {
+    fn read(runtime_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(runtime_dir.join(FILE)).ok()?).ok()
+    }
+
+    fn write(&self, runtime_dir: &Path) -> std::io::Result<()> {
+        small_file::publish(&runtime_dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
+    }
+
+    /// An alarm that stays raised is one dip.
+    const fn after(self, raised: bool, now: i64) -> Self {
+        if raised && !self.lasting {
+            Self { count: self.count + 1, last: Some(now), lasting: true }
+        } else {
+            Self { lasting: raised, ..self }
+        }
+    }
+}
+
+/// The supply of a board that has the alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PowerSupply {
+    /// Whether the voltage is too low now.
+    pub is_low: bool,
+    /// `None` if the daemon has not run since the boot, or this user may not read its count.
+    pub dips: Option<UndervoltageEvents>,
+}
+
+impl PowerSupply {
+    /// That of the board below `root`.
+    pub fn read(root: &Path, runtime_dir: &Path) -> Option<Self> {
+        let is_low = VoltageAlarm::find(root)?.is_raised()?;
+        Some(Self { is_low, dips: UndervoltageEvents::read(runtime_dir) })
+    }
+
+    /// Whether under-voltage was seen.
+    pub fn is_weak(&self) -> bool {
+        self.is_low || self.dips.is_some_and(|dips| 0 < dips.count)
+    }
+
+    /// For people.
+    pub fn sentence(&self) -> String {
+        let now = if self.is_low { "UNDER-VOLTAGE now" } else { "in order now" };
+        match self.dips {
+            None => format!("{now}; no count since the boot can be read"),
+            Some(UndervoltageEvents { count: 0, .. }) if self.is_low => now.to_owned(),
+            Some(UndervoltageEvents { count: 0, .. }) => {
+                "no under-voltage since the boot".to_owned()
+            }
+            Some(UndervoltageEvents { count, last, .. }) => {
+                let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
+                let last = Timestamp::from_second(last.unwrap_or_default()).unwrap_or_default();
+                let last = last.strftime("%Y-%m-%d %H:%M UTC");
+                format!("{now}; UNDER-VOLTAGE {times} since the boot, last at {last}")
+            }
+        }
+    }
+}
+
+/// Samples this board's alarm until it is dropped.
+pub async fn count(clock: &dyn Clock) {
+    count_below(Path::new("/"), run_dir::own(), clock).await;
+}
+
+async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock) {
+    let mut stored = runtime_dir.and_then(UndervoltageEvents::read);
+    let mut announced: Option<Instant> = None;
+    loop {
+        let alarm = VoltageAlarm::find(root);
+        while let Some(raised) = alarm.as_ref().and_then(VoltageAlarm::is_raised) {
+            let before = stored.unwrap_or_default();
+            let now = Timestamp::try_from(clock.wall()).unwrap_or_default();
+            let dips = before.after(raised, now.as_second());
+            if before.count < dips.count && announced.is_none_or(|at| at + QUIET <= clock.now()) {
+                announced = Some(clock.now());
+                tracing::warn!(
+                    "the supply's voltage is too low (dip {} since the boot); {REMEDY}",
+                    dips.count
+                );
+            }
+            if stored.replace(dips) != Some(dips)
+                && let Some(Err(error)) = runtime_dir.map(|dir| dips.write(dir))
+            {
+                tracing::debug!(%error, "the count of under-voltage was not stored");
+            }
+            task_health::rest(clock, SAMPLE).await;
+        }
+        task_health::rest(clock, SEARCH).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use k3s_server_base::testkit::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn dips_are_counted_once_each_with_a_late_driver_and_across_a_restart() {
+        let (root, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (root, run, clock) = (root.path(), run.path(), ManualClock::new());
+        let start = || Box::pin(count_below(root, Some(run), &clock));
+        let mut daemon = start();
+        assert_eq!((&mut daemon).now_or_never(), None);
+        assert_eq!(PowerSupply::read(root, run), None);
+
+        let device = root.join("sys/class/hwmon/hwmon1");
+        fs::create_dir_all(&device).unwrap();
+        fs::write(device.join("name"), "rpi_volt\n").unwrap();
+        clock.advance(SEARCH);
+        let samples = [(0, 0), (1, 1), (1, 1), (0, 1), (1, 2), (1, 2), (0, 2), (1, 3), (0, 3)];
+        for (at, (alarm, count)) in samples.into_iter().enumerate() {
+            fs::write(device.join("in0_lcrit_alarm"), format!("{alarm}\n")).unwrap();
+            if at == 5 {
+                daemon = start();
+            }
+            clock.advance(SAMPLE);
+            assert_eq!((&mut daemon).now_or_never(), None);
+            let supply = PowerSupply::read(root, run).unwrap();
+            assert_eq!((supply.is_low, supply.dips.unwrap().count), (alarm == 1, count), "{at}");
+            assert_eq!(supply.is_weak(), 0 < count);
+        }
+        let said = PowerSupply::read(root, run).unwrap().sentence();
+        assert!(said.starts_with("in order now; UNDER-VOLTAGE 3 times since the boot"), "{said}");
+    }
+}

@@ -1,0 +1,198 @@
+//! Finds the K3s of this board: its unit and its program. The import, the handover, health,
+//! rollouts and upgrades all ask here.
+//!
+//! K3s' installer may call the unit `k3s-NAME`, a playbook `k3s-node`. A generator then gives it
+//! the usual name as an alias ([`write_aliases`]). So our drop-in applies to it, the package's own
+//! unit is hidden, and `systemctl restart k3s` means the same on every board.
+
+pub(crate) mod service;
+mod unit_syntax;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use self::service::{Service, matching};
+use super::K3sPaths;
+use super::units::of_k3s;
+use k3s_server_host::systemctl::DATASTORE;
+
+/// Where `k3s install`, K3s' installer and the image put the program.
+pub const USUAL_PROGRAM: &str = "/usr/local/bin/k3s";
+
+/// Where a unit finds a program that it names without a directory; the package's units do that.
+const SEARCH_PATH: [&str; 5] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/opt/bin"];
+
+/// The K3s of a board.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Installation {
+    /// The unit, by the name that the journal knows.
+    pub unit: String,
+    /// The program.
+    pub program: PathBuf,
+    /// The unit is not the package's.
+    pub is_foreign: bool,
+    /// Its owner keeps it from starting.
+    pub is_masked: bool,
+}
+
+/// A unit that runs K3s and is not the package's.
+struct ForeignUnit {
+    name: String,
+    path: PathBuf,
+    is_worker: bool,
+}
+
+/// The administrator's units of any name, and those of other packages that begin with `k3s`.
+fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
+    let mut found: Vec<ForeignUnit> = Vec::new();
+    for (at, dir) in places.units.iter().enumerate() {
+        for path in matching(&dir.join(if at == 0 { "*.service" } else { "k3s*.service" })) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let is_alias = fs::read_link(&path).is_ok_and(|target| !target.ends_with(&name));
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            let is_ours = text.contains("Documentation=man:k3s-server(8)");
+            let is_known = found.iter().any(|unit| unit.name == name);
+            if !(is_alias || is_ours || is_known || name.contains('@')) && text.contains("k3s") {
+                let is_worker = Service::of(places, &name).is_worker();
+                found.extend(is_worker.map(|is_worker| ForeignUnit { name, path, is_worker }));
+            }
+        }
+    }
+    found
+}
+
+fn has_own_file(places: &K3sPaths, unit: &str) -> bool {
+    places.units.first().is_some_and(|dir| dir.join(unit).symlink_metadata().is_ok())
+}
+
+/// The unit for a role. Where several could be meant, it is the one with the usual name.
+pub(crate) fn unit_of(places: &K3sPaths, is_worker: bool) -> String {
+    let mut units = foreign_units(places);
+    units.retain(|unit| unit.is_worker == is_worker && unit.name != DATASTORE);
+    match units.pop() {
+        Some(only) if units.is_empty() && !has_own_file(places, of_k3s(is_worker)) => only.name,
+        Some(_) | None => of_k3s(is_worker).to_owned(),
+    }
+}
+
+impl Installation {
+    /// That of this host, for a server or a worker; `None` where there is no K3s.
+    pub fn of_host(is_worker: bool) -> Option<Self> {
+        Self::find(&K3sPaths::default(), is_worker)
+    }
+
+    /// The same with other places.
+    pub fn find(places: &K3sPaths, is_worker: bool) -> Option<Self> {
+        let unit = unit_of(places, is_worker);
+        let named = Service::of(places, &unit).program.unwrap_or_else(|| "k3s".to_owned());
+        // Joined to an absolute path, a directory falls away.
+        let mut candidates = SEARCH_PATH.iter().map(|dir| Path::new(dir).join(&named));
+        let program = candidates.find(|path| path.is_file())?;
+        let target = places.units.iter().find_map(|dir| fs::read_link(dir.join(&unit)).ok());
+        let is_masked = target.is_some_and(|target| target == Path::new("/dev/null"));
+        let is_foreign = unit != of_k3s(is_worker) || has_own_file(places, &unit);
+        Some(Self { unit, program, is_foreign, is_masked })
+    }
+}
+
+/// Why it cannot be told which unit is K3s', or k3s-server cannot run beside it; and what to do.
+pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
+    let units = foreign_units(places);
+    if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
+    {
+        let (path, new) = (path.display(), path.with_file_name(of_k3s(*is_worker)));
+        let (new, unit) = (new.display(), of_k3s(*is_worker));
+        return Some((
+            format!("{path} runs K3s, and hides the unit of k3s-server, which has the same name"),
+            format!(
+                "run `systemctl disable --now k3s-server && mv {path} {new} && \
+                 systemctl daemon-reload && systemctl enable k3s-server {unit}`"
+            ),
+        ));
+    }
+    let chosen = unit_of(places, is_worker);
+    let is_enabled = |unit: &ForeignUnit| {
+        let wants = places.units.iter().take(1).flat_map(|dir| matching(&dir.join("*.wants")));
+        wants.into_iter().any(|dir| dir.join(&unit.name).is_symlink())
+    };
+    // The package's unit would start a second K3s, without the flags of the first.
+    let is_passed_over =
+        |unit: &ForeignUnit| unit.is_worker == is_worker && !has_own_file(places, &chosen);
+    let mut others = units.iter().filter(|unit| unit.name != chosen);
+    let other = others.find(|unit| is_enabled(unit) || is_passed_over(unit))?;
+    Some((
+        format!("{} runs K3s, and k3s-server would start {chosen} beside it", other.path.display()),
+        "keep one unit of K3s: run `systemctl disable --now` for each other one, and move its file away".to_owned(),
+    ))
+}
+
+/// Gives units of other names the usual ones, in the directory of a generator.
+pub fn write_aliases(places: &K3sPaths, directory: &Path) -> io::Result<()> {
+    for unit in foreign_units(places) {
+        let usual = of_k3s(unit.is_worker);
+        if unit.name != usual && unit.name == unit_of(places, unit.is_worker) {
+            std::os::unix::fs::symlink(&unit.path, directory.join(usual))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::existing_config::effective::tests::Board;
+
+    const SERVER: &str = "[Service]\nExecStart=$D/opt/k3s server --tls-san a\n";
+    const AGENT: &str = "[Service]\nExecStart=$D/opt/k3s agent\n";
+
+    fn board(units: &[(&str, &str)]) -> Board {
+        let board = Board::new(&[
+            ("opt/k3s", ""),
+            ("vendor/k3s.service", include_str!("../../../systemd/k3s.service")),
+        ]);
+        units.iter().for_each(|(name, text)| board.put(&format!("units/{name}"), text));
+        board
+    }
+
+    #[test]
+    fn unit_of_any_name_is_found_with_its_program_and_gets_the_usual_name() {
+        for (name, text, is_worker) in [
+            ("k3s-garden.service", SERVER, false),
+            ("kubernetes.service", SERVER, false),
+            ("k3s-node.service", AGENT, true),
+            ("k3s.service", AGENT, true),
+        ] {
+            let board = board(&[
+                (name, text),
+                ("backup.service", "[Service]\nExecStart=/bin/k3s etcd-snapshot save\n"),
+            ]);
+            let found = Installation::find(&board.places(), is_worker).unwrap();
+            assert_eq!((&*found.unit, found.program), (name, board.path("opt/k3s")));
+            assert_eq!(doubt(&board.places(), is_worker), None, "{name}");
+
+            write_aliases(&board.places(), &board.path("opt")).unwrap();
+            let alias = fs::read_link(board.path("opt").join(of_k3s(is_worker))).unwrap();
+            assert_eq!(alias, board.path("units").join(name));
+        }
+    }
+
+    #[test]
+    fn what_would_start_a_second_k3s_or_hides_our_unit_is_named() {
+        let why = |board: &Board| doubt(&board.places(), false).map(|(why, _)| board.shown(&why));
+        let two = board(&[("k3s-a.service", SERVER), ("k3s-b.service", SERVER)]);
+        assert!(why(&two).unwrap().starts_with("$D/units/k3s-a.service runs K3s"));
+        let ours = board(&[("k3s-server.service", SERVER)]);
+        assert!(why(&ours).unwrap().contains("hides the unit of k3s-server"));
+
+        for text in [SERVER, AGENT] {
+            let left_over = board(&[("k3s.service", SERVER), ("k3s-old.service", text)]);
+            assert_eq!(why(&left_over), None, "it is not enabled");
+            left_over.put("units/multi-user.target.wants/other", "");
+            let link = left_over.path("units/multi-user.target.wants/k3s-old.service");
+            std::os::unix::fs::symlink("../k3s-old.service", link).unwrap();
+            assert!(why(&left_over).unwrap().contains("k3s-old.service"));
+        }
+    }
+}

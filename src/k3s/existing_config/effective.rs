@@ -1,0 +1,237 @@
+//! Reads the settings that the K3s server of this board really runs with, apart from what the
+//! hand-over has written for it. The import, `check`, `adopt` and the hand-over all ask here.
+//!
+//! | weakest to strongest | a single value | a list |
+//! |---|---|---|
+//! | variables of the unit | counts where nothing else sets it | |
+//! | `config.yaml`, then `config.yaml.d` by name | the last file's | the last file's; `key+` adds |
+//! | the unit's command line | the last one | is added to that of the files |
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::detect;
+pub use crate::detect::service::Unread;
+use crate::detect::service::{self, Service};
+use crate::{FILE, K3sPaths};
+use k3s_server_settings::config::{
+    self, CommandLineArgument, Config, Item, Layer, Origin, ProblemSeverity, Settings, ValueKind,
+    Variables, keys,
+};
+use k3s_server_settings::config::{ConfigKey, kinds};
+
+/// The settings that this board's K3s runs with.
+#[derive(Clone, Debug, Default)]
+pub struct Effective {
+    /// What counts in the end.
+    pub all: Settings,
+    /// What the YAML files alone say.
+    pub files: Settings,
+    /// What the command line alone says. No file can take it back.
+    pub arguments: Settings,
+    /// The YAML files, in K3s' order, each with the keys that it sets.
+    pub yaml_files: Vec<(PathBuf, Vec<&'static str>)>,
+    /// The file with the command line.
+    pub unit: PathBuf,
+    /// Whether that runs a program of which it is not known how it calls K3s.
+    pub is_wrapped: bool,
+    /// K3s' configuration file, if that is not the usual one.
+    pub other_file: Option<PathBuf>,
+    /// Files that may set more.
+    pub unread: Vec<Unread>,
+    /// Why it is not sure that this is the unit that counts, and what to do.
+    pub doubt: Option<(String, String)>,
+    /// The file of each variable.
+    variables: Vec<(String, PathBuf)>,
+}
+
+impl Effective {
+    /// Reads a server's unit and files. Never fails: what cannot be read is in [`Self::unread`].
+    pub fn read(places: &K3sPaths) -> Self {
+        Self::of_role(places, false)
+    }
+
+    /// The same for the role that this configuration gives the board.
+    pub fn of(config: &Config, places: &K3sPaths) -> Self {
+        Self::of_role(places, config.boolean("agent"))
+    }
+
+    /// The same for a server or a worker.
+    pub fn of_role(places: &K3sPaths, is_worker: bool) -> Self {
+        let service = Service::of(places, &detect::unit_of(places, is_worker));
+        let environment = service.environment();
+        let Service { file: unit, arguments, variables, mut unread, .. } = service;
+        let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
+        let (given, stray) = flags(&arguments.unwrap_or_default());
+        unread.extend(stray.map(|why| Unread { path: unit.clone(), why }));
+        let arguments = Settings::merge(&[], &given, &Variables::new());
+
+        let named = environment.get("K3S_CONFIG_FILE").filter(|path| !path.is_empty());
+        let named = named.or(arguments.items("config").last().map(|item| &item.text));
+        let other_file = named.map(PathBuf::from).filter(|path| *path != places.k3s_file);
+        let (mut layers, mut yaml_files) = (Vec::new(), Vec::new());
+        for path in yaml_paths(other_file.as_ref().unwrap_or(&places.k3s_file)) {
+            let Some(layer) = layer(&path, &mut unread) else { continue };
+            yaml_files.push((path, layer.assignments.iter().map(|one| one.key.name).collect()));
+            layers.push(layer);
+        }
+        Self {
+            all: Settings::merge(&layers, &given, &environment),
+            files: Settings::merge(&layers, &[], &Variables::new()),
+            arguments,
+            yaml_files,
+            unit,
+            is_wrapped,
+            other_file,
+            unread,
+            doubt: detect::doubt(places, is_worker),
+            variables: variables.into_iter().map(|(name, (_, path))| (name, path)).collect(),
+        }
+    }
+
+    /// The values of a key; none if it is not set.
+    pub fn values(&self, name: &str) -> Vec<String> {
+        if name == "data-dir" {
+            return self.data_dir().iter().map(|dir| dir.display().to_string()).collect();
+        }
+        texts(self.all.items(name))
+    }
+
+    /// Whether the command line sets a key.
+    pub fn is_argument(&self, name: &str) -> bool {
+        !self.arguments.items(name).is_empty()
+    }
+
+    /// The file that sets a key; the strongest of several.
+    pub fn source(&self, name: &str) -> PathBuf {
+        match self.all.origin(name) {
+            Origin::File(position) => PathBuf::from(&*position.file),
+            Origin::Environment(name) => {
+                let found = self.variables.iter().find(|(variable, _)| variable == name);
+                found.map(|(_, path)| path.clone()).unwrap_or_default()
+            }
+            Origin::CommandLine | Origin::Default => self.unit.clone(),
+        }
+    }
+
+    /// The names of the variables that the owner has set for K3s.
+    pub fn variable_names(&self) -> Vec<&str> {
+        self.variables.iter().map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// K3s' data directory, if it is told one. systemd starts it in `/`, as root.
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        let text = &self.all.one("data-dir")?.text;
+        let at_home = ["~/", "$HOME/", "${HOME}/"].iter().find_map(|home| text.strip_prefix(home));
+        Some(
+            at_home.map_or_else(|| Path::new("/").join(text), |rest| Path::new("/root").join(rest)),
+        )
+    }
+
+    /// The configuration with the data directory that K3s has once it is handed over.
+    pub fn with_data_dir(&self, config: &Config) -> Config {
+        let counts = self.is_argument("data-dir") || config.settings().one("data-dir").is_none();
+        config.with_data_dir(self.data_dir().filter(|_| counts).unwrap_or(config.data_dir.clone()))
+    }
+
+    /// The file that points K3s at a datastore. One that cannot be understood does so if it has
+    /// the word: to take K3s from its datastore would be worse than to leave it there.
+    pub fn names_datastore(&self) -> Option<PathBuf> {
+        const KEY: &str = "datastore-endpoint";
+        let says = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(KEY));
+        let named = self.all.one(KEY).map(|_| self.source(KEY));
+        named.or_else(|| self.unread.iter().map(|unread| unread.path.clone()).find(says))
+    }
+}
+
+/// The texts of some values.
+pub fn texts(items: &[Item]) -> Vec<String> {
+    items.iter().map(|item| item.text.clone()).filter(|text| !text.is_empty()).collect()
+}
+
+/// Whether the hand-over writes the drop-in of this name.
+pub(crate) fn is_written_here(path: &Path) -> bool {
+    let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+    name == FILE || name.ends_with(crate::LAST_FILE_END)
+}
+
+/// The main file, then its drop-ins in the order of their names' bytes.
+fn yaml_paths(main: &Path) -> Vec<PathBuf> {
+    let is_yaml = |end: &OsStr| end.eq_ignore_ascii_case("yaml") || end.eq_ignore_ascii_case("yml");
+    let entries = fs::read_dir(main.with_added_extension("d")).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(is_yaml) && !path.is_dir());
+    paths.retain(|path| !is_written_here(path));
+    paths.sort();
+    paths.insert(0, main.to_owned());
+    paths
+}
+
+fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
+    let bytes = service::read(path, unread)?;
+    let (layer, problems) = config::read_layer(&path.display().to_string(), &bytes);
+    // K3s keeps its token in its data directory, however it has read this one.
+    let mut errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
+    if let Some(error) = errors.find(|problem| !problem.what.starts_with("token ")) {
+        let why = match &error.origin {
+            Origin::File(position) => format!("line {}: {}", position.line, error.what),
+            Origin::CommandLine | Origin::Environment(_) | Origin::Default => error.what.clone(),
+        };
+        unread.push(Unread { path: path.to_owned(), why });
+    }
+    Some(layer)
+}
+
+/// The flags of `k3s server`, as Go reads them: one dash or two, and a switch takes a value only
+/// after `=`. Also why the rest cannot be told.
+fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
+    let (mut given, mut stray) = (Vec::<CommandLineArgument>::new(), None);
+    let mut words =
+        arguments.iter().skip_while(|word| !service::is_command(word)).skip(1).peekable();
+    while let Some(word) = words.next() {
+        let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+            // Any other word may be a secret.
+            let word =
+                if kinds::boolean(word).is_ok() { format!("`{word}`") } else { "a word".into() };
+            let before =
+                given.last().map_or("the command".into(), |it| format!("--{}", it.key.name));
+            stray.get_or_insert((format!("{word} after {before}"), given.len()));
+            continue;
+        };
+        let (name, value) = match flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b))) {
+            ("", None) => break,
+            // Names of K3s before 1.25.
+            ("no-deploy", value) => ("disable", value),
+            ("no-flannel", None) => ("flannel-backend", Some("none")),
+            flag => flag,
+        };
+        let key = keys::find_any(name).map(keys::resolve);
+        let value = value.or_else(|| match key {
+            Some(key) if key.kind == ValueKind::Bool => Some("true"),
+            Some(_) => words.next().map(String::as_str),
+            None => words.next_if(|word| !word.starts_with('-')).map(String::as_str),
+        });
+        given.extend(key.zip(value).map(|(key, value)| CommandLineArgument::new(key, value)));
+    }
+    // Newer releases of K3s stop reading at such a word, older ones go on. That matters only for
+    // the flags that this program acts on.
+    let why = stray.and_then(|(place, count)| {
+        let key = given[count..].iter().map(|it| it.key).find(|key| is_acted_on(key))?;
+        Some(format!(
+            "{place} in `ExecStart=` is neither a flag nor its value, and it depends on the release \
+             of K3s whether --{} after it counts; a switch takes its value after `=`",
+            key.name
+        ))
+    });
+    (given, why)
+}
+
+fn is_acted_on(key: &ConfigKey) -> bool {
+    let of_the_node = ["data-dir", "node-name", "node-ip", "config", "datastore-endpoint"];
+    key.critical || of_the_node.contains(&key.name)
+}
+
+#[cfg(test)]
+#[path = "effective_tests.rs"]
+pub(crate) mod tests;

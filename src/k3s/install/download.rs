@@ -1,0 +1,112 @@
+//! Fetches the files of a release over HTTP, through the proxy that the environment names.
+
+use std::io::Read;
+use std::time::Duration;
+
+use ureq::{Agent, Body};
+
+use super::error::InstallError;
+use super::release::{self, Architecture, Checksum, K3sVersion};
+use k3s_server_host::http_client::{self, Trust};
+
+/// For a connection, and for each piece of an answer. A slow line may take as long as it needs.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Far above a list of checksums.
+const LIST_BYTES_MAX: u64 = 64 << 10;
+
+fn agent(url: &str) -> Agent {
+    let config = http_client::settings(url)
+        // A redirection must not leave TLS.
+        .https_only(url.starts_with("https:"))
+        .timeout_resolve(Some(PATIENCE))
+        .timeout_connect(Some(PATIENCE))
+        .timeout_per_read(Some(PATIENCE));
+    http_client::client(config, Trust::Board)
+}
+
+/// The newest patch release of this one's minor version.
+pub fn newest_patch(server: &str, of: K3sVersion) -> Result<K3sVersion, InstallError> {
+    ask_channel(server, &of.channel(), |found| of.has_minor_of(*found))
+}
+
+/// The release that a channel names, such as `stable` or `v1.36`.
+pub fn newest_in(server: &str, channel: &str) -> Result<K3sVersion, InstallError> {
+    ask_channel(server, channel, |_| true)
+}
+
+/// K3s' server redirects to the page of the release; a mirror may have its name in a file.
+fn ask_channel(
+    server: &str,
+    channel: &str,
+    fits: impl Fn(&K3sVersion) -> bool,
+) -> Result<K3sVersion, InstallError> {
+    let url = format!("{}/channels/{channel}", server.trim_end_matches('/'));
+    let failed = |why: String| InstallError::Download { url: without_password(&url), why };
+    let request = agent(server).get(&url).config().max_redirects(0).build();
+    let answer = request.call().map_err(|error| failed(error.to_string()))?;
+    let text = match answer.headers().get(http::header::LOCATION) {
+        Some(page) => String::from_utf8_lossy(page.as_bytes()).into_owned(),
+        None => {
+            let text = answer.into_body().into_with_config().limit(LIST_BYTES_MAX).read_to_string();
+            text.map_err(|error| failed(error.to_string()))?
+        }
+    };
+    let name = text.trim().rsplit('/').next().unwrap_or_default().replace("%2B", "+");
+    let found = name.parse().ok().filter(fits);
+    found.ok_or_else(|| failed(format!("the answer names no release of {channel}")))
+}
+
+/// For messages: a mirror's URL may have a user and a password.
+fn without_password(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest))
+}
+
+/// One release on one server.
+pub(super) struct Download {
+    agent: Agent,
+    directory: String,
+    architecture: Architecture,
+}
+
+impl Download {
+    pub(super) fn new(releases: &str, version: K3sVersion, architecture: Architecture) -> Self {
+        let version = version.to_string().replace('+', "%2B");
+        let directory = format!("{}/{version}", releases.trim_end_matches('/'));
+        Self { agent: agent(releases), directory, architecture }
+    }
+
+    /// The program's URL, for messages.
+    pub(super) fn origin(&self) -> String {
+        self.shown(self.architecture.file)
+    }
+
+    /// The program's checksum, by the release's own list.
+    pub(super) fn checksum(&self) -> Result<Checksum, InstallError> {
+        let name = format!("sha256sum-{}.txt", self.architecture.name);
+        let list = self.open(&name)?.into_with_config().limit(LIST_BYTES_MAX).read_to_string();
+        let list = list.map_err(|error| self.failed(&name, error))?;
+        let file = self.architecture.file;
+        let listed = release::listed(&list, file).pop();
+        listed.ok_or_else(|| self.failed(&name, format!("the answer has no line for {file}")))
+    }
+
+    /// The program's bytes.
+    pub(super) fn program(&self) -> Result<impl Read + use<>, InstallError> {
+        Ok(self.open(self.architecture.file)?.into_reader())
+    }
+
+    fn open(&self, name: &str) -> Result<Body, InstallError> {
+        let answer = self.agent.get(format!("{}/{name}", self.directory)).call();
+        Ok(answer.map_err(|error| self.failed(name, error))?.into_body())
+    }
+
+    fn failed(&self, name: &str, why: impl ToString) -> InstallError {
+        InstallError::Download { url: self.shown(name), why: why.to_string() }
+    }
+
+    fn shown(&self, name: &str) -> String {
+        without_password(&format!("{}/{name}", self.directory))
+    }
+}

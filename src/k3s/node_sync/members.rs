@@ -1,0 +1,141 @@
+//! Ties each server's Node to its member, and follows a removal on every board.
+//!
+//! The daemon may call neither Kubernetes nor systemd, so it writes files in its runtime directory.
+//! When the members change, `k3s-server-role.path` has root label this board's Node and delete
+//! those of removed members ([`follow`], [`settle`]); the same happens at every start of K3s. On
+//! the removed board `k3s-server-removed.service` stops the containers ([`note_own_removal`]). So
+//! it does not matter which command or client has removed the member, or what was off meanwhile.
+
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::kubectl::Kubectl;
+use crate::token::store::TokenStoreError;
+use k3s_server_base::env::threads;
+use k3s_server_base::proto::etcdserverpb::MemberListRequest;
+use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
+use k3s_server_base::run_dir;
+use k3s_server_base::task_health;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_host::root_requests::RootRequest;
+use k3s_server_raft::{Leaving, Node};
+use k3s_server_store::apply;
+
+/// The label whose value is the member's id.
+pub const LABEL: &str = "k3s-server.io/member";
+
+/// With an external datastore K3s calls its servers `control-plane` only. The kubelet may not set
+/// this label itself.
+const ROLE: &str = "node-role.kubernetes.io/etcd=true";
+
+/// In the daemon's runtime directory.
+const CHANGED: &str = "members";
+const REMOVED: &str = "removed";
+
+const INTERVAL: Duration = Duration::from_secs(3);
+
+fn signal(name: &str) -> Option<PathBuf> {
+    Some(run_dir::own()?.join(name))
+}
+
+/// The members whose Nodes have to go. One that was replaced, resynchronised or left behind by a
+/// restore goes on under another id, and so does one whose name a member has.
+fn removed(records: &[(NodeId, NodeRecord)], names: &[&str]) -> Vec<String> {
+    let is_removed = |record: &NodeRecord| {
+        record.retired_reason == Leaving::Removed.words() && !names.contains(&&*record.name)
+    };
+    let found = records.iter().filter(|(_, record)| is_removed(record));
+    found.map(|(id, _)| id.to_string()).collect()
+}
+
+/// Tells root when this server has another id, or a member was removed.
+pub async fn follow(node: Node) {
+    let Some(path) = signal(CHANGED) else { return };
+    loop {
+        let status = node.status();
+        let names: Vec<&str> = status.members.iter().map(|member| &*member.name).collect();
+        // A store that cannot be read stops the node by its own channel.
+        if let Ok(records) = threads::blocking(|| apply::nodes(&node.store().read()?)) {
+            let text = format!("{} {}\n", status.node, removed(&records, &names).join(" "));
+            if fs::read_to_string(&path).ok().as_ref() != Some(&text)
+                && let Err(error) = RootRequest::Role.make().and_then(|()| fs::write(&path, text))
+            {
+                tracing::debug!(%error, "the Nodes follow the members at the next start of K3s");
+            }
+        }
+        task_health::rest(&*node.env().clock, INTERVAL).await;
+    }
+}
+
+/// Notes for root why the daemon ends. `None`: it is not known to be removed. What a reset has
+/// left behind may be the side that its owner keeps.
+pub fn note_own_removal(reason: Option<&str>) {
+    let Some(path) = signal(REMOVED) else { return };
+    match reason.filter(|reason| !Leaving::was_reset(reason)) {
+        Some(reason) => {
+            if let Err(error) = fs::write(path, reason) {
+                tracing::warn!(%error, "the containers of this board go on running");
+            }
+        }
+        // Nearly always there is none.
+        None => drop(fs::remove_file(path)),
+    }
+}
+
+/// This server's id, and those of the removed members.
+async fn ask(connection: &ClientTarget) -> Result<(NodeId, Vec<String>), TokenStoreError> {
+    let channel = connection.open().await?;
+    let request = MemberListRequest { linearizable: true };
+    let list = ClusterClient::new(channel.clone()).member_list(request).await?.into_inner();
+    let known = AdminClient::new(channel).nodes(NodesRequest {}).await?.into_inner().nodes;
+    let records = known.into_iter().filter_map(|one| Some((NodeId::new(one.id), one.record?)));
+    let names: Vec<&str> = list.members.iter().map(|member| &*member.name).collect();
+    let own = NodeId::new(list.header.as_ref().map_or(0, |header| header.member_id));
+    Ok((own, removed(&records.collect::<Vec<_>>(), &names)))
+}
+
+/// Deletes the Nodes of removed members, and labels the own one, if this board has one. Fails until
+/// K3s has registered it. `tell` hears what was deleted.
+pub fn settle(
+    connection: &ClientTarget,
+    kubectl: &Kubectl,
+    own_node: Option<&str>,
+    tell: &mut dyn FnMut(&str),
+) -> io::Result<()> {
+    let (own, removed) = client::block_on(ask(connection))?.map_err(io::Error::other)?;
+    if !removed.is_empty() {
+        let selector = format!("--selector={LABEL} in ({})", removed.join(","));
+        let all = ["delete", "nodes", &selector, "--ignore-not-found", "--wait=false", "-o=name"];
+        kubectl.run(&all)?.lines().for_each(tell);
+    }
+    let Some(node) = own_node else { return Ok(()) };
+    kubectl.run(&["label", "--overwrite", "node", node, ROLE, &format!("{LABEL}={own}")]).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_node_of_a_removed_member_whose_name_is_free_goes() {
+        let records = [
+            (1, "pi-1", ""),
+            (2, "pi-2", Leaving::Removed.words()),
+            (3, "pi-3", Leaving::Removed.words()),
+            (4, "pi-4", Leaving::SetAside.words()),
+            (5, "pi-5", "the cluster was reset to pi-1 (1) alone"),
+            (6, "pi-6", "replaced by 7"),
+        ];
+        let records = records.map(|(id, name, reason)| {
+            let (name, retired_reason) = (name.to_owned(), reason.to_owned());
+            (NodeId::new(id), NodeRecord { name, retired_reason, ..NodeRecord::default() })
+        });
+
+        assert_eq!(removed(&records, &["pi-1", "pi-3"]), ["2"]);
+    }
+}

@@ -1,0 +1,76 @@
+//! Notices what a value holds that its writer did not see or did not mean: typographic quotes,
+//! invisible characters, variables that were not expanded.
+
+use super::syntax_hints::look_alike;
+
+/// Whether something was to be put in the place of the value, or of a part of it, and was not:
+/// `${TOKEN}`, `{{ token }}`,
+/// `$(cat token)`, `$TOKEN`, `<token>`.
+pub fn is_unfilled(text: &str) -> bool {
+    let holds = |open: &str, close: &str| {
+        text.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
+    };
+    let is_variable = |name: &str| {
+        name.starts_with(|c: char| c.is_ascii_uppercase())
+            && name.bytes().all(|b| b.is_ascii_uppercase() || b.is_ascii_digit() || b == b'_')
+    };
+    holds("${", "}")
+        || holds("$(", ")")
+        || holds("{{", "}}")
+        || text.strip_prefix('$').is_some_and(is_variable)
+        || (text.starts_with('<') && text.ends_with('>'))
+}
+
+/// The first character that looks like another one or like nothing, by its name.
+pub fn disguised(text: &str) -> Option<&'static str> {
+    text.chars().find_map(look_alike).map(|(name, _)| name)
+}
+
+/// The value without what people add by mistake around it, if there is any of that.
+pub(super) fn cleaned(text: &str) -> Option<String> {
+    let seen: String = text
+        .chars()
+        .filter_map(|c| match look_alike(c) {
+            None => Some(c),
+            Some(("a full-width colon", _)) => Some(':'),
+            Some((name, _)) if name.ends_with("space") => Some(' '),
+            Some(_) => None,
+        })
+        .collect();
+    let around = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | ',' | ';');
+    let clean = seen.trim_matches(around);
+    (!clean.is_empty() && clean != text).then(|| clean.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_that_nobody_filled_in_are_told_from_values() {
+        for text in
+            ["${K3S_TOKEN}", "a-${X}-b", "{{ token }}", "$(cat /token)", "$K3S_TOKEN", "<token>"]
+        {
+            assert!(is_unfilled(text), "{text}");
+        }
+        for text in ["", "a$b", "$", "$ecret-text", "a{b}", "{", "p@$$w0rd(1)", "1<2>3", "${"] {
+            assert!(!is_unfilled(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_stands_around_a_value_by_mistake_is_taken_off() {
+        for (text, clean) in [
+            ("“10.44.0.0/16”", Some("10.44.0.0/16")),
+            ("\"a\",", Some("a")),
+            ("pi\u{200b}-1", Some("pi-1")),
+            ("a\u{a0}b", Some("a b")),
+            ("a", None),
+            ("“”", None),
+        ] {
+            assert_eq!(cleaned(text).as_deref(), clean, "{text}");
+        }
+        assert_eq!(disguised("‘a’"), Some("a curly quote"));
+        assert_eq!(disguised("pié"), None);
+    }
+}
