@@ -98,7 +98,7 @@ fn every_event_is_said_with_what_its_explanation_shows() {
 #[test]
 fn nothing_is_said_above_the_priority_of_an_error() {
     assert!(EventId::ALL.iter().all(|event| tracing::Level::ERROR <= event.level()));
-    let journal = include_str!("../../src/platform/telemetry/journal.rs");
+    let journal = include_str!("../../src/host/telemetry/journal.rs");
     for level in ["Emergency", "Alert", "Critical"] {
         assert!(!journal.contains(&format!("Priority::{level}")), "{level}");
     }

@@ -102,7 +102,7 @@ fn health_check_comes_before_the_end_of_the_boot_and_waits_for_nobody() {
 /// The actions in polkit's file are those that the daemon asks for.
 #[test]
 fn polkit_knows_every_action_that_is_asked_for() {
-    let source = include_str!("../../src/platform/dbus/server1.rs");
+    let source = include_str!("../../src/host/dbus/server1.rs");
     let asked = source.split('"').filter(|text| text.starts_with("io.k3s.Server1."));
     let policy = file("io.k3s.Server1.policy");
     let mut count = 0;

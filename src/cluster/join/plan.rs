@@ -237,7 +237,7 @@ pub const fn remedy_of_removal() -> &'static str {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::collections::BTreeMap;
 
     use expect_test::{Expect, expect};
@@ -253,7 +253,7 @@ pub(crate) mod tests {
         phase: MembershipPhase::Member,
     });
 
-    pub(crate) fn config(text: &str) -> Config {
+    fn config(text: &str) -> Config {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),

@@ -7,9 +7,11 @@ use std::time::Duration;
 use super::{AuthorityHash, Token, rotation};
 use crate::pki::{CertificateOwner, Names, Pki};
 use k3s_server_base::env::{BoxFuture, Env, host};
+use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::testkit::{FaultDisk, SeededEntropy};
-use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_base::types::{ByteCount, ClusterId, NodeId};
+use k3s_server_raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server_raft::test_network::TestNetwork;
 use k3s_server_raft::{Member, Node, NodeOptions, NodeParts};
 use k3s_server_store::command::Command;
@@ -47,7 +49,17 @@ async fn single_voter(env: &Env) -> Node {
         transport: TestNetwork::new(7).transport(node),
         led_to: None,
     };
-    let node = Node::start(parts, &NodeOptions::default()).await.unwrap();
+    let options = NodeOptions {
+        heartbeat: SECOND / 2,
+        election_min: SECOND,
+        election_max: SECOND * 3 / 2,
+        learner_silent_max: limits::LEARNER_SILENT_MAX,
+        checkpoint: CheckpointPolicy {
+            interval: limits::CHECKPOINT_INTERVAL,
+            log_bytes: ByteCount::new(limits::CHECKPOINT_LOG_BYTES),
+        },
+    };
+    let node = Node::start(parts, &options).await.unwrap();
     node.found(&member).await.unwrap();
     node.elect_if_alone().await.unwrap();
     node

@@ -112,14 +112,14 @@ impl Credentials {
 
 impl Converted {
     /// Of a file that is durable.
-    pub(super) fn new(offer: Offer, identity: Identity, applied: LogId, summary: Summary) -> Self {
+    pub(crate) fn new(offer: Offer, identity: Identity, applied: LogId, summary: Summary) -> Self {
         let (cluster, node) = (identity.cluster.get(), identity.node.get());
         let (term, index) = (applied.term.get(), applied.index.get());
         Self { offer, cluster, node, term, index, summary, epoch: 0, credentials: None }
     }
 
     /// Of a backup that takes the place of a server's data.
-    pub(super) fn with(self, epoch: u64, credentials: Credentials) -> Self {
+    pub(crate) fn with(self, epoch: u64, credentials: Credentials) -> Self {
         Self { epoch, credentials: Some(credentials), ..self }
     }
 
@@ -165,7 +165,7 @@ pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ImportError> {
 }
 
 /// Writes down how far it is. What it speaks of is durable already.
-pub(super) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(), ImportError> {
+pub(crate) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(), ImportError> {
     let path = dir.join(MANIFEST);
     let document = Document { format: FORMAT, check: check(&stage), stage };
     let mut text = serde_json::to_vec_pretty(&document)
@@ -180,7 +180,7 @@ pub(super) fn copy_of(dir: &Path, name: &str) -> PathBuf {
 }
 
 /// Where the new state is made.
-pub(super) fn new_state(dir: &Path) -> PathBuf {
+pub(crate) fn new_state(dir: &Path) -> PathBuf {
     dir.join(STATE)
 }
 
@@ -216,7 +216,7 @@ pub(super) fn remove_new_state(env: &Env, dir: &Path) -> Result<(), ImportError>
 
 /// Removes all that an import has left. Its word goes first: what it speaks of is incomplete from
 /// then on.
-pub(super) fn clear(env: &Env, dir: &Path) -> Result<(), ImportError> {
+pub(crate) fn clear(env: &Env, dir: &Path) -> Result<(), ImportError> {
     let manifest = dir.join(MANIFEST);
     small_file::remove(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
     env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;

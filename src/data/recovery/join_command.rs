@@ -103,11 +103,24 @@ pub fn run(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use k3s_server_base::env::host;
+    use k3s_server_settings::config::{
+        ConfigPaths, ConfigSources, Host, Problems, SourceFile, resolve,
+    };
 
     fn config(text: &str, dir: &Path) -> Config {
-        plan::tests::config(&format!("{text}db-dir: {}\n", dir.display()))
+        let sources = ConfigSources {
+            command_line: Vec::new(),
+            environment: BTreeMap::new(),
+            host: Host { name: Some("pi-2".to_owned()), ..Host::default() },
+            paths: ConfigPaths::default(),
+        };
+        let bytes = format!("{text}db-dir: {}\nnode-ip: 10.0.0.2\n", dir.display()).into_bytes();
+        let file = SourceFile { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
+        resolve(&[file], Problems::default(), &sources).unwrap().config
     }
 
     #[test]

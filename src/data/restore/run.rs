@@ -256,7 +256,7 @@ impl Restore<'_> {
             // The configuration may have it, and so may a later backup.
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
-        Ok(Done { aside: restore::replace(env, dir).await?, ..done })
+        Ok(Done { aside: replace_files::replace(env, dir).await?, ..done })
     }
 
     /// Everything that may be refused or fail without a trace.
@@ -338,7 +338,7 @@ impl Restore<'_> {
 
 /// Brings to an end what a power cut has interrupted here, as a start would.
 async fn finish_others(env: &Env, dir: &Path) -> Result<(), ImportError> {
-    restore::finish(env, dir).await?;
+    replace_files::finish(env, dir).await?;
     join::undo_unfinished(env, dir).await?;
     if leave_cluster::has_begun(env, dir)? {
         leave_cluster::leave(env, dir, Successor::Backup).await?;

@@ -19,7 +19,7 @@ use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::tests::{database, ending_after};
 
 fn config(place: &Path) -> Config {
-    let request = config::Request {
+    let request = config::ConfigSources {
         command_line: Vec::new(),
         environment: Default::default(),
         host: Host { name: Some("pi-1".to_owned()), ..Host::default() },

@@ -71,7 +71,7 @@ use k3s_server_data::recovery::instance_end::{Next, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::restored::follow;
 use k3s_server_data::recovery::{former_cluster, leave_cluster, quarantine};
-use k3s_server_data::{import, restore};
+use k3s_server_data::restore;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
 use k3s_server_raft::{Member, reset};
