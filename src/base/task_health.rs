@@ -171,10 +171,13 @@ pub mod planted {
     /// to the next.
     pub async fn in_task(name: &str, work: impl Future<Output = ()>) {
         let Some(file) = std::env::var_os(VARIABLE) else { return work.await };
+        // A test finds the names of the running tasks as files in this directory.
+        let running = std::path::Path::new(&file).with_extension("tasks").join(name);
+        drop(std::fs::write(&running, ""));
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
-                () = &mut work => return,
+                () = &mut work => return drop(std::fs::remove_file(&running)),
                 () = tokio::time::sleep(Duration::from_millis(500)) => {}
             }
             let planted = std::fs::read_to_string(&file).unwrap_or_default();

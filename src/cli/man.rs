@@ -326,6 +326,9 @@ A setting, its two values, who set it, since when.
 K3S_PATH, K3S_ADDRESS, K3S_BYTES, K3S_MILLIS, K3S_COUNT
 A file, an address, numbers.
 .TP
+K3S_CODE
+A stable name for a message that has no MESSAGE_ID, or shares one with other messages.
+.TP
 K3S_REASON, K3S_REMEDY
 What went wrong, and what to do.
 .TP

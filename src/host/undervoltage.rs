@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
+use k3s_server_base::events::fields;
 use k3s_server_base::hardware::VoltageAlarm;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
@@ -118,6 +119,8 @@ async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock)
             if before.count < dips.count && announced.is_none_or(|at| at + QUIET <= clock.now()) {
                 announced = Some(clock.now());
                 tracing::warn!(
+                    { fields::CODE } = "under-voltage",
+                    { fields::COUNT } = dips.count,
                     "the supply's voltage is too low (dip {} since the boot); {REMEDY}",
                     dips.count
                 );

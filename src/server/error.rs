@@ -301,9 +301,15 @@ pub(super) fn tell(error: &RunError) -> bool {
         // Each flag was told by itself; the table with all of them is printed.
         return false;
     } else if error.is_configuration() {
-        announce!(EventId::ConfigurationError, "{error}{}", fix());
+        announce!(EventId::ConfigurationError, { fields::CODE } = error.code(), "{error}{}", fix());
     } else {
-        announce!(EventId::Failed, { fields::REASON } = %error, "{error}{}", fix());
+        announce!(
+            EventId::Failed,
+            { fields::CODE } = error.code(),
+            { fields::REASON } = %error,
+            "{error}{}",
+            fix()
+        );
     }
     true
 }

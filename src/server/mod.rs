@@ -26,6 +26,7 @@
 mod background;
 mod context;
 mod error;
+mod error_code;
 mod instance;
 mod live;
 mod metrics_server;

@@ -34,6 +34,12 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
         .map_err(|error| Ended { error: error.into(), told: false })?;
     logging::announce_warnings(&loaded.problems);
     let ended = run_to_the_end(loaded, inherited, &logs);
+    // Outside the journal the error is printed as plain text, which has no fields.
+    if logs.output != Output::Journal
+        && let Some(code) = ended.as_ref().err().and_then(RunError::code)
+    {
+        tracing::error!({ fields::CODE } = code, "the server exits because of the following error");
+    }
     ended.map_err(|error| Ended { told: logs.output == Output::Journal && tell(&error), error })
 }
 

@@ -28,7 +28,7 @@ pub const CONFIGURATION: i32 = 78;
 pub const LONG: Duration = super::HANGS;
 
 /// Printed once by every start that succeeds.
-const READY: &str = "ready, serving";
+const READY: &str = " event=Ready";
 
 /// Waits until something holds, and says how long that took.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) -> Duration {

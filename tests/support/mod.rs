@@ -16,6 +16,7 @@ pub mod certificates;
 pub mod client;
 pub mod cluster;
 pub mod etcd;
+pub mod events;
 pub mod init;
 pub mod k3s_port;
 pub mod lan;

@@ -6,6 +6,8 @@
 
 /// The event's own id; the journal's `MESSAGE_ID`, by which `journalctl -x` finds the explanation.
 pub const MESSAGE_ID: &str = "message_id";
+/// A stable name for a message that has no event id, or shares one with other messages.
+pub const CODE: &str = "k3s.code";
 /// What to do about a warning or an error.
 pub const REMEDY: &str = "k3s.remedy";
 /// This node's id.
@@ -56,6 +58,7 @@ pub const LINES_LOST: &str = "k3s.lines_lost";
 #[cfg(test)]
 pub(super) const ALL: &[&str] = &[
     MESSAGE_ID,
+    CODE,
     REMEDY,
     NODE,
     CLUSTER,

@@ -31,6 +31,7 @@ use crate::pki::{self, CertificateClock, ChannelBinding};
 use crate::start_check::discovery_request::DiscoveryRequest;
 use crate::token::{AuthorityHash, Token};
 use k3s_server_base::env::{BoxFuture, Env};
+use k3s_server_base::events::fields;
 use k3s_server_base::proto::node::join_client::JoinClient;
 use k3s_server_base::proto::node::{
     BeginReply, BeginRequest, Credentials, FinishReply, FinishRequest, IntroduceReply,
@@ -283,7 +284,11 @@ impl Enrolment {
             }
             waits(&error);
             if attempts.is_multiple_of(MENTION_EVERY) {
-                tracing::info!("waiting to join: {error}; {}", error.remedy());
+                tracing::info!(
+                    { fields::CODE } = "waiting-to-join",
+                    "waiting to join: {error}; {}",
+                    error.remedy()
+                );
             }
             attempts = attempts.saturating_add(1);
             self.env.clock.sleep(pause).await;

@@ -30,7 +30,7 @@ use crate::token::AuthorityHash;
 use crate::token::rotation::Current;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
-use k3s_server_base::events::EventId;
+use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::join_server::{Join, JoinServer};
 use k3s_server_base::proto::node::{
     BeginReply, BeginRequest, Credentials, FinishReply, FinishRequest, IntroduceReply,
@@ -214,7 +214,11 @@ impl JoinService {
         let sealed = confirmed
             .seal(&credentials.encode_to_vec())
             .map_err(|error| JoinRefused::NotReady(error.to_string()))?;
-        tracing::info!("gave the cluster's credentials to a server at {}", caller.address);
+        tracing::info!(
+            { fields::CODE } = "credentials-issued",
+            "gave the cluster's credentials to a server at {}",
+            caller.address
+        );
         Ok(FinishReply { confirmation, sealed })
     }
 

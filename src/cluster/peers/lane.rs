@@ -23,6 +23,7 @@ use super::names;
 use super::traffic::Traffic;
 use crate::pki::Pki;
 use k3s_server_base::env::Entropy;
+use k3s_server_base::events::fields;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::CallError;
 
@@ -278,7 +279,13 @@ impl Peer {
                 lane.state = State::Down;
                 // Once per loss: the next attempts fail for the same reason, every two seconds.
                 if lane.failures == 1 && purpose == Use::Calls {
-                    tracing::warn!(node = %self.node, %error, "{} cannot be reached", self.name());
+                    tracing::warn!(
+                        { fields::CODE } = "peer-unreachable",
+                        node = %self.node,
+                        %error,
+                        "{} cannot be reached",
+                        self.name()
+                    );
                 } else {
                     tracing::debug!(node = %self.node, %error, "{} cannot be reached", self.name());
                 }

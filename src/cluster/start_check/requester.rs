@@ -28,7 +28,7 @@ use super::wire;
 use crate::identity::Identity;
 use crate::start_check::lost_quorum::stranded;
 use k3s_server_base::env::Env;
-use k3s_server_base::events::EventId;
+use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::{HelloReply, HelloRequest, StoredMembership};
 use k3s_server_base::types::NodeId;
 use k3s_server_base::{announce, versions};
@@ -286,6 +286,7 @@ impl StartupCheck {
         };
         let names: Vec<String> = missing.iter().map(name).collect();
         tracing::info!(
+            { fields::CODE } = "waiting-for-majority",
             "waiting for a majority of the servers before taking part; no answer yet from {}",
             names.join(", ")
         );

@@ -493,6 +493,7 @@ pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> boo
     let was = former_tokens::has(env, dir, configured.password.expose());
     if was {
         tracing::warn!(
+            { fields::CODE } = "token-outdated",
             "`token` is one that the cluster had before; remove it from the configuration"
         );
     }

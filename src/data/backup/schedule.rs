@@ -212,7 +212,10 @@ impl Scheduler {
         for (holder, file) in plan.fetch {
             let BackupFile { name, server, .. } = file;
             match peers::fetch(&service, holder, file).await {
-                Ok(()) => tracing::info!("copied the backup {name} of {server}"),
+                Ok(()) => tracing::info!(
+                    { fields::CODE } = "backup-copied",
+                    "copied the backup {name} of {server}"
+                ),
                 // In a directory that they share.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => {

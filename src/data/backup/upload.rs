@@ -108,7 +108,11 @@ async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<()
         }
         let put = folder.put(&path, &entries);
         if put.is_ok() {
-            tracing::info!("brought the backup {} to S3", file.name);
+            tracing::info!(
+                { fields::CODE } = "backup-uploaded",
+                "brought the backup {} to S3",
+                file.name
+            );
             there.push(file.clone());
         }
         // Also if that has failed: the bucket may be full.

@@ -171,6 +171,7 @@ impl Resync {
                 if said.as_ref() != Some(&why) {
                     announce!(
                         EventId::StateDamaged,
+                        { fields::CODE } = if again { "resync-postponed" } else { "resync-refused" },
                         { fields::PATH } = %self.path.display(),
                         { fields::REASON } = %why,
                         "this server's card is damaged, and stays in use: {why}"

@@ -253,8 +253,13 @@ impl Line {
         match name {
             "message" => self.message = printable(value),
             fields::REMEDY => self.remedy = Some(printable(value)),
-            // A number for machines; the sentence is there for people.
-            fields::MESSAGE_ID => {}
+            // The event's name is as easy to search for as its number, and easier to read.
+            fields::MESSAGE_ID => {
+                let number = u128::from_str_radix(value, 16).ok();
+                if let Some(event) = EventId::ALL.iter().find(|it| Some(it.number()) == number) {
+                    self.fields.push_str(&format!(" event={event:?}"));
+                }
+            }
             _ => {
                 let name = name.strip_prefix("k3s.").unwrap_or(name);
                 self.fields.push_str(&format!(" {name}={}", printable(value)));
@@ -412,7 +417,9 @@ mod tests {
         let (time, rest) = text.split_once(' ').unwrap();
         assert!(time.ends_with('Z'), "{time}");
         let remedy = EventId::ListenFailed.remedy().unwrap();
-        let expected = format!("ERROR cannot listen address=127.0.0.1:2379\n  fix: {remedy}\n");
+        let expected = format!(
+            "ERROR cannot listen event=ListenFailed address=127.0.0.1:2379\n  fix: {remedy}\n"
+        );
         assert_eq!(rest, expected);
     }
 

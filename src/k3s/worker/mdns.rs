@@ -25,6 +25,7 @@ use tokio::net::TcpStream;
 
 use crate::K3sPaths;
 use crate::handover::settings;
+use k3s_server_base::events::fields;
 use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
 
@@ -164,6 +165,7 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
             match &found {
                 Some(found) => tracing::info!("{found}"),
                 None => tracing::info!(
+                    { fields::CODE } = "server-name-not-found",
                     "{} is not found: that board is off, or this one resolves no .local names",
                     server.name
                 ),

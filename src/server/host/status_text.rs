@@ -104,7 +104,10 @@ fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
     match (before, now) {
         (None, None) => {}
         (Some(_), None) if status::status(node).leader.is_some() => {
-            tracing::info!("a majority of the servers answers again: writes go on");
+            tracing::info!(
+                { fields::CODE } = "quorum-restored",
+                "a majority of the servers answers again: writes go on"
+            );
         }
         (Some(_), None) => {}
         (before, Some(now)) if before.is_some_and(|before| before.silent == now.silent) => {}

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::server::error::RunError;
 use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
+use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::admit_reply::Result as Answer;
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::cluster_reply::Result as Recorded;
@@ -334,6 +334,7 @@ impl Settling {
         match namesake {
             Some(namesake) if known.name != *wanted => {
                 tracing::warn!(
+                    { fields::CODE } = "rename-refused",
                     "{wanted} is the name of node {} at {} already, so the cluster goes on calling this server {}: K3s needs a name of its own for each board",
                     namesake.id,
                     namesake.peer_urls.join(", "),

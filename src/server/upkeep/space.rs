@@ -156,11 +156,13 @@ fn tell(node: &Node, standing: Standing) {
         Standing::Room => tracing::info!("there is room on the card again"),
         Standing::Full => announce!(
             EventId::DiskFull,
+            { fields::CODE } = "writes-continue",
             { fields::PATH } = %path,
             "the card is nearly full; the other servers have room, so writes go on. This server falls behind when the rest is used up, and catches up by itself when there is room"
         ),
         Standing::Stops => announce!(
             EventId::DiskFull,
+            { fields::CODE } = "writes-refused",
             { fields::PATH } = %path,
             "the card is nearly full; writes are refused until there is room"
         ),
