@@ -11,8 +11,6 @@
 
 #[path = "../support/mod.rs"]
 mod support;
-#[path = "../tidy/text.rs"]
-mod text;
 
 mod appliance;
 mod cluster;

@@ -88,6 +88,12 @@ impl Machine {
         status == 0 && said[0]["Status"]["leader"] == self.id()
     }
 
+    /// Returns the number of voters, and how many of them respond, as `member list` reports them.
+    pub fn quorum(&self) -> (u64, u64) {
+        let list = self.cli(&["member", "list", "-o", "json"]).json();
+        (list["voters"].as_u64().unwrap(), list["answering"].as_u64().unwrap())
+    }
+
     /// The term in which it is.
     pub fn term(&self) -> u64 {
         let said = self.json(&["endpoint", "status"]);

@@ -17,6 +17,7 @@ pub mod client;
 pub mod cluster;
 pub mod etcd;
 pub mod events;
+pub mod fixes;
 pub mod init;
 pub mod k3s_port;
 pub mod lan;

@@ -1,142 +1,108 @@
-//! What can be wrong between three servers, one trouble after the other on the same cluster.
+//! Fixes for problems between three servers. The steps share one cluster, which is slow to start.
 
 use std::fs;
 
-use super::cards::{copy, garble, move_away};
-use super::{Book, Case};
-use crate::commands::bare;
-use crate::commands::three_servers;
+use super::{copy, corrupt, failed_start, move_away, text};
+use crate::commands::{bare, three_servers};
+use crate::support::events::{Code, EventId, assert_logged, find};
+use crate::support::fixes::expect_fix;
 use crate::support::machine::Machine;
 
-pub const CASES: &[Case] = &[a_cluster_of_three];
-
-/// What its log says since it was looked at last.
-struct Journal(usize);
-
-impl Journal {
-    fn of(server: &Machine) -> Self {
-        Self(server.log().len())
-    }
-
-    fn says(&self, server: &mut Machine, text: &str) -> String {
-        server
-            .wait_until(&format!("said {text:?}"), |server| server.log()[self.0..].contains(text));
-        server.log()[self.0..].to_owned()
-    }
-}
-
-fn is_listed(by: &Machine, text: &str) -> bool {
-    by.cli(&["member", "list"]).out.contains(text)
-}
-
-fn a_cluster_of_three(book: &Book) {
+#[test]
+fn cluster_of_three_recovers_from_each_problem_by_its_fix() {
     let mut three = three_servers("", &[]);
-    lost_majority(book, &mut three);
-    refused_removal(book, &mut three);
+    lost_majority(&mut three);
+    refused_removal(&mut three);
     let [first, second, third] = &mut three;
-    let lines = |through: &Machine| {
-        let token = through.cli(&["token", "--show"]).done();
-        format!("server: {}\ntoken: {token}", through.url())
-    };
-    removed_server(book, first, third, &lines(first));
-    let joining = lines(first);
-    copied_card(book, second, &joining);
-    needless_reset(book, third, &joining);
-    damaged_log(book, first, third, &joining);
+    let joining = format!("server: {}\ntoken: {}\n", first.url(), first.token());
+    removed_server(first, third, &joining);
+    copied_card(second, &joining);
+    needless_reset(third, &joining);
+    damaged_log(first, third, &joining);
 }
 
-fn lost_majority(book: &Book, [first, second, third]: &mut [Machine; 3]) {
-    third.stop();
-    let said = first.cli(&["member", "list"]).said();
-    book.follow(&said, "no other voter may fail now", |_| {
-        third.up();
-        assert!(!is_listed(first, "may fail now"));
-    });
-    let journal = Journal::of(first);
+fn lost_majority([first, second, third]: &mut [Machine; 3]) {
+    let before = first.printed().len();
     third.kill();
     second.kill();
-    let listed = first.cli(&["member", "list"]).said();
-    let said = journal.says(first, "fix: start them, and look whether port 2380");
+    assert_eq!(first.quorum(), (3, 1));
+    // An election without a result has the same event, but names no server.
+    let outage = |first: &Machine| {
+        find(&first.printed()[before..], EventId::LeaderLost, &["pi-2", "pi-3"]).pop()
+    };
+    first.wait_until("logs the outage", |first| outage(first).is_some());
+    expect_fix(&outage(first).unwrap(), &["2380"]);
     let status = first.cli(&["status"]);
-    assert!(status.status == 1 && status.out.contains("start them, and look"), "{status:?}");
-    book.follow(&said, "start them, and look whether port 2380 is reachable", |_| {
-        second.up();
-        third.up();
-        first.wait_until("serves again", |first| first.cli(&["status"]).status == 0);
-    });
-    book.follow(&listed, "start the servers that do not answer", |_| {
-        assert!(!is_listed(first, "without a quorum"));
-    });
+    assert!(status.status == 1 && status.out.contains("2380"), "{status:?}");
+
+    second.up();
+    third.up();
+    first.wait_until("serves again", |first| first.cli(&["status"]).status == 0);
+    assert_eq!(first.quorum(), (3, 3));
 }
 
-fn refused_removal(book: &Book, [first, second, third]: &mut [Machine; 3]) {
+fn refused_removal([first, second, third]: &mut [Machine; 3]) {
     third.stop();
     let refused = first.cli(&["member", "remove", "pi-2", "--yes"]);
     assert_eq!(refused.status, 1, "{refused:?}");
-    let logs = first.log() + &second.log();
-    book.follow(&logs, "bring the servers that do not answer back first", |_| {
-        third.up();
-        assert!(is_listed(first, "3 answer"));
-    });
+    let logged = find(&(first.log() + &second.log()), EventId::ChangeRefused, &[]);
+    expect_fix(&logged.concat(), &["k3s-server member list"]);
+    third.up();
+    assert_eq!(first.quorum(), (3, 3));
 }
 
-/// It is told so, and comes back as a new server.
-fn removed_server(book: &Book, first: &Machine, third: &mut Machine, joining: &str) {
+fn removed_server(first: &Machine, third: &mut Machine, joining: &str) {
     first.cli(&["member", "remove", "pi-3", "--yes"]).done();
-    third.ended();
-    let said = third.try_start(&[]).said();
-    book.says_the_same(&third.log(), "if it shall be a member again, move its data");
+    assert_logged(&third.ended().1, EventId::NodeRetired);
     let checked = third.cli(&["check"]);
     assert_eq!(checked.status, 78, "{checked:?}");
-    book.says_the_same(&checked.said(), "move the data directory away, set `server` and `token`");
-    book.follow(&said, "move the data directory away, set `server` and `token`, and start", |_| {
-        move_away(third.db_dir());
-        third.configure(joining);
-        third.up();
-        assert!(is_listed(first, "3 voters"));
-    });
+    expect_fix(&checked.said(), &["`server`", "`token`"]);
+    let output = failed_start(third);
+    assert_logged(&output, Code("member-removed"));
+    expect_fix(&output, &["`server`", "`token`"]);
+
+    move_away(third.db_dir());
+    third.configure(joining);
+    third.up();
+    assert_eq!(first.quorum().0, 3);
 }
 
-fn copied_card(book: &Book, original: &Machine, joining: &str) {
+fn copied_card(original: &Machine, joining: &str) {
     let mut copied = Machine::configured("pi-4", "");
     copy(original.db_dir(), copied.db_dir());
-    let said = copied.try_start(&[]).said();
-    book.follow(&said, "stop one of the two; for the copy to become", |_| ());
-    book.follow(&said, "to make it a server of its own, move its data directory away", |_| {
-        move_away(copied.db_dir());
-        copied.configure(joining);
-        copied.up();
-        copied.says("add one more server, or remove one");
-        let said = copied.log();
-        book.follow(&said, "add one more server, or remove one: three bear", |_| {
-            original.cli(&["member", "remove", "pi-4", "--yes"]).done();
-            copied.ended();
-            assert!(is_listed(original, "3 voters"));
-        });
-    });
+    let output = failed_start(&copied);
+    assert_logged(&output, Code("duplicate-identity"));
+    expect_fix(&output, &["`server`", "`token`"]);
+    move_away(copied.db_dir());
+    copied.configure(joining);
+    copied.up();
+
+    expect_fix(&copied.wait_for_with(EventId::EvenVoters, &["count=4"]), &[]);
+    original.cli(&["member", "remove", "pi-4", "--yes"]).done();
+    copied.ended();
+    assert_eq!(original.quorum().0, 3);
 }
 
-fn needless_reset(book: &Book, third: &mut Machine, joining: &str) {
+fn needless_reset(third: &mut Machine, joining: &str) {
     third.stop();
     third.configure("");
-    let said = third.try_start(&["--cluster-reset"]).said();
-    book.follow(&said, "start k3s-server without cluster-reset, and it joins them again", |_| {
-        third.up();
-    });
+    let output = third.try_start(&["--cluster-reset"]).said();
+    assert_logged(&output, Code("reset-refused-by-majority"));
+    expect_fix(&output, &["cluster-reset"]);
+    third.up();
     third.configure(joining);
 }
 
-/// The command for a lone server refuses to make a member forget.
-fn damaged_log(book: &Book, first: &Machine, third: &mut Machine, joining: &str) {
+/// `wal repair` is meant for a single server: a member must not forget acknowledged entries.
+fn damaged_log(first: &Machine, third: &mut Machine, joining: &str) {
     third.stop();
-    garble(&third.db_dir().join("wal/slot-00.wal"), 4_096, 4_096);
-    let db_dir = third.db_dir().display().to_string();
-    let said = bare(&["wal", "repair", &db_dir]).said();
-    book.follow(&said, "remove this node from the cluster and join it again", |_| {
-        first.cli(&["member", "remove", "pi-3", "--yes"]).done();
-        fs::remove_dir_all(third.db_dir()).unwrap();
-        third.configure(joining);
-        third.up();
-        assert!(is_listed(first, "3 voters"));
-    });
+    corrupt(&third.db_dir().join("wal/slot-00.wal"), 4_096, 4_096);
+    let refused = bare(&["wal", "repair", text(third.db_dir())]);
+    assert_eq!(refused.status, 1, "{refused:?}");
+    assert!(!expect_fix(&refused.said(), &[]).contains("--accept-data-loss"), "{refused:?}");
+    first.cli(&["member", "remove", "pi-3", "--yes"]).done();
+    fs::remove_dir_all(third.db_dir()).unwrap();
+    third.configure(joining);
+    third.up();
+    assert_eq!(first.quorum().0, 3);
 }

@@ -1,15 +1,70 @@
-//! Configuration files with something wrong in them, and the same files after the operator has done
-//! what `check` says.
+//! Configuration files with a mistake, and the same files after the fix that `check` prints.
 
-/// A file, and what doing as told makes of it: one file for every way that the remedy leaves open.
-pub type Edit = (&'static str, &'static [&'static str]);
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
-/// Everything that backups in S3 need.
+use super::{template, text};
+use crate::commands::bare;
+use crate::support::fixes::code_spans;
+
+/// Runs `check` on a file, and returns the fix of each problem, or `None` where it has no fix.
+fn check(db_dir: &Path, content: &str) -> Vec<Option<String>> {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("config.yaml");
+    fs::write(&config, content).unwrap();
+    fs::set_permissions(&config, fs::Permissions::from_mode(0o600)).unwrap();
+    let report =
+        bare(&["check", "-o", "json", "--config", text(&config), "--db-dir", text(db_dir)]);
+    let report = report.json();
+    let problems = report["problems"].as_array().unwrap().iter();
+    problems.map(|problem| problem["fix"].as_str().map(str::to_owned)).collect()
+}
+
+/// Returns whether a span in backticks is a complete `key: value` line, without a placeholder.
+fn is_setting(span: &str) -> bool {
+    let placeholders = ["VALUE", "HOST", "ADDRESS", "TOPIC", "<", "…", "...", "*"];
+    span.contains(": ") && !placeholders.iter().any(|placeholder| span.contains(placeholder))
+}
+
+/// Checks that a faulty file gets a fix, and that each corrected file passes. If the fix quotes
+/// complete settings, the correction must have used one of them.
+fn assert_fix_works(db_dir: &Path, (faulty, corrected): &Edit) {
+    let fixes: Vec<String> = check(db_dir, faulty).into_iter().flatten().collect();
+    assert!(!fixes.is_empty(), "no fix for {faulty:?}");
+    for file in *corrected {
+        let left = check(db_dir, file);
+        assert!(left.is_empty(), "{faulty:?}\n  fix: {fixes:?}\n{file:?}\n  fix: {left:?}");
+    }
+    let is_changed = |setting: &&str| {
+        corrected.iter().any(|file| file.contains(setting) != faulty.contains(setting))
+    };
+    for fix in &fixes {
+        let settings: Vec<&str> = code_spans(fix).into_iter().filter(|it| is_setting(it)).collect();
+        assert!(settings.is_empty() || settings.iter().any(is_changed), "{faulty:?}: {fix}");
+    }
+}
+
+#[test]
+fn configuration_fixes_work_before_the_first_start() {
+    let dir = tempfile::tempdir().unwrap();
+    WITHOUT_DATA.iter().for_each(|edit| assert_fix_works(&dir.path().join("db"), edit));
+}
+
+#[test]
+fn configuration_fixes_work_on_an_existing_datastore() {
+    WITH_DATA.iter().for_each(|edit| assert_fix_works(template(), edit));
+}
+
+/// A faulty file, and one corrected file for each choice that the fix offers.
+type Edit = (&'static str, &'static [&'static str]);
+
+/// The settings that backups to S3 need.
 const S3: &str = "etcd-s3: true\netcd-s3-bucket: b\netcd-s3-access-key: a\netcd-s3-secret-key: s\n";
 
-/// On a server that has never started.
-pub const ON_A_NEW_CARD: &[Edit] = &[
-    // Messages.
+/// Mistakes on a server that has never started.
+const WITHOUT_DATA: &[Edit] = &[
+    // Notifications.
     ("notify-url: nas/topic\n", &["notify-url: 'http://nas/topic'\n"]),
     (
         "notify-format: ntfy\n",
@@ -19,7 +74,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
         "agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\nnotify-url: http://nas/topic\ndisable: traefik\n",
         &["agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n"],
     ),
-    // Lines that are no YAML.
+    // Invalid YAML.
     ("```yaml\ncluster-init: true\n", &["cluster-init: true\n"]),
     ("cluster-init: true\n{% if x %}\n", &["cluster-init: true\n"]),
     ("debug: true\n\tselinux: true\n", &["debug: true\nselinux: true\n"]),
@@ -59,9 +114,9 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ("\0\0\0\0\0\0", &["cluster-init: true\n"]),
     ("tls-san:\n  - a\n  b: c\n", &["tls-san:\n  - a\n  - b\n", "tls-san:\n  - a\n"]),
     ("tls-san: &a [*a]\n", &["tls-san: [a]\n"]),
-    // UTF-16, but for its mark.
+    // UTF-16 without a byte order mark.
     ("d\0e\0b\0u\0g\0:\0 \0\x31\0", &["debug: 1\n"]),
-    // Names that are no keys, or in places where they are not read.
+    // Unknown keys, and keys in places where they are not read.
     (
         "sever: https://127.0.0.9:6443\ntoken: a-long-random-text-1\n",
         &[
@@ -88,7 +143,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
             "datastore-endpoint: https://127.0.0.1:2379\ndatastore-cafile: /a\ndatastore-certfile: /b\ndatastore-keyfile: /c\n",
         ],
     ),
-    // Keys with values of the wrong form.
+    // Values of the wrong type.
     ("node-name: a\nnode-name: b\n", &["node-name: a\n", "node-name: b\n"]),
     ("tls-san: a\ntls-san: b\n", &["tls-san: a\n", "tls-san: a\ntls-san+: b\n"]),
     ("node-name: [a, b]\n", &["node-name: b\n"]),
@@ -172,7 +227,7 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
         "cluster-dns: 10.43.0.10,10.43.0.11\n",
         &["cluster-dns: 10.43.0.10\n", "cluster-dns: 10.43.0.11\n"],
     ),
-    // Keys that do not go together.
+    // Keys that conflict.
     ("insecure-http: true\nclient-listen: 0.0.0.0:2379\n", &["client-listen: 0.0.0.0:2379\n"]),
     ("cluster-reset-restore-path: /x\n", &[""]),
     ("datastore-cafile: /x\n", &[""]),
@@ -257,8 +312,8 @@ pub const ON_A_NEW_CARD: &[Edit] = &[
     ),
 ];
 
-/// On a server that has a datastore.
-pub const ON_A_USED_CARD: &[Edit] = &[
+/// Mistakes on a server that has a datastore.
+const WITH_DATA: &[Edit] = &[
     ("etcd-arg: [force-new-cluster=true]\n", &["cluster-reset: true\n"]),
     ("server: https://127.0.0.9:6443\ncluster-reset: true\n", &["cluster-reset: true\n"]),
 ];
