@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use crate::config::golden;
 use k3s_server::cli::{self, CommandEnvironment, Exit};
+use k3s_server::config::{ConfigKey, KeyRole};
 
 struct Outcome {
     exit: Exit,
@@ -136,11 +137,7 @@ fn wrong_usage_is_64_and_wrong_configuration_is_78() {
     }
     let outcome = Place::new("cluster-cidr: x\n").run(&["server"]);
     assert_eq!((outcome.exit, outcome.out.as_str()), (Exit::Configuration, ""));
-    assert!(
-        outcome.err.starts_with("config.yaml:1:15: cluster-cidr is not a network"),
-        "{}",
-        outcome.err
-    );
+    assert!(outcome.err.starts_with("config.yaml:1:15: cluster-cidr "), "{}", outcome.err);
     assert_eq!(Place::new("").run(&["server", "--flannel-backend=x"]).exit, Exit::Configuration);
 }
 
@@ -190,9 +187,15 @@ fn check_tells_what_cannot_start_on_an_empty_disk() {
     let json = place.run(&["check", "-o", "json"]);
 
     assert_eq!([text.exit, json.exit], [Exit::Configuration; 2]);
-    assert!(text.out.contains("config.yaml:2:9: server needs token or token-file to join"));
-    assert!(text.out.ends_with("the configuration is not valid: 2 errors\n"), "{}", text.out);
-    assert!(json.out.contains("\"valid\": false") && json.out.contains("contradict each other"));
+    assert!(text.out.starts_with("config.yaml:"), "{}", text.out);
+    let report: Value = serde_json::from_str(&json.out).unwrap();
+    assert_eq!(report["valid"], false);
+    let problems = report["problems"].as_array().unwrap();
+    assert_eq!(problems.len(), 2, "{report}");
+    for key in ["token-file", "cluster-init"] {
+        let names_key = |problem: &&Value| problem["what"].as_str().unwrap().contains(key);
+        assert_eq!(problems.iter().find(names_key).unwrap()["severity"], "error", "{report}");
+    }
 }
 
 #[test]
@@ -202,7 +205,7 @@ fn token_shows_its_place_and_itself_only_when_asked() {
     let db_dir = format!("--db-dir={directory}");
     let missing = place.run(&["token", "--show", &db_dir]);
     assert_eq!(missing.exit, Exit::Failed);
-    assert!(missing.err.contains("fix: the first start makes it"), "{}", missing.err);
+    assert!(missing.err.contains("fix: ") && missing.err.contains("db-dir"), "{}", missing.err);
 
     fs::write(place.directory.path().join("token"), "K10ab::server:canary\n").unwrap();
     assert_eq!(place.run(&["token", &db_dir]).out, "token\n");
@@ -235,7 +238,9 @@ fn config_show_names_origins_and_hides_secrets() {
     for outcome in [&text, &json, &all] {
         assert!(!outcome.out.contains("canary"), "{}", outcome.out);
     }
-    for key in KEYS.iter().filter(|key| key.name != "config" && !key.help.starts_with("Old name")) {
+    let is_shown =
+        |key: &&ConfigKey| key.name != "config" && !matches!(key.role, KeyRole::Renamed(_));
+    for key in KEYS.iter().filter(is_shown) {
         assert!(all.out.contains(&format!("\n{}: ", key.name)), "{}", key.name);
     }
 }

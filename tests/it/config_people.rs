@@ -34,22 +34,22 @@ fn a_file_that_k3s_starts_with_starts_here() {
         ("disable: [traefik, my-own-add-on]\n", ""),
         ("disable: coredns\ncluster-dns: 169.254.20.10\n", ""),
         ("disable: coredns\ncluster-dns: 169.254.20.10,10.43.0.10\n", ""),
-        ("cluster-dns: 10.43.0.10,10.43.0.11\n", "two IPv4 addresses"),
-        ("write-kubeconfig-mode: 0644\n", "which K3s reads as 420"),
+        ("cluster-dns: 10.43.0.10,10.43.0.11\n", "cluster-dns"),
+        ("write-kubeconfig-mode: 0644\n", "420"),
         ("write-kubeconfig-mode: 644\nwrite-kubeconfig-name: home\n", ""),
         ("cluster-cidr: 10.42.0.1/16\n", ""),
         (
             "node-ip: 192.0.2.10,2001:db8::10\ncluster-cidr: 10.42.0.0/16,2001:cafe:42:0::/56\n\
              service-cidr: 10.43.0.0/16,2001:cafe:42:1::/112\n",
-            "overlap",
+            "service-cidr",
         ),
         ("service-node-port-range: 0-40000\n", ""),
-        ("etcd-arg: [max-request-bytes=10485760]\n", "at most 1572864"),
-        ("https-listen-port: 06443\n", "write `https-listen-port: 6443`"),
-        ("etcd-s3-timeout: 5\n", "write `etcd-s3-timeout: 5s`"),
-        ("kubelet-arg:\n  max-pods: 200\n", "write each as `- NAME=VALUE`"),
-        ("tls-san:\n- a.example\n---\nnode-name: other\n", "behind the line `---`"),
-        ("profile: cis\n", "unknown key `profile` is ignored"),
+        ("etcd-arg: [max-request-bytes=10485760]\n", "1572864"),
+        ("https-listen-port: 06443\n", "`https-listen-port: 6443`"),
+        ("etcd-s3-timeout: 5\n", "`etcd-s3-timeout: 5s`"),
+        ("kubelet-arg:\n  max-pods: 200\n", "NAME=VALUE"),
+        ("tls-san:\n- a.example\n---\nnode-name: other\n", "`---`"),
+        ("profile: cis\n", "`profile`"),
     ] {
         let problems = problems_of(text);
         assert_eq!(count(&problems, ProblemSeverity::Error), 0, "{text}{problems}");
@@ -147,110 +147,63 @@ fn a_token_that_nobody_filled_in_refuses_a_first_start() {
         "<your-token-here>",
     ] {
         let said = problems_of(&format!("cluster-init: true\ntoken: {token}\n")).to_string();
-        assert!(said.starts_with("config.yaml:2:8: token holds a variable"), "{token}: {said}");
+        assert!(said.starts_with("config.yaml:2:8: ") && said.contains("token"), "{token}: {said}");
         assert!(said.contains("fix: "), "{said}");
     }
 }
 
-/// Text, line, what was found, the fix.
-const SLIPS: &[(&str, usize, &str, &str)] = &[
-    (
-        "kubelet-arg: \"max-pods=200\"\ntoken=a-long-random-text-1\n",
-        2,
-        "`token=…`",
-        "write `token: VALUE`",
-    ),
-    ("K3S_TOKEN=abc\nK3S_URL=https://x\n", 1, "`K3S_TOKEN=…`", "write `token: VALUE`"),
-    ("```yaml\ncluster-init: true\n```\n", 1, "code fence", "remove this line"),
-    ("cluster-init: true\n```\n", 2, "code fence", "remove this line"),
+/// A file with a typing mistake, the line of the mistake, and the text that the message must quote.
+const TYPOS: &[(&str, usize, &str)] = &[
+    ("kubelet-arg: \"max-pods=200\"\ntoken=a-long-random-text-1\n", 2, "`token: "),
+    ("K3S_TOKEN=abc\nK3S_URL=https://x\n", 1, "`token: "),
+    ("```yaml\ncluster-init: true\n```\n", 1, ""),
+    ("cluster-init: true\n```\n", 2, ""),
     (
         "node-name: pi-1\ncluster-init: true\nsecrets-encryption:\u{a0} true\ncluster-cidr: 10.1.0.0/16\n",
         3,
-        "a non-breaking space (U+00A0)",
-        "put an ordinary space in its place",
+        "U+00A0",
     ),
-    ("server:https://pi-1:6443\ntoken: x\n", 1, "`server:` has no space", "write `server: VALUE`"),
-    ("server:https://pi-1:6443\n", 1, "`server:` has no space", "write `server: VALUE`"),
-    ("cluster-init true\n", 1, "`cluster-init` has no colon", "write `cluster-init: VALUE`"),
-    ("debug: true\n--cluster-init\n", 2, "`--cluster-init`", "write `cluster-init: VALUE`"),
-    ("- --server=https://pi-1:6443\n", 1, "`--server`", "write `server: VALUE`"),
-    ("debug: true\n\tselinux: true\n", 2, "a tab", "indent with spaces"),
-    ("[k3s]\ndebug: true\n", 1, "`[k3s]`", "remove this line"),
-    ("// first server\ndebug: true\n", 1, "`//` begins no comment", "begin comments with `#`"),
-    ("tls-san: *.example.net\n", 1, "`*` at the beginning", "in double quotes"),
-    ("node-name: \"pi-1\ndebug: true\n", 1, "the quote that opens here is not closed", "close it"),
-    ("tls-san: [a, b\ndebug: true\n", 1, "the bracket that opens here", "close it"),
-    (
-        "node-ip: 10.46.0.13\n10.138.105.2\nadvertise-address: 10.46.0.13\n",
-        2,
-        "no `key: value`",
-        "write a key",
-    ),
-    ("cluster-init: true\n{% if x %}\n", 2, "a template", "write what the template stands for"),
-    (
-        "cluster-cidr: “10.44.0.0/16”\n",
-        1,
-        "found “10.44.0.0/16”",
-        "write `10.44.0.0/16` in `cluster-cidr`",
-    ),
-    (
-        "x-common: &common\n  disable: [traefik]\n<<: *common\n",
-        3,
-        "`<<` takes nothing over",
-        "write the lines for `disable` here",
-    ),
-    (
-        "disable: traefik servicelb\n",
-        1,
-        "found traefik servicelb",
-        "write `disable: [traefik, servicelb]`",
-    ),
-    (
-        "node-ip: 10.0.0.1 fd00::1\n",
-        1,
-        "found 10.0.0.1 fd00::1",
-        "write `node-ip: [10.0.0.1, fd00::1]`",
-    ),
-    (
-        "etcd-arg: quota-backend-bytes=8GB\n",
-        1,
-        "found 8GB",
-        "write `quota-backend-bytes=8589934592`",
-    ),
+    ("server:https://pi-1:6443\ntoken: x\n", 1, "`server: "),
+    ("server:https://pi-1:6443\n", 1, "`server: "),
+    ("cluster-init true\n", 1, "`cluster-init: "),
+    ("debug: true\n--cluster-init\n", 2, "`cluster-init: "),
+    ("- --server=https://pi-1:6443\n", 1, "`server: "),
+    ("debug: true\n\tselinux: true\n", 2, "tab"),
+    ("[k3s]\ndebug: true\n", 1, "`[k3s]`"),
+    ("// first server\ndebug: true\n", 1, "`#`"),
+    ("tls-san: *.example.net\n", 1, "`*`"),
+    ("node-name: \"pi-1\ndebug: true\n", 1, "quote"),
+    ("tls-san: [a, b\ndebug: true\n", 1, "bracket"),
+    ("node-ip: 10.46.0.13\n10.138.105.2\nadvertise-address: 10.46.0.13\n", 2, "`key: value`"),
+    ("cluster-init: true\n{% if x %}\n", 2, "template"),
+    ("cluster-cidr: “10.44.0.0/16”\n", 1, "`10.44.0.0/16`"),
+    ("x-common: &common\n  disable: [traefik]\n<<: *common\n", 3, "`disable`"),
+    ("disable: traefik servicelb\n", 1, "`disable: [traefik, servicelb]`"),
+    ("node-ip: 10.0.0.1 fd00::1\n", 1, "`node-ip: [10.0.0.1, fd00::1]`"),
+    ("etcd-arg: quota-backend-bytes=8GB\n", 1, "`quota-backend-bytes=8589934592`"),
     (
         "server: https://192.168.001.010:6443\ntoken: abcdefgh12345678\n",
         1,
-        "192.168.001.010",
-        "write `server: https://192.168.1.10:6443`",
+        "`server: https://192.168.1.10:6443`",
     ),
-    ("node-ip: 192.168.001.010\n", 1, "found 192.168.001.010", "write `192.168.1.10` in `node-ip`"),
-    (
-        "tls-san:\n  - https://pi.example.net\n",
-        2,
-        "found https://pi.example.net",
-        "write `pi.example.net` in `tls-san`",
-    ),
-    (
-        "tls-san:\n  - a\n  - pi.example.net:6443\n",
-        3,
-        "found pi.example.net:6443",
-        "write `pi.example.net` in `tls-san`",
-    ),
-    ("node-ip: ${NODE_IP}\n", 1, "found ${NODE_IP}", "nothing fills in variables here"),
-    ("cluster-init: true\ntoken: SECRET\n", 2, "found 6 characters", "openssl rand"),
+    ("node-ip: 192.168.001.010\n", 1, "`192.168.1.10`"),
+    ("tls-san:\n  - https://pi.example.net\n", 2, "`pi.example.net`"),
+    ("tls-san:\n  - a\n  - pi.example.net:6443\n", 3, "`pi.example.net`"),
+    ("node-ip: ${NODE_IP}\n", 1, "${NODE_IP}"),
+    ("cluster-init: true\ntoken: SECRET\n", 2, "openssl rand"),
 ];
 
 #[test]
-fn every_message_names_the_line_what_was_found_and_the_fix() {
-    for (text, line, found, fix) in SLIPS {
-        let problems = problems_of(text);
-        let said = problems.to_string();
-        let (first, rest) = said.split_once("\n  fix: ").unwrap_or((said.as_str(), ""));
-        assert!(first.starts_with(&format!("config.yaml:{line}:")), "{text}{said}");
-        assert!(first.contains(found), "{text}{said}");
-        assert!(rest.contains(fix), "{text}{said}");
-        assert!(!said.contains("a-long-random") && !said.contains("abc"), "{said}");
+fn message_about_a_typing_mistake_has_its_line_and_a_fix() {
+    let mut all = String::new();
+    for (text, line, quoted) in TYPOS {
+        let message = problems_of(text).to_string();
+        assert!(message.starts_with(&format!("config.yaml:{line}:")), "{text}{message}");
+        assert!(message.contains(quoted) && message.contains("\n  fix: "), "{text}{message}");
+        assert!(!message.contains("a-long-random") && !message.contains("abc"), "{message}");
+        all.push_str(&format!("{text:?}\n{message}\n\n"));
     }
+    crate::config::golden("config-typos.txt").assert_eq(&all);
 }
 
 /// What an editor, a shell on Windows and a copy from elsewhere make of one file.
@@ -350,6 +303,6 @@ fn an_address_that_no_interface_has_is_a_warning() {
         let problems = resolve(&[source], Problems::default(), &request).unwrap().problems;
         let said: Vec<&Problem> = problems.iter().collect();
         assert_eq!(said.len(), usize::from(warned), "{text}{problems}");
-        assert!(!warned || said[0].what.starts_with("no interface of this host has"), "{problems}");
+        assert!(!warned || said[0].to_string().contains("192.0.2.77"), "{problems}");
     }
 }

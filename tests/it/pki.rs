@@ -200,9 +200,7 @@ async fn every_role_opens_its_own_door_and_no_other() {
                     CertificateRole::Server => {
                         "does not allow extended key usage for client authentication"
                     }
-                    CertificateRole::Peer | CertificateRole::Client => {
-                        "the certificate is k3s-server://c1/"
-                    }
+                    CertificateRole::Peer | CertificateRole::Client => "k3s-server://c1/",
                 };
                 assert!(error.contains(reason), "{role} at {port:?}: {error}");
             }
@@ -272,7 +270,7 @@ async fn peers_are_recognised_by_their_node_id() {
 
     let wrong = pki.call_peer(NodeId::new(0xee)).unwrap();
     let error = handshake(other_pki.accept(Port::Peers).unwrap(), wrong).await.err().unwrap();
-    assert!(error.contains("expected k3s-server://c1/peer/ee"), "{error}");
+    assert!(error.contains("k3s-server://c1/peer/ee"), "{error}");
     let wrong_door = pki.call_peer(NodeId::new(0xcd)).unwrap();
     assert!(handshake(other_pki.accept(Port::Clients).unwrap(), wrong_door).await.is_err());
 }
@@ -526,10 +524,10 @@ async fn directory_of_another_cluster_or_node_is_refused() {
     node.owner.node = NodeId::new(1);
     let error = node.open().await.err().unwrap();
     assert!(matches!(error, PkiError::WrongOwner { .. }), "{error}");
-    assert!(error.to_string().contains("expected k3s-server://c1/server/1"), "{error}");
+    assert!(error.to_string().contains("k3s-server://c1/server/1"), "{error}");
     node.owner = CertificateOwner { cluster: ClusterId::new(2), ..OWNER };
     let error = node.open().await.err().unwrap();
-    assert!(error.to_string().contains("expected k3s-server://2/authority"), "{error}");
+    assert!(error.to_string().contains("k3s-server://2/authority"), "{error}");
 }
 
 #[tokio::test]

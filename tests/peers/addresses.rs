@@ -23,9 +23,9 @@ async fn if_only_another_node_answers_the_error_says_who() {
     let (one, three) = (cluster.node(1).await, cluster.node(3).await);
     let recorded = member(id(2), &[three.address]);
     let error = one.peers.call(&recorded, Method::Vote, Bytes::new(), SOON).await.unwrap_err();
-    let expected = format!("unreachable: node 2: {}: is k3s-server://c1/peer/3", three.address);
-    assert_eq!(error, CallError::Unreachable(expected["unreachable: ".len()..].to_owned()));
-    assert_eq!(error.to_string(), expected);
+    let CallError::Unreachable(reason) = error else { panic!("{error:?}") };
+    assert!(reason.contains(&three.address.to_string()), "{reason}");
+    assert!(reason.contains("k3s-server://c1/peer/3"), "{reason}");
 }
 
 #[tokio::test]

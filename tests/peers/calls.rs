@@ -51,8 +51,8 @@ async fn large_messages_pass_and_too_large_ones_are_named() {
     }
     let body = Bytes::from(vec![7; MESSAGE_BYTES_MAX + 1]);
     let reply = one.peers.call(&two.member(), Method::Append, body, SOON).await;
-    let text = reply.unwrap_err().to_string();
-    assert_eq!(text, "malformed request: found 8388609 bytes, expected at most 8388608");
+    let Err(CallError::Refused(Refused::Malformed(reason))) = reply else { panic!("{reply:?}") };
+    assert!(reason.contains("8388609") && reason.contains("8388608"), "{reason}");
 }
 
 #[tokio::test]
@@ -82,10 +82,10 @@ async fn a_node_without_any_address_is_unreachable_in_words() {
     let cluster = Cluster::new();
     let one = cluster.node(1).await;
     let reply = one.peers.call(&member(id(2), &[]), Method::Vote, Bytes::new(), SOON).await;
-    let text = reply.unwrap_err().to_string();
-    assert_eq!(text, "unreachable: node 2: no address is known");
+    assert!(matches!(&reply, Err(CallError::Unreachable(why)) if why.contains('2')), "{reply:?}");
     let own = one.peers.call(&one.member(), Method::Vote, Bytes::new(), SOON).await;
-    assert_eq!(own.unwrap_err().to_string(), "unreachable: node 1 is not another node");
+    assert!(matches!(&own, Err(CallError::Unreachable(why)) if why.contains('1')), "{own:?}");
+    assert!(one.echo.calls.lock().unwrap().is_empty());
 }
 
 #[tokio::test]

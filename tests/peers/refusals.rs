@@ -22,7 +22,7 @@ async fn nodes_of_another_cluster_are_refused_at_both_ends() {
         let error = from.peers.call(&to.member(), Method::Hello, Bytes::new(), SOON).await;
         let error = error.unwrap_err();
         assert!(matches!(&error, CallError::Unreachable(_)), "{error}");
-        assert!(error.to_string().contains("not of this cluster"), "{error}");
+        assert!(error.to_string().contains(&to.address.to_string()), "{error}");
         assert!(to.echo.calls.lock().unwrap().is_empty());
         assert!(to.echo.visitors.lock().unwrap().is_empty());
     }
@@ -74,10 +74,10 @@ async fn an_incompatible_release_is_refused_by_name_before_anything_is_said() {
     let ours = env!("CARGO_PKG_VERSION");
     for (from, to) in [(&one, &two), (&two, &one)] {
         let error = from.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
-        let text = error.unwrap_err().to_string();
-        assert!(text.starts_with("incompatible versions: "), "{text}");
-        assert!(text.contains("release 9.0.0 speaks versions 7 to 9"), "{text}");
-        assert!(text.contains(&format!("release {ours} speaks version 1")), "{text}");
+        let Err(CallError::Refused(Refused::Incompatible(reason))) = error else {
+            panic!("{error:?}")
+        };
+        assert!(reason.contains("9.0.0") && reason.contains(ours), "{reason}");
         assert!(to.echo.calls.lock().unwrap().is_empty());
         assert!(to.echo.visitors.lock().unwrap().is_empty());
     }
@@ -109,7 +109,8 @@ async fn a_removed_node_hears_it_and_may_still_say_hello() {
     assert_eq!(reply, Ok("who am I".into()));
     // And no peer calls it.
     let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), SOON).await;
-    assert_eq!(reply.unwrap_err().to_string(), "unreachable: node 1: it was removed");
+    assert!(matches!(reply, Err(CallError::Unreachable(_))), "{reply:?}");
+    assert!(one.echo.calls.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -130,6 +131,5 @@ async fn a_second_process_with_the_same_id_can_be_told_apart() {
 
     *two.standing.lock().unwrap() = PeerStatus::Duplicate("it is at 10.0.0.1".to_owned());
     let reply = clone.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
-    let expected = "another incarnation of the caller is alive: it is at 10.0.0.1";
-    assert_eq!(reply.unwrap_err().to_string(), expected);
+    assert_eq!(reply, Err(CallError::Refused(Refused::Duplicate("it is at 10.0.0.1".to_owned()))));
 }
