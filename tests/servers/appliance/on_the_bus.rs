@@ -16,6 +16,7 @@ use k3s_server::dbus::{ConditionRow, MemberRow};
 
 use crate::appliance::bus::Bus;
 use crate::support::HANGS;
+use crate::support::events::{EventId, assert_mentions};
 use crate::support::init::Init;
 use crate::support::k3s_port::K3sPort;
 use crate::support::machine::Machine;
@@ -67,7 +68,7 @@ async fn a_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'_>) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let headline: String = object.get_property("Headline").await.unwrap();
-    assert!(headline.ends_with("No board may fail."), "{headline}");
+    assert_eq!(server.cli(&["status", "-o", "json"]).json()["cluster"]["headline"], headline);
     assert_eq!(object.get_property::<u32>("BoardsMayFail").await.unwrap(), 0);
 }
 
@@ -100,16 +101,18 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
     assert!(index > 0);
     let path: String = object.call("Backup", &("first",)).await.unwrap();
     assert_eq!(path, server.db_dir().join("backups/first").display().to_string());
-    assert!(std::fs::metadata(&path).unwrap().len() > 0);
+    let backup = std::fs::read(&path).unwrap();
+    assert!(!backup.is_empty());
+    server.put("after", "the backup");
     let again: zbus::Result<String> = object.call("Backup", &("first",)).await;
-    assert!(again.unwrap_err().to_string().contains("of this name"));
+    assert!(again.is_err() && std::fs::read(&path).unwrap() == backup, "{again:?}");
     let outside: zbus::Result<String> = object.call("Backup", &("../first",)).await;
     assert!(outside.is_err());
     let alone: zbus::Result<String> = object.call("TransferLeadership", &("",)).await;
-    assert!(alone.unwrap_err().to_string().contains("no other voter"));
+    assert!(alone.is_err() && server.leads(), "{alone:?}");
     server.set("tls-san: pi-1.lan\n");
     let said: Vec<String> = object.call("Reload", &()).await.unwrap();
-    assert_eq!(said, ["tls-san: holds now"]);
+    assert!(matches!(&said[..], [changed] if changed.contains("tls-san")), "{said:?}");
 
     // Asked of the bus, and not of the object: it is gone by the time the test looks.
     let mut changes = fdo::PropertiesProxy::new(&connection, NAME, PATH)
@@ -133,7 +136,7 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
         }
     };
     let error = tokio::time::timeout(HANGS, told).await.expect("the change is told");
-    assert!(error.contains("nothing was reloaded"), "{error}");
+    assert_mentions(&error, &["cluster-cidr"]);
     server.stop();
 }
 
@@ -215,6 +218,8 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
     until(&object(&connection).await, "State", "ready").await;
     server.wait_until("holds a lock", |_| !logind.locks.lock().unwrap().is_empty());
 
+    server.put("last", "write");
+    let applied = server.cli(&["status", "-o", "json"]).json()["server"]["applied"].as_u64();
     let emitter = SignalEmitter::new(&connection, "/org/freedesktop/login1").unwrap();
     Logind::prepare_for_shutdown(&emitter, true).await.unwrap();
     let lock = logind.locks.lock().unwrap().pop().unwrap();
@@ -225,8 +230,9 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
     });
     let end = tokio::time::timeout(HANGS, released).await.expect("the lock was not let go");
     assert_eq!(end.unwrap(), 0);
-    server.says("the machine goes down");
-    server.says("the state is on the card");
+    server.wait_for(EventId::ShutdownPrepared);
+    let status = server.cli(&["status", "-o", "json"]).json();
+    assert!(applied.unwrap() <= status["server"]["checkpoint"].as_u64().unwrap(), "{status}");
 
     // The shutdown is called off: a new lock.
     Logind::prepare_for_shutdown(&emitter, false).await.unwrap();

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
+use crate::support::events::{EventId, assert_mentions};
+use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
 use crate::support::machine::{Machine, program};
 use crate::support::process::Ran;
@@ -17,13 +19,14 @@ fn hung_raft_loop_is_not_fed_for() {
     init.notified("READY=1");
     init.notified("WATCHDOG=1");
     server.signal(Signal::SIGUSR2);
-    let seen = init.notified("STATUS=the main loop has been silent");
-    assert!(seen.len() < 12, "fed on and on: {seen:#?}");
-    // systemd would have killed it by the end of this.
+    server.wait_for(EventId::LoopSilent);
+
+    // Observes for longer than the watchdog's interval.
     let end = std::time::Instant::now() + Duration::from_secs(4);
-    while let Some(message) = init.next_within(end) {
-        assert_ne!(message, "WATCHDOG=1", "a hung loop was fed for");
-    }
+    let seen: Vec<String> = std::iter::from_fn(|| init.next_within(end)).collect();
+    let reported = seen.iter().rposition(|message| message.starts_with("STATUS=")).unwrap();
+    assert!(reported < 12, "the hang was noticed late: {seen:#?}");
+    assert!(!seen[reported..].iter().any(|message| message == "WATCHDOG=1"), "{seen:#?}");
 }
 
 /// Hours may pass before a token is there, or the server that is to let this one in.
@@ -40,11 +43,9 @@ fn start_that_waits_feeds_the_watchdog() {
         // of that time.
         for _ in 0..4 {
             let seen = init.notified("WATCHDOG=1");
-            assert!(
-                !seen.iter().any(|line| line == "READY=1" || line.contains("silent")),
-                "{seen:?}"
-            );
+            assert!(!seen.iter().any(|line| line == "READY=1"), "{seen:?}");
         }
+        assert_eq!(server.logged(EventId::LoopSilent), [""; 0]);
     }
 }
 
@@ -65,7 +66,7 @@ fn phases_lead_from_opening_to_stopped_and_health_agrees() {
     server.wait_until("is ready", |_| init.phase()["phase"] == "ready");
     let run = init.runtime_dir.display().to_string();
     let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "30"]));
-    assert_eq!((health.status, health.out.as_str()), (0, "well: k3s-server serves\n"));
+    assert_eq!(health.status, 0, "{health:?}");
     server.stop();
     assert_eq!(init.phase()["phase"], "stopping");
 }
@@ -79,9 +80,7 @@ fn refused_configuration_is_broken_at_once_and_names_the_key() {
     let run = init.runtime_dir.display().to_string();
     let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "600"]));
     assert_eq!(health.status, 1);
-    let said = health.err;
-    assert!(said.starts_with("broken: the start is refused"), "{said}");
-    assert!(said.contains("cluster-cidr"), "{said}");
+    assert_mentions(&health.err, &["cluster-cidr"]);
 }
 
 /// After a power cut in the house every server starts alone, and none of them may be rolled back for that.
@@ -94,9 +93,8 @@ fn server_that_cannot_reach_the_others_is_well() {
     server.wait_until("asks to be let in", |_| init.phase()["phase"] == "joining");
     let run = init.runtime_dir.display().to_string();
     let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "60"]));
-    let said = health.out;
-    assert_eq!(health.status, 0, "{said}{}", health.err);
-    assert!(said.contains("what is missing are the others"), "{said}");
+    assert_eq!(health.status, 0, "{health:?}");
+    assert_eq!(init.phase()["phase"], "joining");
 }
 
 #[test]
@@ -112,7 +110,7 @@ fn token_comes_from_the_units_credentials() {
     let kept = std::fs::read_to_string(server.db_dir().join("token")).unwrap();
     assert!(kept.trim_end().ends_with(&format!("::server:{password}")), "{kept}");
     server.stop();
-    assert!(!server.printed().contains("expected 0640"), "{}", server.printed());
+    assert_eq!(server.logged(EventId::SecretExposed), [""; 0]);
     assert!(!server.printed().contains(password));
 }
 
@@ -121,13 +119,17 @@ fn reload_tells_what_holds_now_and_what_waits() {
     let mut server = Machine::configured("pi-1", "");
     let init = Init::start(&mut server, &[]);
     init.notified("READY=1");
+    let issued = server.logged(EventId::CertificateRenewed).len();
     server.set("tls-san: pi-1.lan\nquota-backend-bytes: 4294967296\n");
     server.signal(Signal::SIGHUP);
-    server.says("tls-san: holds now");
-    server.says("issued ");
+    server.wait_for_with(EventId::Reloaded, &["tls-san"]);
+    server.wait_until("issued a certificate with the new name", |server| {
+        issued < server.logged(EventId::CertificateRenewed).len()
+    });
     server.set("cluster-cidr: nonsense\n");
     server.signal(Signal::SIGHUP);
-    server.says("nothing was reloaded");
+    server.wait_for_with(EventId::ConfigurationError, &["cluster-cidr"]);
+    assert_eq!(server.logged(EventId::Reloaded).len(), 1);
     server.stop();
 }
 
@@ -141,9 +143,8 @@ fn status_shows_a_running_and_a_stopped_server() {
     let shown = Ran::of(server.program(&["status"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 0, "{page}{}", shown.err);
-    for part in ["pi-1 is leader in term", "fsyncs", "today, since", "| leader | yes "] {
-        assert!(page.contains(part), "{part}: {page}");
-    }
+    let node = format!("{:x}", server.id());
+    assert_mentions(&page, &["pi-1", &node, &server.pid().to_string(), "p99", "| leader "]);
     // `| head` has seen enough.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -157,8 +158,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     let shown = Ran::of(server.program(&["status"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 1, "{page}");
-    assert!(page.starts_with("k3s-server does not answer\n"), "{page}");
-    assert!(page.contains(": node "), "{page}");
+    assert_mentions(&page, &[&node, &server.client_url()]);
 }
 
 /// A port in use is said with its number, and the address.
@@ -169,5 +169,5 @@ fn port_in_use_is_no_configuration_error_without_upstream() {
     let nowhere = [("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent")];
     let _init = Init::start(&mut server, &nowhere);
     assert_eq!(server.ended().0, 1);
-    assert!(server.printed().contains("the port is in use by"), "{}", server.printed());
+    expect_fix(&server.printed(), &["sport = :2379"]);
 }

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use crate::support::cluster::Cluster;
+use crate::support::events::{Code, EventId, assert_mentions, contains_all, field, find};
 use crate::support::machine::{Machine, until};
 use crate::support::skip;
 
@@ -38,21 +39,18 @@ fn own(machine: &Machine) -> PathBuf {
     machine.db_dir().join("backups")
 }
 
-/// The names in the journal's lines that have these words, in their order.
-fn logged(machine: &Machine, words: &str) -> Vec<String> {
-    let name = |line: &str| {
-        let path = line.split_once(words)?.1.split_whitespace().find(|word| word.contains('/'))?;
-        Some(path.rsplit('/').next()?.trim_end_matches(':').to_owned())
-    };
-    machine.printed().lines().filter_map(name).collect()
+/// Returns the file names in the log entries of an event, oldest first.
+fn logged(machine: &Machine, event: EventId) -> Vec<String> {
+    let name = |entry: &String| Some(field(entry, "path")?.rsplit('/').next()?.to_owned());
+    machine.logged(event).iter().filter_map(name).collect()
 }
 
 fn written(machine: &Machine) -> Vec<String> {
-    logged(machine, "wrote a backup")
+    logged(machine, EventId::BackupWritten)
 }
 
 fn deleted(machine: &Machine) -> Vec<String> {
-    logged(machine, "deleted the backup")
+    logged(machine, EventId::BackupDeleted)
 }
 
 /// Every file in the directory once counted as a copy, and went when copies took too much room.
@@ -80,12 +78,11 @@ fn a_disk_keeps_every_file_that_this_cluster_has_not_made() {
 
     assert!(names(dir).is_superset(&before), "{:?}", names(dir));
     assert_eq!(deleted(&machine)[..2], written(&machine)[..2]);
-    machine.says(": the retention keeps the newest 2 of the backups named etcd-snapshot");
     let list = machine.run(&["etcd-snapshot", "ls"]);
     assert!(list.contains(&theirs) && !list.contains("token.txt"), "{list}");
     for name in [&theirs, "volumes.tar"] {
         let (status, said) = machine.command(&["etcd-snapshot", "delete", name]);
-        assert!(status == 1 && said.contains("is not deleted"), "{said}");
+        assert!(status == 1 && said.contains(name), "{said}");
     }
     machine.run(&["etcd-snapshot", "prune", "--name=etcd-snapshot", "--snapshot-retention=1"]);
     assert!(names(dir).is_superset(&before), "{:?}", names(dir));
@@ -108,7 +105,8 @@ fn servers_that_share_a_directory_delete_nothing_of_each_other() {
     assert!(nas.path().join(&by_hand).exists());
     for machine in &cluster.machines {
         let said = machine.printed();
-        assert!(!said.contains("copied the backup") && !said.contains("`backup-copies`"), "{said}");
+        assert_eq!(machine.logged(Code("backup-copied")), [""; 0], "{said}");
+        assert!(find(&said, EventId::BackupDeleted, &["backup-copies"]).is_empty(), "{said}");
     }
 }
 
@@ -124,7 +122,7 @@ fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
     let [lost, kept] = ["lost", "kept"].map(|name| save(&cluster.machines[0], &["--name", name]));
     let [first, second] = &mut cluster.machines[..] else { unreachable!() };
     for name in [&lost, &kept] {
-        second.says(&format!("copied the backup {name}"));
+        second.wait_for_with(Code("backup-copied"), &[name]);
     }
     // On both: the first would fetch its lost backup again.
     for machine in [&mut *first, &mut *second] {
@@ -135,7 +133,7 @@ fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
 
     first.start();
     second.up();
-    second.says(&format!("{kept}: newer copies fill `backup-copies`"));
+    second.wait_for_with(EventId::BackupDeleted, &[&kept, "backup-copies"]);
 
     assert!(own(second).join(&lost).exists() && own(first).join(&kept).exists());
 }
@@ -175,7 +173,7 @@ fn save_and_prune_obey_the_name_of_the_configuration_key() {
     assert_eq!(said, format!("Snapshot {} deleted.\n", nightly[0]));
     assert_eq!(names(&own(&machine)), by_hand.into_iter().chain([nightly[1].clone()]).collect());
     let (status, said) = machine.command(&["etcd-snapshot", "save", "--s3-bucket=b"]);
-    assert!(status == 1 && said.contains("S3 is off: add --etcd-s3"), "{said}");
+    assert!(status == 1 && said.contains("--etcd-s3"), "{said}");
 }
 
 /// A file system with less room than a backup leaves free.
@@ -220,8 +218,8 @@ fn a_server_without_room_passes_backups_and_copies_to_the_others() {
     assert!(!by_hand[0].contains("pi-1"), "{by_hand:?}");
     by_hand.iter().for_each(|name| on_both(name));
     assert_eq!(names(disk.0.path()), BTreeSet::new());
-    let status = full.run(&["status"]);
-    assert!(!status.contains("FAILED"), "{status}");
+    let status = full.cli(&["status", "-o", "json"]).json();
+    assert_eq!(status["server"]["backup"].get("trouble"), Some(&serde_json::Value::Null));
 }
 
 /// Such a line once kept the datastore from starting.
@@ -232,12 +230,9 @@ fn a_wrong_schedule_is_a_warning_and_backups_are_made_all_the_same() {
         let mut machine = Machine::configured("pi-1", &lines);
         hurry(&mut machine);
         machine.up();
-        machine.says("wrote a backup");
-        let said = machine.run(&["check"]);
-        for text in [&said, &machine.printed()] {
-            assert!(text.contains("etcd-snapshot-schedule-cron is"), "{text}");
-        }
-        assert!(said.contains("warning"), "{said}");
+        machine.wait_for(EventId::BackupWritten);
+        machine.wait_for_with(EventId::ConfigurationWarning, &["etcd-snapshot-schedule-cron"]);
+        assert_mentions(&machine.run(&["check"]), &["warning: ", "etcd-snapshot-schedule-cron"]);
     }
 }
 
@@ -255,7 +250,7 @@ fn a_directory_that_the_server_may_not_enter_is_named_by_check() {
             return skip("giving a directory away needs root");
         }
     }
-    let warns = || machine.command(&["check"]).1.contains("owns and can reach");
+    let warns = || contains_all(&machine.command(&["check"]).1, &["etcd-snapshot-dir", "daemon"]);
 
     mode(0o700);
     assert!(warns());

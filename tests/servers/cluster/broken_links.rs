@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
+use crate::support::events::{EventId, contains_all};
 use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
@@ -27,20 +28,18 @@ fn drop_nothing(machine: &Machine) {
     on(machine, Command::new("/usr/sbin/nft").arg("flush ruleset")).done();
 }
 
-/// On one line.
-fn status(machine: &Machine) -> String {
-    let said = on(machine, &machine.program(&["status"])).said();
-    said.split_whitespace().collect::<Vec<_>>().join(" ")
+/// Returns the broken links that `status` lists and whose description or fix has all of `data`.
+fn broken_links(machine: &Machine, data: &[&str]) -> Vec<String> {
+    let status = on(machine, &machine.program(&["status", "-o", "json"])).json();
+    let links = status["server"]["broken_links"].as_array().into_iter().flatten();
+    links.map(ToString::to_string).filter(|link| contains_all(link, data)).collect()
 }
 
-/// A server that changes its role observes its links anew, so `status` may lack for some seconds
-/// what the journal has.
-fn names(machine: &mut Machine, link: &str, remedy: &str) {
-    machine.says(link);
-    machine.wait_until("shows the link", |machine| {
-        let said = status(machine);
-        said.contains(link) && said.contains(remedy)
-    });
+/// Waits until the log and `status` both report a link. A server that changes its role probes its
+/// links again, so `status` may lag behind the log for some seconds.
+fn wait_for_report(machine: &mut Machine, data: &[&str]) {
+    machine.wait_for_with(EventId::LinkBroken, data);
+    machine.wait_until("lists the link", |machine| !broken_links(machine, data).is_empty());
 }
 
 fn write_large_value(machine: &Machine) {
@@ -65,10 +64,9 @@ fn leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
     write_large_value(&cluster.machines[followers[0]]);
 
     assert_ne!(cluster.leader(), leader);
-    let (from, to) = (&cluster.machines[leader].name, &cluster.machines[followers[1]].name);
-    let link =
-        format!("entries from {from} do not reach {to} ({}:2380)", lan.address(followers[1]));
-    names(&mut cluster.machines[leader], &link, "MTU");
+    let [from, to] = [leader, followers[1]].map(|at| cluster.machines[at].name.clone());
+    let address = format!("{}:2380", lan.address(followers[1]));
+    wait_for_report(&mut cluster.machines[leader], &[&from, &to, &address, "MTU"]);
 }
 
 #[test]
@@ -80,14 +78,14 @@ fn leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_work
 
     write_large_value(&cluster.machines[followers[0]]);
 
-    let link =
-        format!("does not reach {} ({}:2380)", cluster.machines[leader].name, lan.address(leader));
+    let (name, address) = (cluster.machines[leader].name.clone(), lan.address(leader));
+    let address = format!("{address}:2380");
     for at in [leader, cluster.leader()] {
-        names(&mut cluster.machines[at], &link, "firewall");
+        wait_for_report(&mut cluster.machines[at], &[&name, &address, "firewall"]);
     }
     drop_nothing(&cluster.machines[leader]);
     for machine in &cluster.machines {
-        until("the link is forgotten", || !status(machine).contains(&link));
+        until("the link is forgotten", || broken_links(machine, &[&address]).is_empty());
         write_large_value(machine);
     }
 }
@@ -100,7 +98,7 @@ fn server_has_the_address_of_flannel_iface_also_if_that_comes_late() {
     (machine.place, machine.finds_address) = (Some(lan.place(0)), true);
     machine.configure("cluster-init: true\nflannel-iface: tunnel\n");
     machine.up();
-    machine.says("flannel-iface has no address yet");
+    machine.wait_for_with(EventId::ConfigurationWarning, &["flannel-iface"]);
 
     for line in [
         "link add tunnel type veth peer name far-end",
@@ -110,6 +108,6 @@ fn server_has_the_address_of_flannel_iface_also_if_that_comes_late() {
         on(machine, Command::new("/sbin/ip").args(line.split(' '))).done();
     }
 
-    machine.says("the cluster knows this node at https://10.8.0.1:2380");
+    machine.wait_for_with(EventId::MembersChanged, &["https://10.8.0.1:2380"]);
     assert!(!machine.printed().contains(&lan.address(0).to_string()), "{}", machine.printed());
 }

@@ -1,6 +1,7 @@
 //! What is wrong with a cluster is said alike by `status`, the status page and the metrics, on
 //! every server.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 
@@ -8,6 +9,7 @@ use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::http_get;
+use crate::support::events::assert_mentions;
 use crate::support::k3s_port::K3sPort;
 use crate::support::machine::{Machine, until};
 
@@ -38,17 +40,44 @@ fn shows(machine: &Machine, path: &str, texts: &[&str]) -> String {
     page
 }
 
+/// Returns the text of an HTML fragment, with single spaces.
+fn without_tags(html: &str) -> String {
+    let text: String =
+        html.split('<').map(|part| part.split_once('>').map_or(part, |it| it.1)).collect();
+    one_line(&text)
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Waits until the status page has the headline of `status`, and this many servers may fail.
+fn shows_headline(machine: &Machine, may_fail: u64) {
+    until(&format!("the headline of {}", machine.name), || {
+        let cluster = &machine.cli(&["status", "-o", "json"]).json()["cluster"];
+        let page = machine.get("/");
+        let headline = page.split_once("<h1>").and_then(|(_, rest)| rest.split_once("</h1>"));
+        headline.is_some_and(|(headline, _)| cluster["headline"] == without_tags(headline))
+            && cluster["boards_may_fail"] == may_fail
+    });
+}
+
+/// Returns the recent events on the status page, without their times.
+fn recent_events(machine: &Machine) -> BTreeSet<String> {
+    let page = machine.get("/");
+    let list = page.split_once("events\">").and_then(|(_, rest)| rest.split_once("</ol>"));
+    let items = list.unwrap_or_default().0.split("<li>").skip(1);
+    items.map(|item| without_tags(item.rsplit_once("<span>").unwrap().1)).collect()
+}
+
 #[test]
 fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     let mut cluster = Cluster::of(3, "");
     let [first, second, third] = &mut cluster.machines[..] else { unreachable!() };
     let k3s = K3sPort::open(second.address);
     for machine in [&*first, second, third] {
-        shows(
-            machine,
-            "/",
-            &["1 board may fail.</span></h1>", "3 of 3 servers answer", "<dd>ready"],
-        );
+        shows_headline(machine, 1);
+        shows(machine, "/", &["<dd>ready"]);
         let ready = "k3s_server_board_k3s_ready{board=\"pi-2\"} 1";
         shows(machine, "/metrics", &["k3s_server_boards_may_fail 1", ready]);
     }
@@ -60,22 +89,19 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     comes(first, "k3s-not-ready", Some("pi-2"));
     let away = comes(second, "server-away", Some("pi-3"));
     assert_eq!(away["severity"], "warning");
-    assert!(away["remedy"].as_str().unwrap().starts_with("check the power and the cable of pi-3"));
+    assert_mentions(away["remedy"].as_str().unwrap(), &["k3s-server member remove pi-3"]);
     until("both tell one start", || {
         let [here, there] = [&*first, second].map(|one| listed(one, "server-away", Some("pi-3")));
         here.is_some() && here == there
     });
     let sentence = away["sentence"].as_str().unwrap();
-    shows(
-        first,
-        "/",
-        &["No board may fail.</span></h1>", sentence, "<code>k3s-server member remove pi-3"],
-    );
+    shows_headline(first, 0);
+    shows(first, "/", &[sentence, "<code>k3s-server member remove pi-3"]);
     let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
     shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
     until("a warning is no failure of status", || {
         let (status, said) = first.command(&["status"]);
-        status == 0 && said.contains(&format!("WARNING: {sentence}"))
+        status == 0 && one_line(&said).contains(sentence)
     });
 
     // Without a quorum; also after a start, which cannot finish then.
@@ -86,18 +112,20 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
             first.kill();
             first.start();
         }
-        shows(first, "/", &["<h1><span>There is no quorum.", "1 of 3 servers answers", sentence]);
+        shows(first, "/", &["<header class=\"answer critical\"", sentence]);
         let gauge = r#"k3s_server_condition{id="no-quorum",board="",severity="critical"} 1"#;
         shows(first, "/metrics", &[gauge, "k3s_server_boards_may_fail 0"]);
     }
 
+    let before = recent_events(first);
     second.start();
     third.start();
-    shows(
-        first,
-        "/",
-        &["1 board may fail.</span></h1>", "The quorum is back", "pi-3 answers again"],
-    );
+    shows_headline(first, 1);
+    until("events for the return of pi-3 and of the quorum", || {
+        let new = &recent_events(first) - &before;
+        new.iter().any(|event| event.contains("pi-3"))
+            && new.iter().any(|event| event.contains("quorum"))
+    });
     until("it is over", || !first.get("/metrics").contains("server-away"));
 }
 
@@ -117,7 +145,7 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
     assert_ne!(server.command(&["etcd-snapshot", "save"]).0, 0);
     let failed = comes(&server, "backup-failed", Some("pi-1"));
     assert!(failed["sentence"].as_str().unwrap().contains("<script>x&"), "{failed}");
-    let page = shows(&server, "/", &["&lt;script&gt;x&amp;", "Time of an fsync"]);
+    let page = shows(&server, "/", &["&lt;script&gt;x&amp;", "<figure>"]);
     assert!(!page.contains("<script") && !page.contains(&server.token()), "{page}");
     assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
 
@@ -132,11 +160,15 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
         before.is_some() && before == written()
     });
 
-    assert!(failed["remedy"].as_str().unwrap().starts_with("remove the cause that is named"));
+    assert_mentions(failed["remedy"].as_str().unwrap(), &["k3s-server etcd-snapshot save"]);
+    let before = recent_events(&server);
     fs::remove_file(&obstacle).unwrap();
     fs::create_dir_all(&backups).unwrap();
     server.run(&["etcd-snapshot", "save"]);
-    shows(&server, "/", &["Over: The last backup on pi-1 failed", "<dd>on-demand-pi-1-"]);
+    shows(&server, "/", &["<dd>on-demand-pi-1-"]);
+    until("an event for the end of the condition", || {
+        (&recent_events(&server) - &before).iter().any(|event| event.contains("&lt;script&gt;"))
+    });
     assert_eq!(listed(&server, "backup-failed", Some("pi-1")), None);
 }
 
@@ -144,7 +176,7 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
 fn setting_that_cannot_be_read_is_a_condition_until_it_is_corrected() {
     let mut server = Machine::configured("pi-1", "auto-upgrade: Sonntag\n").started();
     let wrong = comes(&server, "configuration-wrong", Some("pi-1"));
-    assert!(wrong["remedy"].as_str().unwrap().starts_with("correct what `k3s-server check` names"));
+    assert_mentions(wrong["remedy"].as_str().unwrap(), &["k3s-server check"]);
     assert!(server.command(&["check"]).1.contains("auto-upgrade"));
 
     server.unset("auto-upgrade");

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use k3s_server::testkit::Random;
@@ -16,17 +15,6 @@ use crate::support::machine::{LONG, Machine, until};
 
 const KEYS: [&str; 4] = ["rollout", "workers", "cluster-address", "format-hold"];
 
-/// Tasks that only some configurations have, or only a daemon that systemd has started.
-const OPTIONAL: [&str; 7] = [
-    "automatic upgrades",
-    "compacting history",
-    "sending messages",
-    "calling the heartbeat",
-    "labelling Nodes",
-    "watching K3s' address",
-    "testing the watchdog",
-];
-
 #[derive(Clone, Debug)]
 enum Fault {
     Hangs(String),
@@ -35,25 +23,19 @@ enum Fault {
     K3sDies,
 }
 
-/// From the source, so that a new task needs no entry here.
-fn tasks() -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/server");
-    let source = ["background.rs", "process.rs"]
-        .map(|file| fs::read_to_string(root.join(file)).unwrap())
-        .concat();
-    let calls = source
-        .split("tasks.")
-        .skip(1)
-        .filter(|it| it.starts_with("duty(") || it.starts_with("follower("));
-    let names = calls.map(|call| call.split('"').nth(1).unwrap().to_owned());
-    // The founder's advice is given once, and D-Bus is not served without a bus.
-    let ends = ["advising the founder", "answering on D-Bus"];
-    names.filter(|name| !OPTIONAL.contains(&&**name) && !ends.contains(&&**name)).collect()
+/// Returns the names of the background tasks that run on every server of the cluster.
+fn tasks(cluster: &Cluster) -> Vec<String> {
+    let of = |machine: &Machine| -> BTreeSet<String> {
+        let files = fs::read_dir(machine.dir.join("fault.tasks")).unwrap();
+        files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
+    };
+    until("all is well", || alarms(&cluster.machines[0]).is_empty());
+    let common = cluster.machines.iter().map(of).reduce(|all, next| &all & &next).unwrap();
+    assert!(20 < common.len(), "{common:?}");
+    common.into_iter().collect()
 }
 
-fn faults(random: &mut Random) -> Vec<Fault> {
-    let tasks = tasks();
-    assert!(25 < tasks.len(), "{tasks:?}");
+fn faults(tasks: &[String], random: &mut Random) -> Vec<Fault> {
     let kinds: [Vec<Fault>; 4] = [
         tasks.iter().cloned().map(Fault::Hangs).collect(),
         tasks.iter().cloned().map(Fault::Panics).collect(),
@@ -79,10 +61,11 @@ fn alarms(machine: &Machine) -> BTreeSet<String> {
     let all = all
         .iter()
         .filter(|one| one["severity"] != "notice" && is_ours(one["id"].as_str().unwrap()));
-    all.map(|one| one["sentence"].as_str().unwrap().to_owned()).collect()
+    all.map(|one| format!("{} {} {}", one["id"], one["board"], one["sentence"])).collect()
 }
 
 fn prepare(machine: &mut Machine, patience: &'static str) {
+    fs::create_dir(machine.dir.join("fault.tasks")).unwrap();
     let file = machine.dir.join("fault").to_str().unwrap().to_owned().leak();
     machine.environment = vec![("K3S_SERVER_TEST_FAULT", file), ("K3S_SERVER_TEST_DUTY", patience)];
 }
@@ -109,7 +92,7 @@ fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) 
         Fault::K3sDies => {
             let _port = K3sPort::open(victim.address);
             until("K3s is seen", || victim.get("/").contains("<dd>ready"));
-            format!("K3s on {}", victim.name)
+            format!("\"k3s-not-ready\" \"{}\"", victim.name)
         }
     };
     let (began, observer) = (Instant::now(), &cluster.machines[other]);
@@ -128,10 +111,7 @@ fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) 
             let victim = &mut cluster.machines[at];
             if let Fault::Panics(task) = fault {
                 let (status, said) = victim.ended();
-                assert!(
-                    status != 0 && said.contains(&format!("a bug in the task \"{task}\"")),
-                    "{said}"
-                );
+                assert!(status != 0 && said.contains(&format!("\"{task}\"")), "{said}");
             } else {
                 victim.kill();
             }
@@ -146,7 +126,7 @@ fn every_fault_is_healed_or_is_not_well() {
     let seed = std::env::var("FAULT_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut random, mut cluster) =
         (Random::new(seed), Cluster::with(3, "", |one| prepare(one, "10")));
-    for fault in faults(&mut random) {
+    for fault in faults(&tasks(&cluster), &mut random) {
         let at = usize::try_from(random.below(3)).unwrap();
         println!("{fault:?} on {at}");
         assert!(is_noticed(&mut cluster, at, &fault, LONG), "FAULT_SEED={seed}: {fault:?} on {at}");
@@ -157,6 +137,6 @@ fn every_fault_is_healed_or_is_not_well() {
 #[test]
 fn task_that_hangs_unwatched_is_found_out() {
     let mut cluster = Cluster::with(1, "", |one| prepare(one, "86400"));
-    let fault = Fault::Hangs("expiring leases".to_owned());
+    let fault = Fault::Hangs(tasks(&cluster).pop().unwrap());
     assert!(!is_noticed(&mut cluster, 0, &fault, Duration::from_secs(15)));
 }

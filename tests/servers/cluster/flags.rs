@@ -6,7 +6,8 @@ use k3s_server::critical_flags::Flag;
 
 use crate::cluster::joining::assert_untouched;
 use crate::support::cluster::{Cluster, members};
-use crate::support::machine::{CONFIGURATION, Machine, until};
+use crate::support::events::{EventId, assert_mentions, find};
+use crate::support::machine::{CONFIGURATION, Machine};
 
 /// A flag, lines that give it another value than the default, and that value as it is shown.
 struct Way {
@@ -66,13 +67,9 @@ fn assert_explained(machine: &Machine, way: &Way, said: &str) {
     let (here, there) = (lines[at + 1], lines[at + 2]);
     let lines_given: Vec<_> = way.lines.lines().collect();
     let offset = lines_given.iter().rposition(|line| line.starts_with(way.flag)).unwrap();
-    let place = format!("({}:{}:", machine.config().display(), Machine::FIRST_LINE + offset);
-    let value = here.strip_prefix("here ").and_then(|rest| rest.split_once(&place));
-    assert_eq!(value.map(|(value, _)| value.trim()), Some(way.shown), "{said}");
-    let value = there.strip_prefix("cluster ").and_then(|rest| rest.split_once(" ("));
-    assert!(value.is_some_and(|(value, _)| value.trim() != way.shown), "{said}");
-    assert!(there.contains("set by pi-1"), "{said}");
-    assert!(said.contains("nothing was changed"), "{said}");
+    let place = format!("{}:{}:", machine.config().display(), Machine::FIRST_LINE + offset);
+    assert_mentions(here, &[&format!(" {} ", way.shown), &place]);
+    assert!(there.contains("pi-1") && !there.contains(&format!("  {} (", way.shown)), "{said}");
 }
 
 #[test]
@@ -112,7 +109,7 @@ fn joiner_with_any_critical_flag_that_differs_is_refused_and_leaves_nothing() {
     let all = "disable: traefik\nflannel-backend: none\nsecrets-encryption: true\n";
     joiner.configure(&format!("{all}{joining}"));
     let said = joiner.refused();
-    assert!(said.contains("3 settings differ from the cluster"), "{said}");
+    assert_eq!(find(&said, EventId::FlagsMismatch, &[]).len(), 3, "{said}");
     // Defaults written out are no difference.
     joiner.configure(&format!("cluster-cidr: 10.42.0.0/16\ndisable: []\n{joining}"));
     joiner.run(&["check"]);
@@ -154,7 +151,7 @@ fn lone_server_is_refused_before_it_changes_anything() {
     machine.configure("disable: servicelb\n");
     let said = machine.refused();
     assert_explained(machine, &way, &said);
-    assert!(!said.contains("leader is"), "it took part before it was refused: {said}");
+    assert_eq!(machine.logged(EventId::LeaderChanged), [""; 0], "it took part in an election");
     machine.configure("disable: traefik\n");
     machine.up();
     assert_eq!(machine.value("kept"), "yes");
@@ -165,13 +162,9 @@ fn flag_changed_on_purpose_is_warned_of_until_the_file_has_it() {
     let mut cluster = Cluster::of(3, "");
     let at = cluster.followers()[0];
     let said = cluster.machines[at].run(&["flags", "set", "disable", "traefik,servicelb"]);
-    assert!(said.contains("disable of the cluster changed from"), "{said}");
-    for machine in &cluster.machines {
-        let name = &machine.name;
-        until(&format!("{name} warns"), || {
-            let printed = machine.printed();
-            printed.contains("WARN") && printed.contains("servicelb, traefik")
-        });
+    assert_mentions(&said, &["disable", "servicelb, traefik"]);
+    for machine in &mut cluster.machines {
+        machine.wait_for_with(EventId::FlagsOutdated, &["value_cluster=servicelb, traefik"]);
     }
     for (flag, value) in [
         ("cluster-cidr", "10.50.0.0/16"),
@@ -180,13 +173,17 @@ fn flag_changed_on_purpose_is_warned_of_until_the_file_has_it() {
         ("cluster-domain", "k8s.local"),
     ] {
         let (status, said) = cluster.machines[at].command(&["flags", "set", flag, value]);
-        assert!(status != 0 && said.contains("keep"), "{flag}: {status} {said}");
+        let shown = cluster.machines[at].cli(&["flags", "show", "-o", "json"]).json();
+        let row =
+            shown["flags"].as_array().unwrap().iter().find(|row| row["flag"] == flag).unwrap();
+        assert!(status != 0 && row["changeable"] == false && row["cluster"] != value, "{said}");
+        assert_mentions(&said, &[row["reason"].as_str().unwrap()]);
     }
     let (status, said) = cluster.machines[at].command(&["flags", "set", "disable", "treafik"]);
     assert!(status != 0 && said.contains("treafik"), "{said}");
     cluster.machines[at].stop();
     cluster.machines[at].up();
-    cluster.machines[at].says("this server still runs with another value");
+    cluster.machines[at].wait_for(EventId::FlagsOutdated);
     cluster.machines[at].stop();
     // What the cluster never had is refused as ever.
     cluster.machines[at].configure("disable: servicelb\n");

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
+use crate::support::events::Code;
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
-
-const REFUSED: &str = "writes are refused until there is room";
 
 /// A small file system in memory.
 struct Card(PathBuf);
@@ -105,11 +104,13 @@ fn card_without_a_free_block_starts_again_and_again_and_status_forgets_the_error
 
         assert_eq!(machine.value("kept"), "yes");
     }
-    machine.says(REFUSED);
-    assert!(machine.run(&["status"]).contains("last error"));
+    machine.wait_for(Code("writes-refused"));
+    let last_error =
+        || machine.cli(&["status", "-o", "json"]).json()["server"]["last_error"].take();
+    assert!(last_error().is_string());
 
     card.free();
 
     writes_go_on(machine);
-    until("no last error", || !machine.run(&["status"]).contains("last error"));
+    until("no last error", || last_error().is_null());
 }

@@ -11,6 +11,7 @@ use k3s_server::mvcc::backend::space::{
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{Code, EventId, assert_logged};
 use crate::support::machine::{CONFIGURATION, until};
 
 /// A leader that has no patience with learners.
@@ -38,7 +39,7 @@ fn learner_that_hangs(cluster: &mut Cluster) -> usize {
         let machine = &mut cluster.machines[at];
         machine.configure(&lines);
         machine.start();
-        machine.says("admitted by the leader");
+        machine.wait_for(EventId::Admitted);
         machine.pause();
         // Asked before the vote can be missed: without it one of two would not answer.
         if is_listed(cluster, at, true) {
@@ -70,15 +71,14 @@ fn learner_that_was_given_up_comes_back_by_itself_and_one_that_was_removed_does_
             cluster.machines[at].kill();
         }
         let name = cluster.machines[at].name.clone();
-        cluster.machines[0].says(&format!("gave {name} up"));
+        cluster.machines[0].wait_for_with(EventId::LearnerGivenUp, &[&format!("peer={name}")]);
         let machine = &mut cluster.machines[at];
         if killed {
             machine.start();
         } else {
             machine.resume();
         }
-        machine.says("given up while it was joining");
-        machine.says("it joins again by itself under a new id");
+        machine.wait_for(EventId::LearnerGivenUp);
         let ready = machine.ready();
         println!("back {ready:?} after it could (killed: {killed})");
         assert_ne!(cluster.machines[at].id(), old, "under a new id");
@@ -93,9 +93,9 @@ fn learner_that_was_given_up_comes_back_by_itself_and_one_that_was_removed_does_
     cluster.machines[at].resume();
     let (status, said) = cluster.machines[at].ended();
     assert_eq!(status, CONFIGURATION, "{said}");
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
+    assert_logged(&said, Code("member-removed"));
     let said = cluster.machines[at].refused();
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
+    assert_logged(&said, Code("member-removed"));
 }
 
 /// Flips a bit of a block that the state needs.
@@ -130,8 +130,6 @@ fn checked(cluster: &mut Cluster, at: usize) {
     cluster.settled(3);
 }
 
-const FILLED: &str = "sets its data aside and is resynchronised";
-
 #[test]
 fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
     let mut cluster = Cluster::of(3, "");
@@ -154,9 +152,8 @@ fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
         let others = cluster.followers_without(at);
         let load = Load::start(others.iter().map(|at| &cluster.machines[*at]));
         damage(&cluster, at);
-        cluster.machines[at].says(FILLED);
-        cluster.machines[at]
-            .says("alone, restore the last backup; replace the card if it happens again");
+        cluster.machines[at].wait_for(EventId::Quarantined);
+        cluster.machines[at].wait_for(EventId::StateDamaged);
         until("a new id", || cluster.machines[at].id() != old);
         until("its vote", || is_listed_as(&cluster, others[0], cluster.machines[at].id()));
         load.goes_on(20);
@@ -170,7 +167,7 @@ fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
         // Again so soon: the card is failing, and it is not resynchronised every week.
         let new = cluster.machines[at].id();
         damage(&cluster, at);
-        cluster.machines[at].says("so it is failing: replace it");
+        cluster.machines[at].wait_for(Code("resync-refused"));
         assert_eq!(cluster.machines[at].id(), new);
         cluster.serves("as it is");
         // As the operator is told.
@@ -200,12 +197,12 @@ fn damaged_card_stays_in_use_while_the_others_are_no_majority_without_it() {
     let old = cluster.machines[at].id();
     cluster.machines[dead].kill();
     damage(&cluster, at);
-    cluster.machines[at].says("stays in use: the cluster would lose its majority");
+    cluster.machines[at].wait_for(Code("resync-postponed"));
     cluster.serves("two of three");
     assert_eq!(cluster.machines[at].id(), old);
 
     cluster.machines[dead].up();
-    cluster.machines[at].says(FILLED);
+    cluster.machines[at].wait_for(EventId::Quarantined);
     until("a new id", || cluster.machines[at].id() != old);
     let through = cluster.leader();
     until("its vote", || is_listed_as(&cluster, through, cluster.machines[at].id()));

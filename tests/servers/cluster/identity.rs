@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{Code, EventId, assert_logged, assert_mentions, find};
+use crate::support::fixes::expect_fix;
 use crate::support::lan::Lan;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
@@ -132,9 +134,9 @@ fn copied_card_beside_its_original_is_refused_in_both_orders() {
             let (status, said) = second.ended();
             println!("attempt {attempt} refused after {:?}", began.elapsed());
             assert_eq!(status, CONFIGURATION, "{said}");
-            assert!(said.contains("another server runs with this server's identity"), "{said}");
+            assert_logged(&said, Code("duplicate-identity"));
             assert!(said.contains(&first.address.to_string()), "where it is: {said}");
-            assert!(said.contains("move its data directory away"), "{said}");
+            expect_fix(&said, &["`server`"]);
         }
         first.put("safe", "yes");
         assert_eq!(members(first).len(), 3);
@@ -166,10 +168,8 @@ fn old_image_put_back_is_set_aside_and_nothing_is_lost() {
         println!("old image of a {role} back after {:?}", began.elapsed());
         let machine = &cluster.machines[at];
         let said = machine.printed();
-        assert!(said.contains("this node has forgotten what it promised"), "{said}");
-        assert!(said.contains("the old data is in"), "{said}");
-        let nothing = "nothing has to be done while a majority of the other servers runs";
-        assert!(said.contains(nothing), "{said}");
+        assert_logged(&said, EventId::Quarantined);
+        assert_mentions(&machine.logged(EventId::SetAside).concat(), &["/quarantine-"]);
         let aside: Vec<PathBuf> = fs::read_dir(machine.db_dir())
             .unwrap()
             .map(|entry| entry.unwrap().path())
@@ -198,7 +198,7 @@ fn emptied_card_takes_its_place_again() {
         Machine::new(&cluster.dir().join("namesakes"), &cluster.machines[at].name, address);
     namesake.configure(&lines);
     let said = namesake.refused();
-    assert!(said.contains("the node name is taken") && said.contains("which is alive"), "{said}");
+    assert_logged(&said, Code("name-taken"));
 
     cluster.machines[at].kill();
     fs::remove_dir_all(cluster.machines[at].db_dir()).unwrap();
@@ -230,7 +230,7 @@ fn copy_of_a_dead_card_takes_its_place_and_the_dead_one_stays_out() {
     cluster.machines[at].start();
     let (status, said) = cluster.machines[at].ended();
     assert_eq!(status, CONFIGURATION, "{said}");
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
+    assert_logged(&said, Code("member-removed"));
     cluster.serves("with the copy");
     assert_eq!(copy.value("serves/pi-1"), "with the copy");
 }
@@ -260,7 +260,7 @@ fn running_servers_follow_their_hosts_to_other_addresses() {
     // Addresses that flap move no server, and the one that stays is followed.
     let at = cluster.followers()[0];
     let moves = |cluster: &Cluster| {
-        cluster.machines[at].printed().matches("this host has another address").count()
+        find(&cluster.machines[at].printed(), EventId::MembersChanged, &[" address="]).len()
     };
     let before = moves(&cluster);
     for host in [3, 4, 3, 4, 3, 4, 3, 4] {
@@ -304,12 +304,12 @@ fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
     }
     let names: Vec<String> = others.iter().map(|at| cluster.machines[*at].name.clone()).collect();
     for at in [stays, others[0], others[1]] {
-        cluster.machines[at].says("no quorum: 3 servers vote and 2 are needed");
-        cluster.machines[at].says("--cluster-reset");
+        cluster.machines[at].wait_for_with(EventId::MajorityForgot, &["--cluster-reset"]);
     }
-    let said = cluster.machines[stays].printed();
-    let line = said.lines().find(|line| line.contains("no quorum")).unwrap();
-    assert!(names.iter().all(|name| line.contains(name.as_str())), "{line}");
+    assert_mentions(
+        &cluster.machines[stays].wait_for(EventId::MajorityForgot),
+        &[&names[0], &names[1]],
+    );
     let (status, said) =
         cluster.machines[stays].etcdctl(&["put", "a", "b", "--command-timeout=3s"]);
     assert_ne!(status, 0, "written without a majority: {said}");
@@ -349,11 +349,12 @@ fn same_old_image_comes_back_each_time_unless_its_successor_was_removed() {
         cluster.settled(3);
         assert!(members(&cluster.machines[leader]).iter().all(|member| member["ID"] != before));
         cluster.all_have("round", round);
-        assert!(!cluster.machines[at].run(&["status"]).contains("last error"), "it is over");
+        let status = cluster.machines[at].cli(&["status", "-o", "json"]).json();
+        assert_eq!(status["server"].get("last_error"), Some(&serde_json::Value::Null), "{status}");
     }
     cluster.machines[at].kill();
     cluster.machines[leader].run(&["member", "remove", &cluster.machines[at].name, "--yes"]);
     put_back(&cluster.machines[at]);
     let said = cluster.machines[at].refused();
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
+    assert_logged(&said, Code("member-removed"));
 }

@@ -8,6 +8,10 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{
+    Code, EventId, Marker, assert_logged, assert_mentions, assert_numbers, contains_all, entries,
+};
+use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
 use crate::support::machine::{Machine, until};
 use crate::support::random::Random;
@@ -31,9 +35,10 @@ fn two_join_at_once_and_a_fourth_through_a_follower() {
     cluster.settled(4);
     cluster.serves("four");
     let list = cluster.any().run(&["member", "list"]);
-    assert!(list.contains("4 voters survive no more failures than 3 would"), "{list}");
+    // The advice that four voters tolerate no more failures than three.
+    assert_numbers(&list, [4, 3]);
     for machine in &mut cluster.machines {
-        machine.says("4 servers vote: the cluster bears the loss of 1, no more than with 3");
+        machine.wait_for_with(EventId::EvenVoters, &["count=4"]);
     }
 }
 
@@ -127,20 +132,23 @@ fn token_file_is_waited_for_and_a_bare_password_works_with_a_warning() {
     let waiting = cluster.add();
     waiting.configure(&format!("server: {url}\ntoken-file: {}\n", later.display()));
     waiting.start();
-    waiting.says("waiting for the token file");
+    waiting.wait_until("names the file", |it| it.printed().contains(later.to_str().unwrap()));
     assert_untouched(waiting.db_dir());
     fs::write(&later, format!("{token}\n")).unwrap();
     let bare = cluster.add();
     bare.configure(&format!("server: {url}\ntoken: correct-horse-battery\n"));
     bare.up();
     let warned = bare.printed();
-    assert!(warned.contains("the token does not include a CA hash"), "{warned}");
+    // The warning gives the CA hash that the token lacks.
+    let warns =
+        |log: &str| entries(log).iter().any(|it| contains_all(it, &["WARN", &token[3..67]]));
+    assert!(warns(&warned), "{warned}");
     assert!(!warned.contains("correct-horse"), "{warned}");
     assert_eq!(bare.token(), token, "the full token is kept");
     cluster.machines[1].ready();
     cluster.settled(3);
     let printed = cluster.machines[1].printed();
-    assert!(!printed.contains("does not include a CA hash") && !printed.contains("correct-horse"));
+    assert!(!warns(&printed) && !printed.contains("correct-horse"));
 }
 
 #[test]
@@ -152,20 +160,19 @@ fn what_cannot_join_is_refused_with_the_reason_and_leaves_nothing() {
     let other_hash = format!("{}{}", if hash.starts_with('0') { '1' } else { '0' }, &hash[1..]);
     let joiner = cluster.add();
     let own = joiner.url();
+    let wrong_ca = Code("join-ca-mismatch").text_field();
+    let wrong_password = Code("join-wrong-password").text_field();
     let table = [
-        (
-            format!("token: K10{other_hash}::server:{password}\n"),
-            "token CA hash does not match the Cluster CA",
-        ),
-        (format!("token: K10{hash}::server:not-the-password-at-all\n"), "refuses the token"),
-        ("token: not-the-password-at-all\n".to_owned(), "refuses the token"),
-        (format!("token: K10{hash}::node:{password}\n"), "agent's token"),
-        ("token: abcdef.0123456789abcdef\n".to_owned(), "bootstrap token"),
-        ("token: short\n".to_owned(), "too short"),
-        ("token: \"\"\n".to_owned(), "server needs token or token-file"),
-        (String::new(), "server needs token or token-file"),
-        (format!("token: K10{}::server:{password}\n", &hash[1..]), "CA hash length"),
-        ("token: correct-horse-battery\ncluster-init: true\n".to_owned(), "contradict each other"),
+        (format!("token: K10{other_hash}::server:{password}\n"), &*wrong_ca),
+        (format!("token: K10{hash}::server:not-the-password-at-all\n"), &wrong_password),
+        ("token: not-the-password-at-all\n".to_owned(), &wrong_password),
+        (format!("token: K10{hash}::node:{password}\n"), "`node`"),
+        ("token: abcdef.0123456789abcdef\n".to_owned(), "<id>.<secret>"),
+        ("token: short\n".to_owned(), " 12"),
+        ("token: \"\"\n".to_owned(), "token-file"),
+        (String::new(), "token-file"),
+        (format!("token: K10{}::server:{password}\n", &hash[1..]), " 63 "),
+        ("token: correct-horse-battery\ncluster-init: true\n".to_owned(), "cluster-init"),
     ];
     for (lines, expected) in table {
         joiner.configure(&format!("server: {url}\n{lines}"));
@@ -176,14 +183,14 @@ fn what_cannot_join_is_refused_with_the_reason_and_leaves_nothing() {
     }
     joiner.configure(&format!("server: {own}\ntoken: correct-horse-battery\n"));
     let said = joiner.refused();
-    assert!(said.contains("server names this server itself"), "{said}");
+    assert_mentions(&said, &["config.yaml:7:9: ", "cluster-init"]);
     assert_untouched(joiner.db_dir());
     joiner.configure("datastore-endpoint: https://127.0.0.1:1\n");
     let said = joiner.refused();
-    assert!(said.contains("k3s-server is the datastore"), "{said}");
+    assert_mentions(&said, &["config.yaml:7:", "datastore-endpoint"]);
     joiner.configure(&format!("cluster-init: true\ntoken: {token}\n"));
     let said = joiner.refused();
-    assert!(said.contains("belongs to a cluster that exists"), "{said}");
+    assert_logged(&said, Code("token-of-existing-cluster"));
     assert_untouched(joiner.db_dir());
     assert_eq!(members(&cluster.machines[0]).len(), 1);
     let printed = cluster.machines[0].printed();
@@ -205,11 +212,10 @@ fn datastore_on_disk_wins_over_datastore_arguments_and_says_so() {
          datastore-endpoint: https://127.0.0.1:1\n",
     );
     machine.up();
-    let said = machine.printed();
-    for name in ["cluster-init", "server", "datastore-endpoint"] {
-        assert!(said.contains(name), "{name}: {said}");
-    }
-    assert!(said.contains("are ignored, as in K3s"), "{said}");
+    let report = machine.cli(&["check", "-o", "json"]).json();
+    let note = report["start"]["note"].as_str().unwrap();
+    assert_mentions(note, &["cluster-init", "server", "datastore-endpoint"]);
+    assert_mentions(&machine.printed(), &[note]);
     assert_eq!((machine.value("kept").as_str(), machine.id()), ("yes", id));
 }
 
@@ -223,7 +229,7 @@ fn joiner_waits_for_a_server_that_is_not_there_yet() {
     let joiner = cluster.add();
     joiner.configure(&format!("server: {url}\n{password}"));
     joiner.start();
-    joiner.says("waiting to join");
+    joiner.wait_for(Code("waiting-to-join"));
     assert_untouched(joiner.db_dir());
     cluster.machines[0].up();
     println!("joined {:?} after the founder was ready", cluster.machines[1].ready());
@@ -259,7 +265,7 @@ fn joins_through_a_load_balancer_that_forwards_our_port_and_says_so_if_it_does_n
     let joiner = cluster.add();
     joiner.configure(&format!("server: https://{balancer}:6443\ntoken-file: {token}\n"));
     let (_, said) = joiner.command(&["check"]);
-    assert!(said.contains("must forward port 2380 too, not only 6443"), "{said}");
+    expect_fix(&said, &["2380", "6443"]);
     balance(TcpListener::bind((balancer, 2380)).unwrap(), (founder, 2380).into());
     joiner.up();
     until("two voters", || members(&cluster.machines[0]).len() == 2);

@@ -3,6 +3,8 @@
 use std::time::Instant;
 
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{Code, assert_logged, assert_mentions, assert_numbers, contains_all};
+use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, until};
 
 #[test]
@@ -24,7 +26,14 @@ fn etcdctl_member_commands_do_what_etcd_does() {
         "{said}"
     );
     let (status, said) = machine.command(&["member", "promote", &id]);
-    assert!(status != 0 && said.contains("is a learner; it does not answer"), "{said}");
+    assert!(
+        status != 0
+            && contains_all(
+                &said,
+                &[&id, "can only promote a learner member which is in sync with leader"]
+            ),
+        "{said}"
+    );
     let (status, said) = machine.command(&["member", "promote", "pi-1"]);
     assert!(status != 0 && said.contains("pi-1"), "{said}");
     let moved = format!("https://{}:2380", cluster.street().address(98));
@@ -51,8 +60,9 @@ fn removal_that_would_cost_the_majority_is_refused_with_the_numbers() {
     let (status, said) = cluster.any().command(&["member", "remove", &name, "--yes"]);
     println!("{said}");
     assert_ne!(status, 0);
-    assert!(said.contains("3 voters, 2 needed for a majority, 2 answer"), "{said}");
-    assert!(said.contains("2 voters, 2 needed for a majority, 1 answers"), "{said}");
+    // Voters, needed for a majority and responding: now, and after the removal.
+    assert_numbers(&said, [3, 2, 2]);
+    assert_numbers(&said, [2, 2, 1]);
     let id = format!("{:x}", cluster.machines[staying].id());
     let (status, said) = cluster.any().etcdctl(&["member", "remove", &id]);
     assert!(
@@ -63,8 +73,7 @@ fn removal_that_would_cost_the_majority_is_refused_with_the_numbers() {
     let dead = cluster.machines[away].name.clone();
     let said = cluster.any().run(&["member", "remove", &dead, "--yes"]);
     println!("{said}");
-    let list = cluster.any().run(&["member", "list"]);
-    assert!(list.contains("2 voters, 2 needed for a majority, 2 answer"), "{list}");
+    assert_eq!(cluster.any().quorum(), (2, 2));
     cluster.serves("two");
     // The removed one is told when it starts.
     let (status, said) = {
@@ -72,14 +81,16 @@ fn removal_that_would_cost_the_majority_is_refused_with_the_numbers() {
         cluster.machines[away].ended()
     };
     assert_eq!(status, CONFIGURATION, "{said}");
-    assert!(said.contains("removed from the cluster") && said.contains("fix"), "{said}");
+    assert_logged(&said, Code("member-removed"));
+    expect_fix(&said, &["`server`"]);
 }
 
 #[test]
 fn last_voter_is_never_removed() {
     let cluster = Cluster::of(1, "");
     let (status, said) = cluster.any().command(&["member", "remove", "pi-1", "--yes"]);
-    assert!(status != 0 && said.contains("after: 0 voters"), "{said}");
+    assert_ne!(status, 0, "{said}");
+    assert_numbers(&said, [0, 1, 0]);
     cluster.serves("still");
 }
 
@@ -94,10 +105,10 @@ fn removed_member_stops_says_so_and_comes_back_only_as_told() {
     let (status, said) = cluster.machines[leaving].ended();
     println!("stopped {:?} after it was removed", began.elapsed());
     assert_eq!(status, CONFIGURATION, "{said}");
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
-    assert!(said.contains("move the data directory away"), "{said}");
+    assert_logged(&said, Code("member-removed"));
+    expect_fix(&said, &["`server`", "`token`"]);
     let said = cluster.machines[leaving].refused();
-    assert!(said.contains("this server was removed from the cluster"), "{said}");
+    assert_logged(&said, Code("member-removed"));
 
     let through = cluster.leader();
     let lines = cluster.machines[leaving].joining(&cluster.machines[through]);
@@ -133,7 +144,7 @@ fn member_that_removes_itself_hears_that_it_has_worked() {
         let at = if leads { cluster.leader() } else { cluster.followers()[0] };
         let machine = &mut cluster.machines[at];
         let said = machine.run(&["member", "remove", &machine.name, "--yes"]);
-        assert!(said.contains("is no member any more"), "{said}");
+        assert_mentions(&said, &[&machine.name]);
         assert_eq!(machine.ended().0, CONFIGURATION);
         cluster.settled(left);
     }

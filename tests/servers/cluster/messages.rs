@@ -10,6 +10,7 @@ use std::thread;
 use serde_json::Value;
 
 use crate::support::cluster::Cluster;
+use crate::support::events::{EventId, assert_logged, assert_mentions, contains_all};
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
 const SECRET: &str = "s3cret-topic";
@@ -119,7 +120,7 @@ fn each_begin_and_end_is_told_once_by_the_servers_that_are_left() {
     receiver.mail().hanging.clear();
     receiver.hears("begin", "server-away", Some("pi-1"));
     let logs: String = cluster.machines.iter().map(Machine::log).collect();
-    assert!(logs.contains("run `k3s-server notify test`, which says"), "{logs}");
+    assert_logged(&logs, EventId::MessageUndelivered);
 
     cluster.machines[1].kill();
     receiver.hears("begin", "no-quorum", None);
@@ -147,7 +148,7 @@ fn only_server_that_comes_back_after_a_power_cut_tells_that_it_has_no_quorum() {
     let mut cluster = Cluster::of(2, "");
     cluster.machines[0].set(&receiver.lines());
     let said = cluster.machines[0].run(&["notify", "test"]);
-    assert!(said.contains("pi-1 runs without notify-url"), "{said}");
+    assert!(said.lines().any(|line| contains_all(line, &["pi-1", "notify-url"])), "{said}");
     cluster.machines.iter_mut().for_each(Machine::kill);
 
     cluster.machines[0].start();
@@ -155,27 +156,28 @@ fn only_server_that_comes_back_after_a_power_cut_tells_that_it_has_no_quorum() {
 
     cluster.machines[1].start();
     receiver.hears("end", "no-quorum", None);
-    cluster.machines[0]
-        .says("write the same `notify-url` into /etc/k3s/config.yaml on every server");
+    cluster.machines[0].wait_for_with(EventId::MessagesUneven, &["pi-2"]);
 }
 
 #[test]
 fn test_message_is_delivered_or_the_command_says_why_not() {
     let (receiver, machine) = (Receiver::new(), Machine::configured("pi-1", ""));
     let (status, said) = machine.command(&["notify", "test"]);
-    assert!(status == CONFIGURATION && said.contains("write `notify-url: https"), "{said}");
+    assert!(status == CONFIGURATION && said.contains("notify-url: https"), "{said}");
 
     machine.set(&format!("{}notify-format: ntfy\n", receiver.lines()));
     receiver.mail().answers = ["404 Not Found"].into();
     let (status, said) = machine.command(&["notify", "test"]);
-    assert!(status == 1 && said.contains("notify-url: the receiver answers 404"), "{said}");
-    assert!(said.contains("compare the URL with the one") && !said.contains(SECRET), "{said}");
+    assert!(status == 1 && contains_all(&said, &["notify-url", "404"]), "{said}");
+    assert!(said.contains("fix: ") && !said.contains(SECRET), "{said}");
 
     let said = machine.run(&["notify", "test"]);
-    assert_eq!(said, "notify-url: delivered, as ntfy's text\nheartbeat-url: called\n");
+    assert_mentions(&said, &["notify-url", "ntfy", "heartbeat-url"]);
+    assert!(0 < receiver.mail().heartbeats);
     let (head, body) = receiver.mail().taken.pop().unwrap();
     assert!(
-        head.starts_with(&format!("POST /{SECRET} ")) && head.contains("title: K3s test: pi-1")
+        head.starts_with(&format!("POST /{SECRET} "))
+            && head.lines().any(|line| line.starts_with("title: ") && line.contains("pi-1"))
     );
-    assert_eq!(body, "Messages from pi-1 arrive here.");
+    assert!(body.contains("pi-1") && !body.starts_with('{'), "expected plain text: {body}");
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cluster::backups::save;
 use crate::cluster::storage::{Storage, Trouble};
 use crate::support::cluster::Cluster;
+use crate::support::events::{Code, EventId, assert_mentions};
 use crate::support::machine::{Machine, until};
 
 fn founding(storage: &Storage, more: &str) -> String {
@@ -41,7 +42,7 @@ fn backup_goes_to_s3_and_comes_back_on_a_new_card() {
     fs::remove_dir_all(machine.db_dir()).unwrap();
     machine.configure(&storage.lines());
     let said = machine.run(&["etcd-snapshot", "verify", &name]);
-    assert!(said.contains(&format!("{name} can be restored")), "{said}");
+    assert_mentions(&said, &[&name]);
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", &name];
     machine.start_with(&[&restore[..], &["--token=the-token-of-then"]].concat());
     let (status, said) = machine.ended();
@@ -76,10 +77,10 @@ fn trouble_with_s3_is_named_and_the_backup_on_the_card_stays() {
     assert_eq!((status, said.matches(" saved.").count()), (0, 2), "{said}");
 
     let refused = [
-        (&["--s3-secret-key=wrong"][..], "correct etcd-s3-access-key and etcd-s3-secret-key"),
-        (&["--s3-endpoint=http://127.0.0.1:1"], "http://127.0.0.1:1 does not answer"),
-        (&["--s3-endpoint=a b"], "etcd-s3-endpoint is no address"),
-        (&["--s3-timeout=fast"], "etcd-s3-timeout is not a duration"),
+        (&["--s3-secret-key=wrong"][..], "etcd-s3-secret-key"),
+        (&["--s3-endpoint=http://127.0.0.1:1"], "127.0.0.1:1"),
+        (&["--s3-endpoint=a b"], "etcd-s3-endpoint"),
+        (&["--s3-timeout=fast"], "etcd-s3-timeout"),
     ];
     for (flags, expected) in refused {
         let (status, said) = save(flags);
@@ -87,7 +88,7 @@ fn trouble_with_s3_is_named_and_the_backup_on_the_card_stays() {
         assert_eq!(said.matches(" saved.").count(), 1, "{said}");
     }
     let (status, said) = command("ls", &["--s3-bucket=other"]);
-    assert!(status == 1 && said.contains("create the bucket, or correct etcd-s3-bucket"), "{said}");
+    assert!(status == 1 && said.contains("etcd-s3-bucket"), "{said}");
     storage.have(Trouble::Full);
     let (status, said) = save(&[]);
     assert!(status == 1 && said.contains("XMinioStorageFull: says the test"), "{said}");
@@ -103,12 +104,12 @@ fn scheduled_backups_reach_s3_after_trouble_and_old_ones_go() {
     machine.configure(&founding(&storage, schedule));
     machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
     machine.up();
-    machine.says("the newest backup is not in S3: XMinioStorageFull");
+    machine.wait_for_with(EventId::BackupFailed, &["XMinioStorageFull"]);
     assert_eq!(storage.names().len(), 0);
     storage.have(Trouble::None);
     until("three backups have come, and one has gone", || {
         let names = storage.names();
-        names.len() == 2 && 3 <= machine.printed().matches("to S3").count()
+        names.len() == 2 && 3 <= machine.logged(Code("backup-uploaded")).len()
     });
     // On a slow host each upload would be behind the newest backup.
     machine.stop();
@@ -139,11 +140,12 @@ fn retention_in_s3_counts_a_former_name_and_leaves_what_others_have_made() {
     machine.run(&["etcd-snapshot", "prune", "--name=nightly", "--s3-retention=1"]);
     let (status, said) = machine.command(&["etcd-snapshot", "delete", &stay[0]]);
 
-    assert!(status == 1 && said.contains("is not deleted"), "{said}");
+    assert!(status == 1 && said.contains(&stay[0]), "{said}");
     stay.sort();
     assert_eq!(storage.names(), stay);
     for name in old {
-        machine.says(&format!("deleted the backup s3://backups/home/pi/{name}: the retention"));
+        machine
+            .wait_for_with(EventId::BackupDeleted, &[&format!("path=s3://backups/home/pi/{name}")]);
         assert!(machine.db_dir().join("backups").join(name).exists(), "the card keeps five");
     }
 }
@@ -161,12 +163,13 @@ fn storage_with_a_self_signed_certificate_or_without_tls_is_reached_by_the_print
     let trust = format!("--s3-endpoint-ca={}", certificate.display());
 
     for (storage, host, flag, remedy) in [
-        (&plain, "127.0.0.1", "--s3-skip-ssl-verify", "set `etcd-s3-insecure: true`"),
-        (&encrypted, "127.0.0.1", "--s3", "name its certificate or its CA in etcd-s3-endpoint-ca"),
-        (&encrypted, "localhost", &trust, "write a name of its certificate into etcd-s3-endpoint"),
+        (&plain, "127.0.0.1", "--s3-skip-ssl-verify", "etcd-s3-insecure: true"),
+        (&encrypted, "127.0.0.1", "--s3", "etcd-s3-endpoint-ca"),
+        (&encrypted, "localhost", &trust, "etcd-s3-endpoint"),
     ] {
         let (status, said) = save(storage, host, flag);
         assert!(status == 1 && said.contains(remedy), "{flag}: {said}");
+        assert_eq!(said.contains("endpoint-ca"), remedy.ends_with("-ca"), "{flag}: {said}");
     }
     for (storage, flag) in [(&plain, "--s3-insecure"), (&encrypted, &trust)] {
         let (status, said) = save(storage, "127.0.0.1", flag);

@@ -10,6 +10,8 @@ use serde_json::Value;
 use super::conditions::{comes, listed};
 use crate::cluster::ledger::{Ledger, Load};
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{Code, EventId, assert_logged, contains_all, entries};
+use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
 /// A cluster of three whose first server's card was imaged while it was alone.
@@ -34,10 +36,15 @@ fn with_an_image_of_the_founder() -> (Cluster, PathBuf) {
     (cluster, image)
 }
 
+fn cluster_id(machine: &Machine) -> String {
+    let status = machine.cli(&["status", "-o", "json"]).json();
+    status["disk"]["cluster"].as_str().unwrap().to_owned()
+}
+
 fn aside(machine: &Machine, begins: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(machine.db_dir()).unwrap().map(|entry| entry.unwrap().path());
+    let paths = fs::read_dir(machine.db_dir()).unwrap().map(|entry| entry.unwrap().path());
     let begins = |path: &Path| path.file_name().unwrap().to_str().unwrap().starts_with(begins);
-    entries.filter(|path| begins(path)).collect()
+    paths.filter(|path| begins(path)).collect()
 }
 
 /// Waits until three vote, as one of them says: another may be on its way in again.
@@ -66,7 +73,7 @@ fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
 /// The first server finds out, is resynchronised by the others, and nothing that the cluster had
 /// acknowledged is lost.
 fn comes_back(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
-    cluster.machines[0].says("this server's card is an old image");
+    cluster.machines[0].wait_for(EventId::Quarantined);
     three_vote(&cluster, 1);
     for machine in &mut cluster.machines {
         machine.ready();
@@ -91,7 +98,7 @@ fn founders_image_that_serves_alone_gives_way_to_the_others() {
     cluster.machines[1].start();
     cluster.machines[2].start();
     let mut cluster = comes_back(cluster, &ledger);
-    cluster.machines[0].says("writes were on this card only");
+    cluster.machines[0].wait_for_with(EventId::SetAside, &["only-here.txt"]);
     let report = aside(&cluster.machines[0], "quarantine-")[0].join("only-here.txt");
     let report = fs::read_to_string(report).unwrap();
     assert!(report.contains(" alone\n") && !report.contains(" first\n"), "{report}");
@@ -137,8 +144,9 @@ fn copies_of_the_first_card_join_it() {
     for at in [1, 2, 0] {
         cluster.machines[at].start();
     }
+    let original = cluster.machines[0].url();
     for at in [1, 2] {
-        cluster.machines[at].says("this card is a copy");
+        cluster.machines[at].wait_for_with(EventId::SetAside, &[&original]);
     }
     three_vote(&cluster, 0);
     for machine in &mut cluster.machines {
@@ -158,7 +166,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     cluster.machines[at].start_with(&["--cluster-reset"]);
     let (status, said) = cluster.machines[at].ended();
     assert_eq!(status, CONFIGURATION, "{said}");
-    assert!(said.contains("are a majority without this server"), "{said}");
+    assert_logged(&said, Code("reset-refused-by-majority"));
     cluster.machines[at].up();
     cluster.serves("nothing was reset");
 
@@ -178,8 +186,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     let others = cluster.followers_without(at);
     cluster.machines[others[0]].put("side", "two");
     for machine in &mut cluster.machines {
-        machine.says("two clusters go on where there was one");
-        machine.says("decide whose data counts, and run `k3s-server yield`");
+        expect_fix(&machine.wait_for(EventId::SplitCluster), &["k3s-server "]);
     }
     assert_eq!(cluster.machines[at].value("side"), "one");
     assert_eq!(cluster.machines[others[1]].value("side"), "two");
@@ -190,7 +197,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
 
     // The remedy, as it is printed. The larger side yields, by a command on one of its servers.
     let (status, said) = cluster.machines[others[0]].command(&["yield"]);
-    assert!(status == 1 && said.contains("not confirmed"), "{said}");
+    assert!(status == 1 && said.contains("--yes"), "{said}");
     cluster.machines[others[0]].run(&["yield", "--yes"]);
     for machine in &cluster.machines {
         until("it has the other side's data", || {
@@ -200,7 +207,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     }
     cluster.settled(3);
     let (status, said) = cluster.machines[at].command(&["yield", "--yes"]);
-    assert!(status == 1 && said.contains("hears no other"), "{said}");
+    assert!(status == 1 && cluster.machines[at].value("side") == "one", "{said}");
 }
 
 #[test]
@@ -214,7 +221,8 @@ fn server_that_began_alone_says_so_and_joins_when_told_to() {
     for _ in 0..2 {
         cluster.machines[1].stop();
         cluster.machines[1].up();
-        cluster.machines[1].says("belongs to another cluster");
+        let other = cluster_id(&cluster.machines[0]);
+        cluster.machines[1].wait_for_with(EventId::LoneCluster, &[&other]);
         assert_eq!(cluster.machines[1].value("lone"), "yes");
     }
     let (status, said) = cluster.machines[1].command(&["join"]);
@@ -239,7 +247,7 @@ fn one_of_two_with_a_new_card_is_told_what_helps() {
     cluster.machines[1].configure(&lines);
     cluster.machines[1].start();
     for machine in &mut cluster.machines {
-        machine.says("no quorum: 2 servers vote and 2 are needed");
+        machine.wait_for_with(EventId::MajorityForgot, &["pi-2", "--cluster-reset"]);
     }
     let first = &mut cluster.machines[0];
     first.stop();
@@ -269,13 +277,18 @@ fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
         cluster.machines[at].up();
     }
     cluster.settled(3);
-    cluster.machines[0].says("instead of `cluster-init` into its configuration file");
+    // The advice to replace `cluster-init`, so that a new card joins.
+    cluster.machines[0].wait_until("advises `server`", |first| {
+        entries(&first.printed())
+            .iter()
+            .any(|it| contains_all(it, &["server: https", "cluster-init"]))
+    });
     cluster.machines[0].put("kept", "yes");
     cluster.machines[0].kill();
     fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
     cluster.machines[0].real_timings = true;
     cluster.machines[0].start();
-    cluster.machines[0].says("this card takes the place of the first server's");
+    cluster.machines[0].wait_for_with(EventId::Joining, &["cluster-init"]);
     cluster.machines[0].ready();
     assert_eq!(members(&cluster.machines[0]).len(), 3, "the old card still votes");
     three_vote(&cluster, 0);
@@ -299,8 +312,8 @@ fn founder_with_a_new_card_and_an_old_token_founds_no_second_cluster() {
     cluster.machines[0].configure(&format!("cluster-init: true\ntoken: {old}\n"));
     cluster.machines[0].real_timings = true;
     cluster.machines[0].start();
-    cluster.machines[0].says("this card takes the place of the first server's");
-    cluster.machines[0].says("refuses the token");
+    cluster.machines[0].wait_for_with(EventId::Joining, &["cluster-init"]);
+    assert_logged(&cluster.machines[0].ended().1, Code("join-wrong-password"));
 }
 
 /// Two of three cards are old images. What the third one has may be on no other card, so no server
@@ -328,8 +341,7 @@ fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
         machine.start();
     }
     for machine in &mut cluster.machines {
-        machine.says("no quorum: 3 servers vote and 2 are needed");
-        machine.says("on pi-3: stop k3s-server, remove `server` from its configuration file");
+        machine.wait_for_with(EventId::MajorityForgot, &["pi-3", "--cluster-reset"]);
     }
     cluster.machines[2].stop();
     cluster.machines[2].configure("");
@@ -354,8 +366,8 @@ fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
     fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();
     cluster.machines[0].up();
     cluster.machines[1].start();
-    cluster.machines[1].says("belongs to another cluster");
-    cluster.machines[1].says("run `k3s-server join`");
+    let new = cluster_id(&cluster.machines[0]);
+    cluster.machines[1].wait_for_with(EventId::LoneCluster, &[&new, "k3s-server join"]);
 }
 
 #[test]
@@ -366,7 +378,7 @@ fn first_servers_image_gives_way_each_time_that_it_is_put_back() {
         crate::support::machine::copy_dir(&image, &card);
         let ledger = put_back(&mut cluster, card, &[0]);
         cluster.machines[0].start();
-        cluster.machines[0].says("admitted by the leader");
+        cluster.machines[0].wait_for(EventId::Admitted);
         let own = cluster.machines[0].id();
         until("it has replaced the node before it", || {
             let members = members(&cluster.machines[1]);

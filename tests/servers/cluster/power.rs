@@ -8,6 +8,8 @@ use std::process::Command;
 
 use crate::cluster::healing::damage;
 use crate::support::cluster::Cluster;
+use crate::support::events::{Code, EventId};
+use crate::support::fixes::quoted;
 use crate::support::lan::Lan;
 use crate::support::machine::{Machine, until};
 
@@ -40,7 +42,7 @@ fn boards_that_boot_before_the_router_come_back_when_it_gives_addresses() {
         power_cut(&mut cluster);
         late.iter().for_each(|at| lan.take_address(*at));
         cluster.machines.iter_mut().for_each(Machine::start);
-        cluster.machines[late[0]].says("waiting for a majority");
+        cluster.machines[late[0]].wait_for(Code("waiting-for-majority"));
         for at in &late {
             lan.readdress(*at, host);
             cluster.machines[*at].address = lan.address(*at);
@@ -83,7 +85,7 @@ fn flag_that_was_changed_before_a_power_cut_keeps_nobody_from_starting() {
         for (machine, lines) in cluster.machines.iter_mut().zip(files) {
             machine.ready();
             if lines == BEFORE {
-                machine.says("this server still runs with another value");
+                machine.wait_for(EventId::FlagsOutdated);
             }
         }
         cluster.serves("after the cut");
@@ -145,20 +147,14 @@ fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the
         machine.configure("server: https://127.0.0.1:6443\n");
         machine.start();
     }
-    let advice = "write `server: https://ADDRESS:6443` with the address that one of them has now";
     let address = cluster.machines[0].address.to_string();
-    for at in 0..3 {
-        cluster.machines[at].says(advice);
-        assert!(
-            !cluster.machines[at].printed().contains("server (") || {
-                let printed = cluster.machines[at].printed();
-                printed.contains("only helps to find the other servers")
-            }
-        );
+    let mut advice = String::new();
+    for machine in &mut cluster.machines {
+        advice = machine.wait_for_with(EventId::LeaderLost, &["server: https://ADDRESS"]);
     }
     for at in [1, 2] {
         cluster.machines[at].kill();
-        let line = "server: https://ADDRESS:6443\n".replace("ADDRESS", &address);
+        let line = quoted(&advice, "server: https://").replace("ADDRESS", &address);
         cluster.machines[at].configure(&line);
         cluster.machines[at].start();
     }
@@ -248,7 +244,7 @@ fn one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
     cluster.machines[at].up();
     for restarted in [false, true] {
         card.fill();
-        cluster.machines[at].says("the other servers have room, so writes go on");
+        cluster.machines[at].wait_for(Code("writes-continue"));
         cluster.machines[other].put("while full", &restarted.to_string());
         cluster.machines[at].put("through the full one", &restarted.to_string());
         if restarted {

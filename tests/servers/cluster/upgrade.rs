@@ -7,7 +7,12 @@ use crate::cluster::joining::assert_untouched;
 use crate::cluster::ledger::Load;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::http_get;
+use crate::support::events::{
+    Code, EventId, assert_logged, assert_mentions, contains_all, entries, find,
+};
 use crate::support::machine::{Machine, until};
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 fn format(machine: &Machine) -> u64 {
     let page = http_get(&format!("{}:2381", machine.address), "/metrics").unwrap_or_default();
@@ -38,22 +43,19 @@ fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() 
         until("the next format", || format(machine) == 2);
     }
     load.goes_on(50);
-    cluster.machines[0].says("data is written in format 2 from now on");
+    cluster.machines[0].wait_for_with(EventId::FormatRaised, &["count=2"]);
     // The first to be upgraded has talked in the version that all have, and talks in the newest now.
-    cluster.machines[0].says("version=1");
-    cluster.machines[0].says("version=2");
+    cluster.machines[0].wait_until("has used both versions", |first| {
+        contains_all(&first.printed(), &["version=1\n", "version=2\n"])
+    });
 
     // The old release is refused now, by its own disk.
     let old = &mut cluster.machines[1];
     old.stop();
     old.release = None;
     let said = old.refused();
-    assert!(said.contains("is in format 2 (raised with release 0.2.0-pretended)"), "{said}");
-    assert!(
-        said.contains(concat!("release ", env!("CARGO_PKG_VERSION"), " reads up to 1")),
-        "{said}"
-    );
-    assert!(said.contains("the data is untouched"), "{said}");
+    assert_logged(&said, Code("data-format-too-new"));
+    assert_mentions(&said, &["0.2.0-pretended"]);
     old.release = Some("next");
     old.up();
     load.goes_on(50);
@@ -88,14 +90,10 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
     old.release = None;
     // It has forgotten its last start, too. But its data is not set aside for that.
     let said = old.refused();
-    assert!(said.contains("the cluster's data is in format 2"), "{said}");
+    assert_logged(&said, Code("incompatible-release"));
     assert!(image.join("state.redb").exists());
     let told = |machine: &Machine| {
-        machine.printed().contains(concat!(
-            "pi-3 runs release ",
-            env!("CARGO_PKG_VERSION"),
-            ", which reads data up to format 1"
-        ))
+        !find(&machine.printed(), EventId::Incompatible, &["peer=pi-3", RELEASE]).is_empty()
     };
     assert!(cluster.machines.iter().any(told), "no server logged it");
     let old = &mut cluster.machines[2];
@@ -107,10 +105,9 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
     let joiner = cluster.add();
     joiner.configure(&lines);
     let said = joiner.refused();
-    assert!(said.contains("the cluster's data is in format 2"), "{said}");
-    assert!(said.contains("reads up to 1"), "{said}");
+    assert_logged(&said, Code("incompatible-release"));
     assert_untouched(joiner.db_dir());
-    cluster.machines[0].says("refused an attempt to join from");
+    cluster.machines[0].wait_for_with(EventId::JoinRefused, &[RELEASE]);
     cluster.machines[3].release = Some("next");
     cluster.machines[3].up();
     cluster.settled(4);
@@ -124,15 +121,14 @@ fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
     stranger.stop();
     stranger.release = Some("far");
     let said = stranger.refused();
-    let both = concat!(
-        "release 0.9.0-pretended speaks versions 8 to 9, release ",
-        env!("CARGO_PKG_VERSION"),
-        " speaks version 1"
+    let both = ["0.9.0-pretended", RELEASE];
+    let names_both = |log: &str| entries(log).iter().any(|entry| contains_all(entry, &both));
+    assert_logged(&said, Code("incompatible-release"));
+    assert!(names_both(&said), "{said}");
+    assert!(
+        cluster.machines[..2].iter().any(|it| names_both(&it.printed())),
+        "no server logged it"
     );
-    assert!(said.contains(both), "{said}");
-    assert!(said.contains("upgrade one server at a time"), "{said}");
-    let heard = (0..2).filter(|at| cluster.machines[*at].printed().contains(both)).count();
-    assert!(0 < heard, "no server logged it");
     cluster.machines[0].put("meanwhile", "served");
 
     let lines = cluster.machines[0].joining(&cluster.machines[0]);
@@ -140,18 +136,11 @@ fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
     joiner.configure(&lines);
     joiner.release = Some("far");
     let said = joiner.refused();
-    assert!(
-        said.contains(concat!(
-            "release ",
-            env!("CARGO_PKG_VERSION"),
-            " of this server speaks version 1"
-        )),
-        "{said}"
-    );
-    assert!(said.contains("release 0.9.0-pretended of the joiner versions 8 to 9"), "{said}");
+    assert_logged(&said, Code("incompatible-release"));
+    assert!(names_both(&said), "{said}");
     assert_untouched(joiner.db_dir());
-    cluster.machines[0].says("release 0.9.0-pretended of the joiner versions 8 to 9");
-    cluster.machines[0].says("upgrade the server with the older release; to upgrade a cluster");
+    cluster.machines[0].wait_for_with(EventId::JoinRefused, &both);
+    cluster.machines[0].wait_for(EventId::Incompatible);
 
     let back = &mut cluster.machines[2];
     back.release = None;

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use sha2::{Digest, Sha256};
 
+use crate::support::events::{EventId, assert_mentions};
 use crate::support::machine::Machine;
 
 /// Settings with which a backup is due all the time, and a server looks for that every second.
@@ -50,7 +51,7 @@ fn backups_are_made_listed_and_deleted_with_k3s_commands() {
     assert_eq!(first["kind"], "ETCDSnapshotFile");
     assert_eq!(first["status"]["size"], bytes.len().to_string());
     let status = server.cli(&["status"]).out;
-    assert!(status.contains("backup ") && status.contains("before-pi-1-"), "{status}");
+    assert!(status.contains("before-pi-1-"), "{status}");
 
     let gone = server.cli(&["etcd-snapshot", "delete", name]).done();
     assert_eq!(gone, format!("Snapshot {name} deleted.\n"));
@@ -77,16 +78,16 @@ fn a_place_that_cannot_be_written_to_is_named_everywhere() {
     let refused = server.cli(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]);
     assert_eq!(refused.status, 1);
     let place = dir.display().to_string();
-    assert!(refused.err.contains(&place) && refused.err.contains("No such file"), "{refused:?}");
-    assert!(server.log().contains("no backup was made") && server.log().contains(&place));
-    let status = server.cli(&["status"]).out.replace("\n", "");
-    assert!(status.contains("FAILED"), "{status}");
+    assert!(refused.err.contains(&place) && refused.err.contains("os error 2"), "{refused:?}");
+    assert_mentions(&server.logged(EventId::BackupFailed).concat(), &[&place]);
+    let status = server.cli(&["status", "-o", "json"]).json();
+    assert_mentions(&status["server"]["backup"]["trouble"].to_string(), &[&place]);
     let metrics = server.get("/metrics");
     assert!(metrics.contains("k3s_server_backups_failed_total 1\n"), "{metrics}");
     let relative = server.cli(&["etcd-snapshot", "save", "--dir", "here"]);
-    assert!(relative.err.contains("a path that begins with /"), "{relative:?}");
+    assert!(relative.status == 1 && relative.err.contains("here"), "{relative:?}");
     let name = server.cli(&["etcd-snapshot", "save", "--name", "../x"]);
-    assert!(name.err.contains("is no name for a backup"), "{name:?}");
+    assert!(name.status == 1 && name.err.contains("../x"), "{name:?}");
 }
 
 /// Each would keep its room on the card for ever, and no command lists it.
@@ -110,12 +111,11 @@ fn next_backup_removes_what_a_power_cut_has_left_of_another() {
 fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() {
     let mut servers = super::three_servers(OFTEN, &[LOOK]);
     let makers = |servers: &[Machine]| -> Vec<usize> {
-        let made = |server: &Machine| server.log().contains("wrote a backup of");
+        let made = |server: &Machine| !server.logged(EventId::BackupWritten).is_empty();
         (0..servers.len()).filter(|at| made(&servers[*at])).collect()
     };
-    servers[0].wait_until("made three backups", |first| {
-        3 <= first.log().matches("wrote a backup of").count()
-    });
+    servers[0]
+        .wait_until("made three backups", |first| 3 <= first.logged(EventId::BackupWritten).len());
     assert_eq!(makers(&servers), [0], "the founder leads");
     assert!(own(&servers[0]).len() <= 3, "{:?}", own(&servers[0]));
     let list = servers[1].cli(&["etcd-snapshot", "ls"]).done();
@@ -127,6 +127,6 @@ fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() 
     });
     first.kill();
     second.wait_until("another one makes backups", |second| {
-        [second, &*third].iter().any(|server| server.log().contains("wrote a backup of"))
+        [second, &*third].iter().any(|server| !server.logged(EventId::BackupWritten).is_empty())
     });
 }

@@ -4,14 +4,16 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use crate::support::events::assert_mentions;
+use crate::support::fixes::{expect_fix, quoted};
 use crate::support::machine::Machine;
 
 #[test]
 fn an_empty_disk_has_nothing_to_compare_with_and_stays_empty() {
     let server = Machine::configured("pi-1", "cluster-init: true\n");
-    let out = server.cli(&["check"]).done();
-
-    assert!(out.contains("a start would bootstrap a new cluster"), "{out}");
+    let report = passed_check(&server, &[]);
+    assert_eq!(report["start"]["does"], "found", "{report}");
+    assert!(report["flags"]["equal"].is_null(), "{report}");
     assert!(!server.db_dir().exists());
 }
 
@@ -20,9 +22,11 @@ fn a_stopped_server_is_compared_with_its_disk_byte_for_byte_untouched() {
     let mut server = Machine::configured("pi-1", "cluster-init: true\n").started();
     server.stop();
     let before = server.contents();
-    let good = server.cli(&["check"]).done();
-    assert!(good.contains("note: there is a datastore already, so cluster-init"), "{good}");
-    assert!(good.contains("the critical flags are those of the datastore in"), "{good}");
+    let good = passed_check(&server, &[]);
+    assert_eq!(good["start"]["does"], "continue", "{good}");
+    assert_mentions(&good["start"]["note"].to_string(), &["cluster-init"]);
+    assert_eq!(good["flags"]["equal"], true, "{good}");
+    assert_mentions(&good["flags"]["with"].to_string(), &[server.db_dir().to_str().unwrap()]);
     server.configure("service-cidr: 10.99.0.0/16\n");
     let differs = server.cli(&["check", "-o", "json"]);
 
@@ -48,21 +52,17 @@ fn a_cluster_is_asked_with_the_token_before_joining_it() {
 
     let differs = joiner.cli(&["check"]);
     assert_eq!(differs.status, 78, "{differs:?}");
-    assert!(
-        differs.out.contains(&format!("compared with the cluster of {}", founder.url())),
-        "{differs:?}"
-    );
-    assert!(differs.out.contains("disable: [traefik]"), "{differs:?}");
-    let good = joiner.cli(&["check", "--disable=traefik"]).done();
-    assert!(good.contains("a start would join the cluster of"), "{good}");
+    assert_mentions(&differs.out, &[&founder.url(), "disable: [traefik]"]);
+    let good = passed_check(&joiner, &["--disable=traefik"]);
+    assert!(good["start"]["does"] == "join" && good["flags"]["equal"] == true, "{good}");
 
     let wrong = format!("{}x", token.trim());
-    let wrong = joiner.cli(&["check", "--token", &wrong]);
+    let wrong = joiner.cli(&["check", "--disable=traefik", "--token", &wrong]);
     assert_eq!(wrong.status, 78, "{wrong:?}");
-    assert!(wrong.out.contains("refuses the token"), "{wrong:?}");
+    expect_fix(&wrong.said(), &["token"]);
     let absent = joiner.cli(&["check", "--server=https://127.0.0.3:2"]);
     assert_eq!(absent.status, 1, "{absent:?}");
-    assert!(absent.out.contains("cannot be asked"), "{absent:?}");
+    assert_mentions(&absent.out, &["127.0.0.3"]);
     for ran in [&differs, &wrong, &absent] {
         let password = token.trim().rsplit(':').next().unwrap();
         assert!(!ran.out.contains(password) && !ran.err.contains(password), "{ran:?}");
@@ -71,10 +71,11 @@ fn a_cluster_is_asked_with_the_token_before_joining_it() {
     assert_eq!(fs::read_dir(joiner.config().parent().unwrap()).unwrap().count(), 1);
 }
 
-/// The command in the remedy, as it is printed.
-fn remedy(said: &str) -> String {
-    let fix = said.lines().find_map(|line| line.trim().strip_prefix("fix: "));
-    fix.unwrap_or_else(|| panic!("no remedy in {said}")).to_owned()
+/// Returns the JSON report of a `check` that must pass.
+pub(super) fn passed_check(server: &Machine, arguments: &[&str]) -> serde_json::Value {
+    let ran = server.cli(&[&["check", "-o", "json"], arguments].concat());
+    assert_eq!(ran.status, 0, "{ran:?}");
+    ran.json()
 }
 
 fn shell(line: &str) {
@@ -102,9 +103,8 @@ fn what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_helps() {
     for file in [token, server.config()] {
         let refused = server.cli(&["check"]);
         assert_eq!(refused.status, 78, "{refused:?}");
-        let said = format!("{} cannot be read by nobody", file.display());
-        assert!(refused.out.contains(&said), "{refused:?}");
-        shell(&remedy(&refused.out));
+        let fix = expect_fix(&refused.out, &[file.to_str().unwrap()]);
+        shell(quoted(&fix, "chgrp"));
     }
     server.cli(&["check"]).done();
 
@@ -114,8 +114,8 @@ fn what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_helps() {
     fs::write(left.join("log"), "").unwrap();
     fs::set_permissions(left.join("log"), fs::Permissions::from_mode(0o600)).unwrap();
     let refused = server.cli(&["check"]);
-    assert!(refused.status == 78 && refused.out.contains("cannot be read by"), "{refused:?}");
-    shell(&remedy(&refused.out));
+    assert_eq!(refused.status, 78, "{refused:?}");
+    shell(quoted(&expect_fix(&refused.out, &["nobody"]), "chown"));
     server.cli(&["check"]).done();
 }
 
@@ -128,7 +128,7 @@ fn reset_that_was_done_and_left_in_the_file_is_refused_by_the_check_as_by_the_st
     assert_eq!(server.try_start(&[]).status, 0, "the reset itself");
     let checked = server.cli(&["check"]);
     assert_eq!((checked.status, server.try_start(&[]).status), (78, 78), "{checked:?}");
-    assert!(remedy(&checked.out).starts_with("remove `cluster-reset`"), "{checked:?}");
+    expect_fix(&checked.out, &["cluster-reset"]);
     server.configure("");
     server.cli(&["check"]).done();
     server.up();

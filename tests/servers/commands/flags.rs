@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
+use super::check::passed_check;
 use crate::commands::three_servers;
+use crate::support::events::{EventId, assert_mentions, find};
 use crate::support::machine::Machine;
 use crate::support::process::Ran;
 
@@ -14,11 +16,10 @@ fn flags_are_recorded_at_founding_and_shown_with_time_and_author() {
     let shown = server.cli(&["flags", "show"]).done();
     let row = shown.lines().find(|line| line.starts_with("| disable ")).unwrap();
 
-    assert!(
-        row.contains("| traefik ") && row.contains("| pi-1 ") && row.contains("| same "),
-        "{row}"
-    );
+    assert_mentions(row, &["| traefik ", "| pi-1 "]);
     let json = server.cli(&["flags", "show", "-o", "json"]).json();
+    let mut flags = json["flags"].as_array().unwrap().iter();
+    assert!(flags.all(|flag| flag["equal"] == true && flag["since"].is_string()), "{json}");
     assert_eq!((&json["server"], &json["may_be_old"]), (&json!("pi-1"), &json!(false)));
     let yaml = server.cli(&["flags", "show", "-o", "yaml"]).done();
     assert!(yaml.contains("\ncluster-domain: k8s.local\n"), "{yaml}");
@@ -28,41 +29,30 @@ fn flags_are_recorded_at_founding_and_shown_with_time_and_author() {
 fn a_changed_flag_warns_until_the_configuration_agrees_and_another_value_is_refused() {
     let mut server = Machine::configured("pi-1", FLAGS).started();
     let changed = server.cli(&["flags", "set", "disable", "servicelb,traefik"]).done();
-    assert!(
-        changed.starts_with("disable of the cluster changed from traefik to servicelb, traefik\n")
-    );
-    assert!(changed.contains("write:  disable: [servicelb, traefik]\n"), "{changed}");
-    server.says("this server still runs with another value");
-    server.says("disable changed from traefik to servicelb, traefik by pi-1");
+    assert_mentions(&changed, &["servicelb, traefik", "disable: [servicelb, traefik]\n"]);
+    server.wait_for_with(EventId::FlagsOutdated, &["flag=disable", "value_here=traefik"]);
+    server.wait_for_with(EventId::FlagChanged, &["value_cluster=servicelb, traefik", "by=pi-1"]);
     let table = server.cli(&["flags", "show"]).done();
     // A long value goes on in the next line.
     let mut rows = table.lines().skip_while(|line| !line.starts_with("| disable "));
     let (row, more) = (rows.next().unwrap(), rows.next().unwrap());
     assert!(row.contains("| servicelb, ") && row.contains("| traefik "), "{row}");
     assert!(more.contains("| traefik "), "{more}");
-    let check = server.cli(&["check"]).done();
-    assert!(check.contains("goes on with values from before a change, and warns"), "{check}");
+    assert_eq!(passed_check(&server, &[])["flags"]["outdated"], true);
     server.stop();
     server.up();
-    let warns =
-        |server: &Machine| server.log().matches("this server still runs with another").count();
-    server.wait_until("warns again", |server| 2 <= warns(server));
+    server.wait_for(EventId::FlagsOutdated);
     server.stop();
 
     // What the cluster never had is refused.
     server.configure("disable: servicelb\ncluster-domain: k8s.local\n");
     let refused = refused_untouched(&server);
-    let said = format!("{}{}", refused.out, refused.err);
-    for part in
-        ["1 setting differs", "servicelb, traefik", "set by pi-1", "disable: [servicelb, traefik]"]
-    {
-        assert!(said.contains(part), "{part}: {said}");
-    }
-    let line = server.config().display().to_string();
-    assert!(said.contains(&format!("{line}:7:10")), "{said}");
+    let mismatches = find(&refused.said(), EventId::FlagsMismatch, &[]);
+    let [mismatch] = &mismatches[..] else { panic!("{refused:?}") };
+    let place = format!("{}:7:10", server.config().display());
+    assert_mentions(mismatch, &["by=pi-1", "disable: [servicelb, traefik]", &place]);
     server.configure("disable: [traefik]\ndisable+: servicelb\ncluster-domain: k8s.local\n");
-    let check = server.cli(&["check"]).done();
-    assert!(check.contains("the critical flags are those of the datastore in "), "{check}");
+    assert_eq!(passed_check(&server, &[])["flags"]["equal"], true);
     server.up();
     assert_eq!(server.cli(&["check"]).status, 0);
     server.stop();
@@ -100,11 +90,10 @@ fn a_server_that_was_down_during_a_change_starts_and_hears_of_the_new_value() {
 
     third.up();
     third.wait_until("has seen the change", |server| has_seen(server, "runtimes"));
-    third.says("this server still runs with another value");
+    third.wait_for(EventId::FlagsOutdated);
     third.set("disable: [runtimes]\n");
     third.stop();
-    let check = third.cli(&["check"]).done();
-    assert!(check.contains("the critical flags are those of "), "{check}");
+    assert_eq!(passed_check(third, &[])["flags"]["equal"], true);
     third.up();
     third.set("cluster-domain: k8s.local\n");
     third.stop();
@@ -114,7 +103,9 @@ fn a_server_that_was_down_during_a_change_starts_and_hears_of_the_new_value() {
         server.kill();
     }
     // No server can say whether that is a value from after a change.
-    let alone = third.cli(&["check"]);
+    let alone = third.cli(&["check", "-o", "json"]);
     assert_eq!(alone.status, 1, "{alone:?}");
-    assert!(alone.out.contains("a start waits for them"), "{alone:?}");
+    let flags = &alone.json()["flags"];
+    assert!(flags["equal"].is_null(), "{flags}");
+    assert_mentions(&flags["reason"].to_string(), &["cluster-domain"]);
 }

@@ -1,5 +1,6 @@
 //! A server whose settings differ does not join, and leaves nothing behind on either side.
 
+use crate::support::events::{Code, EventId, assert_mentions, field, find};
 use crate::support::machine::Machine;
 
 /// One line for every flag, and the flags that then differ from the first server's.
@@ -65,9 +66,7 @@ fn member_that_takes_anothers_name_serves_on_under_its_own() {
     second.stop();
     second.set("node-name: pi-1\n");
     second.up();
-    second.wait_until("says so", |second| {
-        second.log().contains("the cluster goes on calling this server pi-2")
-    });
+    second.wait_for_with(Code("rename-refused"), &["pi-1", "pi-2"]);
     let members = founder.cli(&["member", "list"]).done();
     assert!(members.contains("pi-1 ") && members.contains("pi-2 "), "{members}");
 }
@@ -83,16 +82,13 @@ fn every_flag_that_differs_refuses_the_join_and_leaves_no_trace() {
         joiner.configure(&format!("{join}{disable}{lines}\n"));
         let refused = joiner.try_start(&[]);
         assert_eq!(refused.status, 78, "{lines}: {refused:?}");
-        let settings = if names.len() == 1 { "setting differs" } else { "settings differ" };
-        let said = format!("{}{}", refused.out, refused.err);
-        assert!(
-            said.contains(&format!("{} {settings} from the cluster", names.len())),
-            "{lines}: {said}"
-        );
+        let output = refused.said();
+        let mismatches = find(&output, EventId::FlagsMismatch, &["by=pi-1"]);
+        let flags: Vec<_> = mismatches.iter().filter_map(|entry| field(entry, "flag")).collect();
+        assert_eq!(flags, *names, "{lines}: {output}");
         for name in *names {
-            assert!(said.contains(&format!("\n  {name}\n")), "{lines}: {said}");
+            assert_mentions(&output, &[&format!("\n  {name}\n")]);
         }
-        assert!(said.contains("set by pi-1"), "{lines}: {said}");
         let left: Vec<_> =
             joiner.contents().into_keys().filter(|path| !path.ends_with("lock")).collect();
         assert!(left.is_empty(), "{lines}: {left:?}");

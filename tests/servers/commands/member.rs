@@ -3,6 +3,8 @@
 use serde_json::json;
 
 use crate::commands::three_servers;
+use crate::support::events::{assert_mentions, assert_numbers};
+use crate::support::fixes::expect_fix;
 use crate::support::machine::Machine;
 
 #[test]
@@ -10,7 +12,7 @@ fn last_voter_is_not_removed_and_the_numbers_say_why() {
     let server = Machine::configured("pi-1", "").started();
     let table = server.cli(&["member", "list"]).done();
     assert!(table.contains("| leader "), "{table}");
-    assert!(table.ends_with("1 voter, 1 needed for a majority, 1 answers\n"), "{table}");
+    assert_numbers(&table, [1, 1, 1]);
 
     let refused = server.cli(&["member", "remove", "pi-1", "--yes"]);
     assert_eq!(refused.status, 1, "{refused:?}");
@@ -18,18 +20,13 @@ fn last_voter_is_not_removed_and_the_numbers_say_why() {
         refused.err.contains("re-configuration failed due to not enough started members"),
         "{refused:?}"
     );
-    assert!(
-        refused.err.contains("after: 0 voters, 1 needed for a majority, 0 answer"),
-        "{refused:?}"
-    );
+    // Voters, needed for a majority and responding, after the removal.
+    assert_numbers(&refused.err, [0, 1, 0]);
     let unasked = server.cli(&["member", "remove", "pi-1"]);
     assert_eq!(unasked.status, 1);
-    assert!(
-        unasked.err.contains("nothing was changed\n  fix: answer `y` on a terminal; in a script"),
-        "{unasked:?}"
-    );
+    expect_fix(&unasked.err, &["--yes"]);
     let unknown = server.cli(&["member", "promote", "pi-7"]);
-    assert!(unknown.err.contains("no member is called \"pi-7\""), "{unknown:?}");
+    assert!(unknown.status == 1 && unknown.err.contains("pi-7"), "{unknown:?}");
     let voter = server.cli(&["member", "promote", "pi-1"]);
     assert!(voter.err.contains("can only promote a learner member"), "{voter:?}");
 }
@@ -53,7 +50,7 @@ fn three_servers_are_listed_and_one_is_removed_by_name_through_another() {
         );
     }
     let changed = third.cli(&["flags", "set", "disable", "traefik"]).done();
-    assert!(changed.contains("disable of the cluster changed"), "{changed}");
+    assert_mentions(&changed, &["disable", "traefik"]);
     let shown = founder.cli(&["flags", "show", "-o", "json"]).json();
     let disable = &shown["flags"][4];
     assert_eq!(
@@ -63,7 +60,8 @@ fn three_servers_are_listed_and_one_is_removed_by_name_through_another() {
     );
 
     let removed = second.cli(&["member", "remove", "pi-3", "--yes"]).done();
-    assert!(removed.contains("is no member any more"), "{removed}");
+    assert_mentions(&removed, &["pi-3"]);
     let list = founder.cli(&["member", "list"]).done();
-    assert!(!list.contains("pi-3") && list.contains("2 voters, 2 needed for a majority"), "{list}");
+    assert!(!list.contains("pi-3"), "{list}");
+    assert_eq!(founder.quorum(), (2, 2));
 }

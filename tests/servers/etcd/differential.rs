@@ -10,11 +10,11 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use crate::etcd::script::Session;
+use crate::support::HANGS;
 use crate::support::etcd::{Etcd, Release};
 use crate::support::random::Random;
 use crate::support::{Endpoint, Options, Subject, skip};
 
-const SECONDS: u64 = 60;
 /// A run without settings is the same every time: this seed, and so many requests.
 const SEED: u64 = 20_261_120;
 const REQUESTS: usize = 4_000;
@@ -383,7 +383,8 @@ fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
         None => Random::from_env_or("DIFFERENTIAL_SEED", SEED),
     };
     let requests_max = if seconds.is_some() { usize::MAX } else { REQUESTS };
-    let seconds = seconds.map_or(SECONDS, |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
+    let seconds =
+        seconds.map_or(HANGS.as_secs(), |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
     let etcd = Etcd::start(&release, &Options::default());
     let subject = Subject::start(&Options::default());
     let endpoints = [etcd.endpoint(), subject.endpoint()];
@@ -409,9 +410,7 @@ fn a_planted_difference_is_found() {
         session.run("put planted 1").await;
         session.run("del planted").await;
         let endpoints = [one.endpoint(), two.endpoint()];
-        let time = Duration::from_secs(10);
-        let (sent, difference) =
-            run(endpoints, Random::new(1), usize::MAX, time, str::to_owned).await;
+        let (sent, difference) = run(endpoints, Random::new(1), 100, HANGS, str::to_owned).await;
         let difference = difference.expect("a planted difference");
         assert!(sent < 20, "found only after {sent} requests: {difference}");
     });

@@ -13,6 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::support::etcd::{Etcd, Release};
+use crate::support::events::assert_mentions;
 use crate::support::{Endpoint, Options, Subject, skip};
 
 /// A process that prints nothing for so long hangs.
@@ -260,7 +261,7 @@ fn endpoint_and_member_answers() {
         assert!(client.fail("member remove 1234").contains("member not found"));
         assert!(client.fail("move-leader 1234").contains("bad leader transferee"));
         let refused = client.fail("member add pi-4 --peer-urls=https://127.0.0.1:1");
-        assert!(refused.contains("with `server` and `token` in its configuration"), "{refused}");
+        assert_mentions(&refused, &["`server`", "`token`"]);
     });
 }
 

@@ -20,6 +20,7 @@ use crate::security::secrets::Secrets;
 use crate::support::client::serves;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::http_get;
+use crate::support::events::{Code, EventId, Marker};
 use crate::support::machine::{CONFIGURATION, Machine, program};
 
 /// Everything, of all crates.
@@ -167,9 +168,18 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     writes_secrets(&servers.machines[1], &value).await;
 
     let refused = [
-        (format!("token: \"{}\"\n", hunt.canary("wrong")), "its password is not the one"),
-        (format!("token: \"{token}\"\nservice-cidr: 10.99.0.0/16\n"), "service-cidr"),
-        (format!("token: \"K10{}::server:{token}\"\n", "0".repeat(64)), "does not match"),
+        (
+            format!("token: \"{}\"\n", hunt.canary("wrong")),
+            Code("join-wrong-password").text_field(),
+        ),
+        (
+            format!("token: \"{token}\"\nservice-cidr: 10.99.0.0/16\n"),
+            EventId::FlagsMismatch.text_field(),
+        ),
+        (
+            format!("token: \"K10{}::server:{token}\"\n", "0".repeat(64)),
+            Code("join-ca-mismatch").text_field(),
+        ),
     ];
     for (lines, words) in refused {
         let joiner = servers.add();
@@ -177,8 +187,8 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
         start_talkative(joiner);
         let (status, printed) = servers.machines.pop().unwrap().ended();
         assert_eq!(status, CONFIGURATION, "{printed}");
-        assert!(printed.contains(words), "{printed}");
-        hunt.search(words, printed.as_bytes());
+        assert!(printed.contains(&words), "{printed}");
+        hunt.search(&words, printed.as_bytes());
     }
 
     commands(&mut hunt, &servers.machines[0], address);

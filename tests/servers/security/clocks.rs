@@ -22,6 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use crate::support::certificates::{Wish, authority, uri};
 use crate::support::client::serves;
 use crate::support::cluster::Cluster;
+use crate::support::events::EventId;
 use crate::support::machine::Machine;
 
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
@@ -237,10 +238,7 @@ async fn three_servers_whose_certificates_have_ended_start_and_serve() {
     }
 
     for server in &servers.machines {
-        let log = server.printed();
-        let words = [".crt: it had expired", ".crt: it would have expired in "];
-        let count: usize = words.iter().map(|words| log.matches(words).count()).sum();
-        assert_eq!(count, 3, "{log}");
+        assert_eq!(server.logged(EventId::CertificateRenewed).len(), 3, "{}", server.printed());
         serves(server.channel().await, "again").await.unwrap();
     }
     servers.stop();

@@ -20,10 +20,12 @@ use crate::security::secrets::Secrets;
 use crate::support::certificates::uri;
 use crate::support::client::{self, serves};
 use crate::support::cluster::Cluster;
+use crate::support::events;
+use crate::support::events::{EventId, Marker, entries, find};
 use crate::support::machine::{CONFIGURATION, LONG, Machine};
 
-const REFUSED: &str = "refused an attempt to join";
-const GIVEN: &str = "gave the cluster's credentials";
+const REFUSED: EventId = EventId::JoinRefused;
+const GIVEN: events::Code = events::Code("credentials-issued");
 
 fn cluster(server: &Machine) -> ClusterId {
     uri(&server.tls_dir(), "peer").parse::<CertificateIdentity>().unwrap().cluster
@@ -50,12 +52,12 @@ fn has_nothing(joiner: &Machine) {
     }
 }
 
-fn count(text: &str, what: &str) -> usize {
-    text.matches(what).count()
+fn count(log: &str, marker: impl Marker) -> usize {
+    find(log, marker, &[]).len()
 }
 
 /// Joins through the middle with this token and is refused, in these words.
-async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, words: &str) -> String {
+async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, code: events::Code) -> String {
     let first = &servers.machines[0];
     let (door, cluster, before) = (first.at(2380), cluster(first), first.printed());
     let secrets = secrets(first);
@@ -69,7 +71,7 @@ async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, words: &str)
     let captured = middle.captured();
 
     assert_eq!(status, CONFIGURATION, "{ruse:?}: {printed}");
-    assert!(printed.contains(words), "{ruse:?}: {printed}");
+    assert_eq!(count(&printed, code), 1, "{ruse:?}: {printed}");
     assert!(printed.contains("fix: "), "{ruse:?}: {printed}");
     assert!(!captured.is_empty(), "{ruse:?}: nothing went through the middle");
     secrets.are_not_in(&format!("what {ruse:?} captured"), &captured);
@@ -88,19 +90,19 @@ async fn a_man_in_the_middle_of_a_join_learns_nothing_and_gets_nothing() {
 
     // The token names the CA: an impostor is found out before anything secret happens.
     for ruse in [Ruse::Guess, Ruse::RelayExchange] {
-        let log = is_refused(&mut servers, ruse, &full, "token CA hash does not match").await;
+        let log = is_refused(&mut servers, ruse, &full, events::Code("join-ca-mismatch")).await;
         assert_eq!(count(&log, REFUSED), 0, "{log}");
     }
     for token in [&full, &bare] {
-        let words = "is not what it says: its certificate is not signed by its CA";
-        is_refused(&mut servers, Ruse::Relay, token, words).await;
+        let code = events::Code("join-untrusted-certificate");
+        is_refused(&mut servers, Ruse::Relay, token, code).await;
     }
     // A password alone: a caller that does not know it proves nothing, and one that hands it on is
     // another connection.
-    let words = "has not proved that it knows the token's password";
-    is_refused(&mut servers, Ruse::Guess, &bare, words).await;
-    let words = "its password is not the one of this cluster";
-    let log = is_refused(&mut servers, Ruse::RelayExchange, &bare, words).await;
+    let code = events::Code("join-password-not-proved");
+    is_refused(&mut servers, Ruse::Guess, &bare, code).await;
+    let code = events::Code("join-wrong-password");
+    let log = is_refused(&mut servers, Ruse::RelayExchange, &bare, code).await;
     assert_eq!(count(&log, REFUSED), 1, "one line for the one attempt: {log}");
 
     serves(servers.machines[0].channel().await, "after all").await.unwrap();
@@ -345,10 +347,8 @@ async fn ten_thousand_bad_requests_cost_little() {
     let lines = server.printed()[printed.len()..].to_owned();
     let most = took.as_secs() as usize + 2;
     assert!(count(&lines, REFUSED) <= most, "in {took:?}, expected at most {most}:\n{lines}");
-    // What to do about it stands on a line of its own.
-    let said = lines.lines().filter(|line| !line.trim_start().starts_with("fix:"));
-    let others = said.filter(|line| !line.contains(REFUSED) && line.contains("join"));
-    assert_eq!(others.count(), 0, "{lines}");
+    let about_joining = entries(&lines).into_iter().filter(|entry| entry.contains("join"));
+    assert_eq!(about_joining.count(), count(&lines, REFUSED), "{lines}");
     serves(server.channel().await, "after all").await.unwrap();
     servers.stop();
 }

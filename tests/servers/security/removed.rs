@@ -74,7 +74,8 @@ async fn certificates_of_a_removed_server_open_nothing() {
             calls.spawn(async move {
                 let refused = client::call(&channel, &path, Bytes::new()).await.unwrap_err();
                 assert_eq!(refused.code(), Code::PermissionDenied, "{path}: {refused}");
-                assert!(refused.message().contains("its server is no member"), "{path}: {refused}");
+                // The reason must be the certificate, not one of etcd's own permission errors.
+                assert!(refused.message().contains("certificate"), "{path}: {refused}");
             });
         }
         calls.join_all().await;
