@@ -1,5 +1,5 @@
-//! What the boards do together so that the cluster runs by itself: reports, the cluster address,
-//! lost boards, rollouts, conditions and messages.
+//! The features that let the cluster run unattended: reports, the cluster address, node failure
+//! handling, rollouts, conditions and notifications.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 

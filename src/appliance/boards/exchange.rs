@@ -1,7 +1,7 @@
-//! Carries reports between the servers, and from a server to commands.
+//! Exchanges reports between servers, and serves them to commands.
 //!
-//! A call brings the caller's report and its answer the callee's, so a link that opens in one
-//! direction only is enough.
+//! A request carries the caller's report and the response carries the callee's, so it is enough if
+//! connections can be opened in only one direction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,15 +21,16 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 use k3s_server_raft::{Member, member_from_wire, wire_member};
 
-/// Between two calls to a server while nothing changes.
+/// The interval between exchanges with a server while the local report is unchanged.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Calls every other member, for as long as the node runs. A silent one delays no other.
+/// Exchanges reports with every other member, for as long as the node runs. An unreachable member
+/// does not delay the others.
 pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
     let (mut own, mut calls) = (boards.own_changes(), FuturesUnordered::new());
-    // A server is in `due` until it is called, and in `called` until that call has ended.
+    // A server is in `due` until it is called, and in `called` until that call completes.
     let (mut due, mut called) = (BTreeSet::new(), BTreeSet::new());
     let mut tick = boards.clock().sleep(Duration::ZERO);
     loop {
@@ -62,20 +63,20 @@ async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId 
     let answer = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
     match tokio::time::timeout(CALL_TIMEOUT, answer).await {
         Ok(Ok(answer)) => boards.hear(to.id, Report::decode(&answer).unwrap_or_default()),
-        // A release without reports: it runs, and has nothing to say.
+        // The peer runs an older release without reports. Record that it is reachable.
         Ok(Err(CallError::Refused(Refused::Malformed(_)))) => boards.hear(to.id, Report::default()),
         Ok(Err(_)) | Err(_) => {}
     }
     to.id
 }
 
-/// The other end of a call.
+/// Handles a peer's exchange request: stores its report and returns the local one.
 pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
     boards.hear(from, Report::decode(request).unwrap_or_default());
     boards.own_report().encode().into()
 }
 
-/// All that a server knows, for a command.
+/// Builds the response to a command's request for all reports.
 pub fn reply(boards: &Boards) -> BoardsReply {
     let report = |board: ReportedBoard| BoardReport {
         member: Some(wire_member(&board.member)),
@@ -88,7 +89,7 @@ pub fn reply(boards: &Boards) -> BoardsReply {
     BoardsReply { boards: boards.all().into_iter().map(report).collect() }
 }
 
-/// Every member as the server behind this connection knows it. Needs no quorum.
+/// Fetches every member's report from the server behind `connection`. Needs no quorum.
 pub async fn ask(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
     let reply = AdminClient::new(connection.open().await?).boards(Nothing {}).await?;
     let board = |one: BoardReport| ReportedBoard {

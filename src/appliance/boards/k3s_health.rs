@@ -1,4 +1,4 @@
-//! Finds out whether the K3s of this board serves, and publishes that.
+//! Determines whether the local K3s is serving, and publishes the result.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -17,40 +17,40 @@ use k3s_server_k3s::detect::Installation;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
-/// Between two looks at a K3s that is there.
+/// The check interval while K3s is installed.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two looks for one that is not, and at what is installed.
+/// The check interval while K3s is absent, and the interval at which its installation is looked up.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An API server that needs longer for a refusal serves no client either.
+/// The probe timeout. An API server that takes longer to reject a request cannot serve clients
+/// either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The kubelet's `/healthz`, on loopback.
+/// The loopback port of the kubelet's `/healthz` endpoint.
 const KUBELET_HEALTH_PORT: u16 = 10248;
 
-/// What the K3s of a board does.
+/// The state of K3s on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum K3sState {
-    /// The board has none, or its owner has masked it.
+    /// K3s is not installed, or the operator has masked its unit.
     #[default]
     Absent,
-    /// It is stopped, waits for its next start, or hangs.
+    /// K3s is stopped, is waiting to be restarted, or does not respond.
     Down,
-    /// It has not told systemd yet that it is ready.
+    /// K3s has not yet notified systemd that it is ready.
     Starting,
-    /// Its API server answers.
+    /// K3s' API server responds.
     Ready,
 }
 
-/// The section of a report on K3s. Neither the quorum nor a card has a part in it.
+/// The report section with the health of K3s. It does not depend on the quorum or on the card.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct K3sHealth {
-    /// What it does.
     pub state: K3sState,
-    /// How often systemd has restarted it since it was started on purpose.
+    /// The number of automatic restarts by systemd since K3s was last started explicitly.
     pub restarts: u32,
 }
 
@@ -58,20 +58,21 @@ impl ReportSection for K3sHealth {
     const NAME: &'static str = "k3s";
 }
 
-/// What one look at the board shows.
+/// The observations from which the state of K3s is derived.
 #[derive(Clone, Copy, Debug, Default)]
-struct Signs {
-    /// K3s is installed and not masked, or was seen before and is not masked.
+struct Observations {
+    /// Whether K3s should be running: it is installed or was seen earlier, and is not masked.
     is_expected: bool,
-    /// Its unit has a run, and whether that is still starting.
+    /// `Some` while K3s' unit is running, with `true` if it is still starting.
     run: Option<bool>,
-    /// What its port says; `None`: no connection.
+    /// Whether the API server responds properly, or `None` if the connection failed.
     serves: Option<bool>,
-    /// The port has been open before. If not, K3s' own files may name another one.
+    /// Whether the port has ever accepted a connection. If not, K3s' own configuration files may
+    /// set a different port.
     has_answered: bool,
 }
 
-fn state(Signs { is_expected, run, serves, has_answered }: Signs) -> K3sState {
+fn state(Observations { is_expected, run, serves, has_answered }: Observations) -> K3sState {
     match (run, serves) {
         (Some(true), _) => K3sState::Starting,
         (_, Some(true)) => K3sState::Ready,
@@ -81,7 +82,7 @@ fn state(Signs { is_expected, run, serves, has_answered }: Signs) -> K3sState {
     }
 }
 
-/// Where the K3s of this configuration listens.
+/// Returns the address of K3s' API server under this configuration.
 pub fn api_address(config: &Config) -> SocketAddr {
     let bound = config.text("bind-address").parse().ok();
     let address = bound.filter(|address: &IpAddr| !address.is_unspecified());
@@ -90,18 +91,17 @@ pub fn api_address(config: &Config) -> SocketAddr {
     SocketAddr::new(address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
 }
 
-/// Watches the K3s of this board, a server's or a worker's.
+/// A health monitor for the local K3s, on a server or a worker.
 pub struct K3sWatch {
     is_worker: bool,
     probe: Probe,
     has_answered: bool,
-    /// What was installed, and when that was looked at.
+    /// The time and result of the last lookup of K3s' installation.
     installed: Option<(Instant, Option<Installation>)>,
     health: K3sHealth,
 }
 
 impl K3sWatch {
-    /// For the K3s that this configuration describes.
     pub fn new(config: &Config) -> Self {
         let (is_worker, probe) = (config.boolean("agent"), Probe::new(api_address(config)));
         Self {
@@ -125,7 +125,7 @@ impl K3sWatch {
         }
     }
 
-    /// What K3s does now.
+    /// Probes K3s and returns its current health.
     pub async fn look(&mut self, now: Instant) -> K3sHealth {
         let notes = run_dir::of_handover().unwrap_or_default();
         let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
@@ -133,14 +133,16 @@ impl K3sWatch {
         let serves = if run == Some(true) { None } else { self.serves(has_run).await };
         self.has_answered |= serves.is_some();
         let is_expected = has_run || serves == Some(true) || self.is_expected(now);
-        let state = state(Signs { is_expected, run, serves, has_answered: self.has_answered });
+        let state =
+            state(Observations { is_expected, run, serves, has_answered: self.has_answered });
         let restarts = runs::restarts(&notes).unwrap_or(self.health.restarts);
         self.health = K3sHealth { state, restarts };
         self.health
     }
 
-    /// A worker's K3s has no API server, and tells its unit when it is ready. Only one that was
-    /// started before this package was installed has no run.
+    /// Returns whether K3s is serving. A worker's K3s has no API server, so its unit's readiness is
+    /// used instead. The kubelet is probed only if K3s was started before this package was
+    /// installed, in which case no run is recorded.
     async fn serves(&mut self, has_run: bool) -> Option<bool> {
         if !self.is_worker {
             return timeout(PROBE_TIMEOUT, self.probe.serves()).await.unwrap_or(Some(false));
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k3s_is_ready_only_by_its_port_or_by_a_unit_whose_port_is_not_known() {
+    fn k3s_is_ready_if_its_port_responds_or_its_unit_is_ready_and_the_port_is_unknown() {
         for (is_expected, run, serves, has_answered, expected) in [
             (false, None, None, false, Absent),
             (true, None, None, false, Down),
@@ -176,8 +178,8 @@ mod tests {
             (true, Some(false), None, true, Down),
             (true, Some(false), None, false, Ready),
         ] {
-            let signs = Signs { is_expected, run, serves, has_answered };
-            assert_eq!(state(signs), expected, "{signs:?}");
+            let observations = Observations { is_expected, run, serves, has_answered };
+            assert_eq!(state(observations), expected, "{observations:?}");
         }
     }
 }

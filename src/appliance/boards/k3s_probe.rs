@@ -1,8 +1,9 @@
-//! Asks the API server of this board's K3s whether it serves.
+//! Probes the API server of the local K3s.
 //!
-//! The question carries no credentials, so any certificate will do, and K3s' answer is 401. That
-//! comes from the API server itself and needs no datastore: before there is one K3s says 503. With
-//! credentials `/readyz` would fail whenever a card pauses.
+//! The request carries no credentials, so the server's certificate need not be verified, and K3s
+//! responds with 401. That response comes from the API server itself and does not involve the
+//! datastore; until the API server is up, K3s responds with 503. An authenticated `/readyz` would
+//! fail whenever a card stalls.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,9 +17,10 @@ use hyper::client::conn::http1::SendRequest;
 use k3s_server_cluster::pki::call_stranger;
 use k3s_server_host::http_client;
 
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// Keeps its connection: a handshake each second would cost a Pi more than all else that is idle.
+/// A probe that reuses its connection. A TLS handshake every second would cost a Pi more CPU than
+/// all other idle work together.
 pub(super) struct Probe {
     address: SocketAddr,
     open: Option<SendRequest<String>>,
@@ -29,24 +31,25 @@ impl Probe {
         Self { address, open: None }
     }
 
-    /// `None`: no connection. Waits for as long as K3s hangs.
+    /// Returns whether the API server is serving, or `None` if the connection failed. Has no
+    /// timeout of its own.
     pub(super) async fn serves(&mut self) -> Option<bool> {
         if let Some(open) = self.open.take()
-            && let Ok(serves) = self.ask(open).await
+            && let Ok(serves) = self.request_readyz(open).await
         {
             return Some(serves);
         }
         let open = connect(self.address).await.ok()?;
-        Some(self.ask(open).await.unwrap_or(false))
+        Some(self.request_readyz(open).await.unwrap_or(false))
     }
 
-    async fn ask(&mut self, mut open: SendRequest<String>) -> io::Result<bool> {
+    async fn request_readyz(&mut self, mut open: SendRequest<String>) -> io::Result<bool> {
         let request = Request::get("/readyz").header(HOST, self.address.to_string());
         let request = request.body(String::new()).map_err(io::Error::other)?;
         open.ready().await.map_err(io::Error::other)?;
-        let answer = open.send_request(request).await.map_err(io::Error::other)?;
-        let status = answer.status();
-        if to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await.is_ok() {
+        let response = open.send_request(request).await.map_err(io::Error::other)?;
+        let status = response.status();
+        if to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await.is_ok() {
             self.open = Some(open);
         }
         Ok(matches!(status, StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))

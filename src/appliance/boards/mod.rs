@@ -1,16 +1,16 @@
-//! What every server knows of every other one, and the records that they share.
+//! The state that servers share with each other: in-memory reports and replicated records.
 //!
 //! # Shape
 //!
-//! Each server has a *report* made of [`ReportSection`]s, which the parts of the program publish.
-//! [`Boards`] holds the newest report of every member, and `exchange` carries them between the
-//! servers. [`K3sHealth`] is the section that most others build on. What must outlast a power cut
-//! is a [`record`].
+//! Each server has a *report* that consists of [`ReportSection`]s, which other modules publish.
+//! [`Boards`] holds the newest report of every member, and `exchange` transfers them between
+//! servers. [`K3sHealth`] is the section that most other modules build on. State that must survive
+//! a power cut is stored as a [`record`].
 //!
 //! # Invariants
 //!
-//! - Reports are in memory only. They need no quorum, wait for no card, and write to none.
-//! - A section that a release does not know, or cannot read, is absent for it.
+//! - Reports exist only in memory. They need no quorum, and neither read from nor write to a card.
+//! - A release treats a section that it does not know or cannot parse as absent.
 
 mod exchange;
 mod k3s_health;

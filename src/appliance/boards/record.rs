@@ -1,7 +1,8 @@
-//! What the servers agree on beside Kubernetes' data: JSON under the keys `/k3s-server/NAME`.
+//! Stores cluster-wide state next to Kubernetes' data, as JSON under the keys `/k3s-server/NAME`.
 //!
-//! Ordinary keys, so that a server of an older release keeps them and the stored format stays. They
-//! are part of every backup, and a restore brings back those of its time.
+//! Records are ordinary keys, so servers of older releases preserve them and the storage format is
+//! unchanged. They are part of every backup, and a restore brings back the records from the time of
+//! the backup.
 
 use std::time::Duration;
 
@@ -22,42 +23,42 @@ use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
 
-/// Longest wait of a server for its own write.
+/// The timeout for writing a record.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A value of which the cluster has at most one. Other releases read it, so a new field needs a
+/// A value of which the cluster stores at most one. Other releases read it, so a new field needs a
 /// default.
 pub trait ClusterRecord: Serialize + DeserializeOwned {
-    /// The end of its key, for ever.
+    /// The last component of the record's key. It must never change.
     const NAME: &'static str;
 }
 
-/// A record as it was read.
+/// A record together with the revision at which it was last modified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisedRecord<R> {
-    /// `None`: the cluster has none.
+    /// The record, or `None` if the cluster has none.
     pub value: Option<R>,
-    /// Of its last change, 0 if there is none: what a swap expects.
+    /// The revision of the last change, or 0 if there is no record. Pass it to [`swap`].
     pub revision: i64,
 }
 
-/// Why a record was not read or written.
+/// An error while reading or writing a record.
 #[derive(Debug, Error)]
 pub enum RecordError {
-    /// The server does not answer.
+    /// The server could not be reached.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    /// The server refuses.
-    #[error("the datastore: {}", .0.message())]
+    /// The server rejected the request.
+    #[error("the datastore rejected the request: {}", .0.message())]
     Refused(#[from] tonic::Status),
-    /// The own state cannot be read.
+    /// The local store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The write may or may not have been made.
-    #[error("the datastore: {0}")]
+    /// The Raft proposal failed. The write may or may not have been applied.
+    #[error("the write to the datastore failed: {0}")]
     Propose(#[from] ProposeError),
-    /// The key holds something else, perhaps of a later release.
-    #[error("the key /k3s-server/{0} holds what this release cannot read: {1}")]
+    /// The key holds a value that cannot be parsed, perhaps from a later release.
+    #[error("this release cannot parse the value of the key /k3s-server/{0}: {1}")]
     Unreadable(&'static str, serde_json::Error),
 }
 
@@ -78,18 +79,19 @@ fn swapping<R: ClusterRecord>(revision: i64, value: Option<&R>) -> TxnRequest {
     unless_changed(&stored, value.map_or(ObjectChange::Delete, write))
 }
 
-/// As this server has it, which may be behind the cluster. A block that is not in memory is read
-/// from the card, so a task that must not wait for the card leaves this to another one.
+/// Reads a record from the local store, which may lag behind the cluster. An uncached block is read
+/// from the card, so a task that must not block on the card must not call this.
 pub fn get<R: ClusterRecord>(node: &Node) -> Result<RevisedRecord<R>, RecordError> {
     get_stored(node.store())
 }
 
-/// The same before the node runs.
+/// Reads a record directly from a store, for use before the node runs.
 pub fn get_stored<R: ClusterRecord>(store: &Store) -> Result<RevisedRecord<R>, RecordError> {
     found(threads::blocking(|| store.read()?.get(&key::<R>(), None))?)
 }
 
-/// Writes or deletes it, unless it has changed since `revision`. Returns whether it did.
+/// Writes the record, or deletes it if `value` is `None`, unless it has changed since `revision`.
+/// Returns whether the write happened.
 pub async fn swap<R: ClusterRecord>(
     node: &Node,
     revision: i64,
@@ -110,21 +112,21 @@ async fn range<R: ClusterRecord>(
     found(KvClient::new(through.open().await?).range(request).await?.into_inner().kvs.pop())
 }
 
-/// As a quorum has it now.
+/// Reads a record through a server's client API, with a linearizable read.
 pub async fn get_through<R: ClusterRecord>(
     through: &ClientTarget,
 ) -> Result<RevisedRecord<R>, RecordError> {
     range(through, false).await
 }
 
-/// As the server behind the connection has it; needs no quorum.
+/// Reads a record through a server's client API from that server's local state. Needs no quorum.
 pub async fn get_local_through<R: ClusterRecord>(
     through: &ClientTarget,
 ) -> Result<RevisedRecord<R>, RecordError> {
     range(through, true).await
 }
 
-/// As [`swap`], for a command.
+/// Performs a [`swap`] through a server's client API.
 pub async fn swap_through<R: ClusterRecord>(
     through: &ClientTarget,
     revision: i64,
@@ -134,7 +136,7 @@ pub async fn swap_through<R: ClusterRecord>(
     Ok(KvClient::new(through.open().await?).txn(request).await?.into_inner().succeeded)
 }
 
-/// Deletes a record that this release cannot read. Returns whether there was one.
+/// Deletes the record if this release cannot parse it. Returns whether it was deleted.
 pub async fn discard_unreadable<R: ClusterRecord>(
     through: &ClientTarget,
 ) -> Result<bool, RecordError> {

@@ -1,4 +1,4 @@
-//! The newest report of every server, and when it was last heard.
+//! Holds the newest report of every server, and the time at which it arrived.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,18 +13,19 @@ use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::{Member, Status};
 
-/// A part of a server's report. Other releases read it, so a new field needs a default.
+/// One named part of a server's report. Other releases read it, so a new field needs a default.
 pub trait ReportSection: Serialize + DeserializeOwned {
-    /// Its name in the report, for ever.
+    /// The section's name in the report. It must never change.
     const NAME: &'static str;
 }
 
-/// What one server says of itself.
+/// The sections that one server has published.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Report {
-    /// Drawn at each start of the server.
+    /// A random id that changes at every start of the server.
     run: u64,
-    /// Counts the changes of one run: questions and answers may overtake each other.
+    /// The number of changes during this run. It orders reports, because requests and responses may
+    /// arrive out of order.
     version: u64,
     sections: BTreeMap<String, Value>,
 }
@@ -43,28 +44,28 @@ impl Report {
     }
 }
 
-/// One member, as the server that was asked knows it.
+/// One member and its latest report, as known to the observing server.
 #[derive(Clone, Debug)]
 pub struct ReportedBoard {
-    /// Which.
     pub member: Member,
-    /// It is the server that was asked.
+    /// Whether this member is the observing server itself.
     pub is_own: bool,
-    /// Since it was last heard; if it never was, since the server that was asked began to listen.
+    /// The time since the member's last report, or since the observing server began waiting for its
+    /// first.
     pub silent_for: Duration,
-    /// It was heard since the server that was asked has started.
+    /// Whether any report has arrived since the observing server started.
     pub was_heard: bool,
     pub(super) report: Arc<Report>,
 }
 
 impl ReportedBoard {
-    /// A member that was heard just now and has published nothing.
+    /// Creates a member that has just reported, with no sections.
     pub fn new(member: Member, is_own: bool) -> Self {
         let (silent_for, report) = (Duration::ZERO, Arc::default());
         Self { member, is_own, silent_for, was_heard: true, report }
     }
 
-    /// The same with one more section.
+    /// Adds a section to the report.
     #[must_use]
     pub fn with<S: ReportSection>(mut self, section: &S) -> Self {
         let value = serde_json::to_value(section).unwrap_or_default();
@@ -72,27 +73,27 @@ impl ReportedBoard {
         self
     }
 
-    /// What it has published last, however long it has been silent since.
+    /// Returns the section that the member published last, however old it is.
     pub fn section<S: ReportSection>(&self) -> Option<S> {
         S::deserialize(self.report.sections.get(S::NAME)?).ok()
     }
 }
 
 #[derive(Debug)]
-struct Heard {
+struct Received {
     at: Instant,
-    /// `None`: it is only waited for.
+    /// The latest report, or `None` if none has arrived yet.
     report: Option<Arc<Report>>,
 }
 
-/// The newest report of every server. Clones share everything.
+/// A shared handle to the newest report of every server.
 #[derive(Clone)]
 pub struct Boards {
     status: watch::Receiver<Status>,
     clock: Arc<dyn Clock>,
     own: watch::Sender<Arc<Report>>,
-    /// Notifies when any report changes, the own one included.
-    others: watch::Sender<BTreeMap<NodeId, Heard>>,
+    /// The other servers' reports. Subscribers are also notified when the local report changes.
+    others: watch::Sender<BTreeMap<NodeId, Received>>,
 }
 
 impl std::fmt::Debug for Boards {
@@ -101,12 +102,13 @@ impl std::fmt::Debug for Boards {
     }
 }
 
-/// Tells that a report has changed.
+/// A subscription to changes of any report.
 #[derive(Debug)]
-pub struct ReportChanges(watch::Receiver<BTreeMap<NodeId, Heard>>);
+pub struct ReportChanges(watch::Receiver<BTreeMap<NodeId, Received>>);
 
 impl ReportChanges {
-    /// Waits until a report has changed since the last call. Silence is no change.
+    /// Waits until a report has changed since the last call. A server that stops reporting causes
+    /// no change.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -115,13 +117,14 @@ impl ReportChanges {
 }
 
 impl Boards {
-    /// For the node with this status. `run` is a random number.
+    /// Creates an empty set of reports for the node with this status. `run` must be a random
+    /// number.
     pub fn new(status: watch::Receiver<Status>, clock: Arc<dyn Clock>, run: u64) -> Self {
         let own = watch::Sender::new(Arc::new(Report { run, ..Report::default() }));
         Self { status, clock, own, others: watch::Sender::default() }
     }
 
-    /// Puts a section into the own report. The other servers get a change at once.
+    /// Sets a section of the local report. A change is sent to the other servers immediately.
     pub fn publish<S: ReportSection>(&self, section: &S) {
         let value = serde_json::to_value(section).unwrap_or_default();
         let has_changed = self.own.send_if_modified(|report| {
@@ -138,23 +141,23 @@ impl Boards {
         }
     }
 
-    /// A section of the own report.
+    /// Returns a section of the local report.
     pub fn own<S: ReportSection>(&self) -> Option<S> {
         S::deserialize(self.own_report().sections.get(S::NAME)?).ok()
     }
 
-    /// Every member, by name.
+    /// Returns every member with its report, sorted by name.
     pub fn all(&self) -> Vec<ReportedBoard> {
         let (now, status, own) = (self.clock.now(), self.status(), self.own_report());
         let others = self.others.borrow();
         let board = |member: &Member| {
-            let (is_own, heard) = (member.id == status.node, others.get(&member.id));
+            let (is_own, received) = (member.id == status.node, others.get(&member.id));
             let report =
-                if is_own { Some(&own) } else { heard.and_then(|one| one.report.as_ref()) };
+                if is_own { Some(&own) } else { received.and_then(|one| one.report.as_ref()) };
             ReportedBoard {
                 member: member.clone(),
                 is_own,
-                silent_for: heard.map_or(Duration::ZERO, |one| now.duration_since(one.at)),
+                silent_for: received.map_or(Duration::ZERO, |one| now.duration_since(one.at)),
                 was_heard: report.is_some(),
                 report: report.cloned().unwrap_or_default(),
             }
@@ -164,12 +167,12 @@ impl Boards {
         all
     }
 
-    /// To wait for the next change of any report.
+    /// Subscribes to changes of any report.
     pub fn changes(&self) -> ReportChanges {
         ReportChanges(self.others.subscribe())
     }
 
-    /// Whether this server follows a leader, or is one.
+    /// Returns whether this server knows a leader, which may be itself.
     pub(crate) fn has_leader(&self) -> bool {
         self.status.borrow().leader.is_some()
     }
@@ -190,13 +193,14 @@ impl Boards {
         self.own.subscribe()
     }
 
-    /// Begins to count the silence of new members, and forgets former ones.
+    /// Sets the members from which reports are expected: starts the timer for new ones, and forgets
+    /// removed ones.
     pub(super) fn expect(&self, others: &[NodeId]) {
         let at = self.clock.now();
-        self.others.send_if_modified(|heard| {
-            heard.retain(|id, _| others.contains(id));
+        self.others.send_if_modified(|received| {
+            received.retain(|id, _| others.contains(id));
             for id in others {
-                heard.entry(*id).or_insert(Heard { at, report: None });
+                received.entry(*id).or_insert(Received { at, report: None });
             }
             false
         });
@@ -204,8 +208,8 @@ impl Boards {
 
     pub(super) fn hear(&self, from: NodeId, report: Report) {
         let at = self.clock.now();
-        self.others.send_if_modified(|heard| {
-            let one = heard.entry(from).or_insert(Heard { at, report: None });
+        self.others.send_if_modified(|received| {
+            let one = received.entry(from).or_insert(Received { at, report: None });
             one.at = at;
             let is_new = one.report.as_ref().is_none_or(|known| report.replaces(known));
             if is_new {
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn late_report_replaces_no_newer_one_but_that_of_a_new_start_does() {
+    fn delayed_report_is_ignored_but_a_report_from_a_new_run_is_accepted() {
         let clock = Arc::new(ManualClock::new());
         let (first, second, other) = (boards(1, 7, &clock), boards(2, 8, &clock), NodeId::new(2));
         second.publish(&Fan(1));
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_the_last_report_or_from_the_start() {
+    fn silence_is_measured_from_the_last_report_or_from_startup() {
         let clock = Arc::new(ManualClock::new());
         let (first, other) = (boards(1, 7, &clock), NodeId::new(2));
         let seen = || -> Vec<_> {

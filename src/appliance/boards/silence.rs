@@ -1,21 +1,23 @@
-//! What follows when a board says nothing, by how long that has lasted. A server reports every
-//! second, a worker every five.
+//! The thresholds for how long a node has sent no report. A server reports every second, and a
+//! worker every five seconds.
 
 use std::time::Duration;
 
-/// Up to here a server counts as heard. Then its host is asked whether it is there at all.
+/// The silence up to which a server counts as reachable. After it, the server's host is probed.
 pub const HEARD: Duration = Duration::from_secs(2);
 
-/// No other board gets a turn in a rollout, and `status` no longer says that all is well.
+/// The silence after which a rollout starts no step on another node, and `status` no longer shows
+/// "All is well".
 pub const UNANSWERED: Duration = Duration::from_secs(3);
 
-/// It is away, and the owner is told.
+/// The silence after which a server counts as unreachable and the `server-away` condition starts.
 pub const AWAY: Duration = Duration::from_secs(5);
 
-/// If its host has answered nothing meanwhile, its board is off.
+/// The silence after which a server is confirmed down, provided that its host has responded to no
+/// probe.
 pub const OFF: Duration = Duration::from_secs(8);
 
-/// As [`UNANSWERED`], for a worker.
+/// The equivalent of [`UNANSWERED`] for a worker.
 pub const WORKER_UNANSWERED: Duration = Duration::from_secs(15);
 
 const _: () = {

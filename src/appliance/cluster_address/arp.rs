@@ -1,4 +1,4 @@
-//! ARP over Ethernet (RFC 826): its packets, what they mean for one address, and their socket.
+//! Encodes, interprets, sends and receives ARP packets over Ethernet (RFC 826).
 
 use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
@@ -13,23 +13,24 @@ use super::protocol::{ArpObservations, Mac};
 
 const ETHER_TYPE: u16 = 0x0806;
 
-/// The Ethernet type, then: Ethernet, IPv4, the lengths of their addresses, and the high byte of
-/// the operation.
+/// The fixed bytes of a frame: the EtherType, the hardware type (Ethernet), the protocol type
+/// (IPv4), the two address lengths, and the high byte of the operation.
 const HEAD: [u8; 9] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0];
 
-/// The shortest Ethernet frame.
+/// The minimum length of an Ethernet frame.
 const FRAME_BYTES: usize = 60;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
 const UNKNOWN: Mac = Mac([0; 6]);
 
-/// Marks a probe as a demand, in the target's hardware address, which other devices ignore.
+/// The target hardware address that marks a probe as an
+/// [`ArpRequest::Demand`](super::protocol::ArpRequest::Demand). Other devices ignore this field.
 const DEMAND: Mac = Mac(*b"\x02k3s\x00\x01");
 
-/// Devices whose claims one answer tells.
+/// The maximum number of claiming devices that one response lists.
 const CLAIMS_MAX: usize = 8;
 
-/// A request, which goes to all, or a reply, which goes to its target.
+/// An ARP request, which is broadcast, or an ARP reply, which is sent to its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Packet {
     is_reply: bool,
@@ -38,7 +39,8 @@ pub(super) struct Packet {
 }
 
 impl Packet {
-    /// With the same address twice it is an announcement; from no address, a probe.
+    /// Builds a request. It is an announcement if the sender's address is `wanted`, and a probe if
+    /// the sender's address is unspecified.
     pub(super) const fn request(sender: (Mac, Ipv4Addr), wanted: Ipv4Addr) -> Self {
         Self { is_reply: false, sender, target: (UNKNOWN, wanted) }
     }
@@ -47,14 +49,15 @@ impl Packet {
         Self { is_reply: false, sender: (from, Ipv4Addr::UNSPECIFIED), target: (DEMAND, wanted) }
     }
 
-    /// The answer of a holder, if this asks for its address.
+    /// Returns the reply that `holder` should send, if this packet is a request for its address.
     pub(super) fn answer(&self, holder: (Mac, Ipv4Addr)) -> Option<Self> {
         let asks = !self.is_reply && self.target.1 == holder.1 && self.sender.1 != holder.1;
         asks.then_some(Self { is_reply: true, sender: holder, target: self.sender })
     }
 
-    /// Notes what this packet of another device says of the address. A plain request from the
-    /// address is no claim: a deaf board's kernel sends those for its old connections.
+    /// Records what this packet from another device shows about `address`. An ordinary request that
+    /// is sent from the address is not a claim, because the kernel of a server that can no longer
+    /// receive still sends those for its old connections.
     pub(super) fn note(&self, address: Ipv4Addr, heard: &mut ArpObservations) {
         let (mac, from) = self.sender;
         let is_claim = from == address && (self.is_reply || self.target.1 == address);
@@ -87,8 +90,8 @@ impl Packet {
     }
 }
 
-/// Sends and receives on one interface. tokio's type for UDP serves any socket of datagrams, and
-/// needs no unsafe code.
+/// A packet socket on one interface. It is wrapped in tokio's UDP type, which works for any
+/// datagram socket and avoids unsafe code.
 pub(super) struct ArpSocket(UdpSocket);
 
 impl ArpSocket {
@@ -96,17 +99,17 @@ impl ArpSocket {
         let protocol = libc::c_int::from(ETHER_TYPE.to_be());
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol.into()))?;
         bind(socket.as_raw_fd(), interface)?;
-        // Until now it has received on every interface.
+        // Discard frames that arrived from other interfaces before the socket was bound.
         while (&socket).read(&mut [0]).is_ok() {}
         Ok(Self(UdpSocket::from_std(socket.into())?))
     }
 
-    /// A packet that cannot be sent is one that got lost: all are repeated.
+    /// Sends a packet. Errors are treated like packet loss, because every packet is repeated.
     pub(super) fn send(&self, packet: &Packet) {
         drop(SockRef::from(&self.0).send(&packet.encode()));
     }
 
-    /// `None` for a frame that is no ARP of IPv4, and when the interface goes down.
+    /// Receives one frame. Returns `None` if it is not IPv4 ARP, or if the interface goes down.
     pub(super) async fn receive(&self) -> Option<Packet> {
         let mut frame = [0; FRAME_BYTES];
         let length = self.0.recv(&mut frame).await.ok()?;
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn short_or_foreign_frames_are_no_packets() {
+    fn truncated_or_non_arp_frames_are_rejected() {
         let frame = Packet::demand(MAC, ADDRESS).encode();
         assert!((0..42).all(|length| Packet::decode(&frame[..length]).is_none()));
         assert!(Packet::decode(&frame[..42]).is_some());

@@ -1,8 +1,9 @@
-//! The daemon's task around the [`Election`], and the ways to ask it for a handover.
+//! The daemon's task that drives the [`Election`], and the two ways to ask it to hand the address
+//! over.
 //!
-//! Before K3s stops, its unit runs [`hand_over`], which connects to a socket in the runtime
-//! directory; the task closes the connection when the address has moved, or is to stay. Before the
-//! daemon itself stops it calls [`AddressHandle::give_up`].
+//! Before K3s stops, its unit calls [`hand_over`], which connects to a socket in the runtime
+//! directory. The task closes that connection once the address has moved, or if it has to stay.
+//! Before the daemon itself stops, it calls [`AddressHandle::give_up`].
 
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,61 +27,64 @@ use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_raft::Node;
 
-/// In the runtime directory.
+/// The name of the handover socket in the runtime directory.
 const HANDOVER_SOCKET: &str = "hand-over-address";
 
-/// Longest wait for another server to take the address.
+/// The maximum time to wait for another server to take over the address.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
 
-/// A K3s that is about to stop does not count as ready for this long; then its probe knows.
+/// The time for which a K3s that announced its stop counts as not ready. After that, its health
+/// probe has noticed the stop.
 const K3S_STOPPING: Duration = Duration::from_secs(5);
 
-/// A unit that keeps failing is started no more often.
-const RESTART_PAUSE: Duration = Duration::from_secs(5);
+/// The minimum interval between starts of the address unit, in case it keeps failing.
+const RESTART_BACKOFF: Duration = Duration::from_secs(5);
 
-/// An obstacle is logged when it has lasted this long: at a boot, DHCP takes a while.
-const OBSTACLE_PATIENCE: Duration = Duration::from_secs(10);
+/// The time after which an obstacle is logged. DHCP takes a while during boot.
+const OBSTACLE_LOG_DELAY: Duration = Duration::from_secs(10);
 
-/// What this task reads of the section of rollouts.
+/// The part of the rollout report section that this task reads.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Turn {
+struct RolloutSection {
     is_leaving: bool,
 }
 
-impl ReportSection for Turn {
+impl ReportSection for RolloutSection {
     const NAME: &'static str = "rollout";
 }
 
-/// What the rest of the daemon has of the address. It outlasts the instances of a node.
+/// The daemon's handle to the cluster address. It outlives restarts of the node within the process.
 #[derive(Clone, Debug, Default)]
 pub struct AddressHandle {
     address: watch::Sender<Option<IpAddr>>,
-    /// The task has the only receiver, while the cluster has an address.
+    /// The signal that the node is stopping. The election task holds the only receiver, and only
+    /// while the cluster has an address.
     stops: watch::Sender<bool>,
 }
 
 impl AddressHandle {
-    /// The address, wherever it is held.
+    /// Subscribes to the configured cluster address, regardless of which server holds it.
     pub fn watch(&self) -> watch::Receiver<Option<IpAddr>> {
         self.address.subscribe()
     }
 
-    /// An instance begins, with the address that is on its card.
+    /// Resets the handle for a starting node, with the address from its store.
     pub fn begin(&self, stored: Option<Ipv4Addr>) {
         self.address.send_replace(stored.map(IpAddr::V4));
         self.stops.send_replace(false);
     }
 
-    /// The instance ends. Returns when another server has the address, or none can take it.
+    /// Releases the address because the node is stopping. Returns once another server has taken it
+    /// or none can, or after a timeout.
     pub async fn give_up(&self) {
         self.stops.send_replace(true);
         let _in_time = tokio::time::timeout(HANDOVER_MAX, self.stops.closed()).await.is_ok();
     }
 }
 
-/// Tells the daemon with this runtime directory that K3s is about to stop, and waits for the move.
-/// Where no daemon listens, there is no address to move.
+/// Tells the daemon that owns `runtime_dir` that K3s is about to stop, and waits for the address to
+/// move. Does nothing if no daemon is listening, since there is then no address to move.
 pub fn hand_over(runtime_dir: &Path) {
     if let Ok(mut stream) =
         std::os::unix::net::UnixStream::connect(runtime_dir.join(HANDOVER_SOCKET))
@@ -90,32 +94,31 @@ pub fn hand_over(runtime_dir: &Path) {
     }
 }
 
-/// Runs the election of the cluster address, and carries out its result.
+/// The task that runs the election for the cluster address and applies its result.
 pub struct AddressController {
-    /// This server.
     pub node: Node,
-    /// All servers.
+    /// The reports of all servers.
     pub boards: Boards,
-    /// The rest of the daemon.
+    /// The handle shared with the rest of the daemon.
     pub handle: AddressHandle,
-    /// `cluster-address`.
+    /// The value of `cluster-address` in the local configuration.
     pub written: Option<Ipv4Addr>,
 }
 
 impl AddressController {
-    /// Follows the record, for as long as the node runs.
+    /// Watches the stored address setting, for as long as the node runs.
     pub fn follow(&self) -> impl Future<Output = ()> + use<> {
         setting::follow(self.node.clone(), self.written, self.handle.address.clone())
     }
 
-    /// Holds the address whenever that is this server's part, for as long as the node runs.
+    /// Holds the address whenever this server is elected, for as long as the node runs.
     pub async fn run(self) {
         let mut addresses = self.handle.watch();
         loop {
             let address = *addresses.borrow_and_update();
             let keeps = async {
                 if let Some(IpAddr::V4(address)) = address {
-                    Term::new(&self, address).run().await;
+                    AddressTask::new(&self, address).run().await;
                 }
                 task_health::idle(std::future::pending::<()>()).await;
             };
@@ -127,8 +130,8 @@ impl AddressController {
     }
 }
 
-/// The time in which the cluster has one address.
-struct Term<'a> {
+/// The controller's state for one address. It is replaced when the cluster address changes.
+struct AddressTask<'a> {
     boards: &'a Boards,
     clock: Arc<dyn Clock>,
     node: &'a Node,
@@ -136,30 +139,30 @@ struct Term<'a> {
     election: Election,
     stops: watch::Receiver<bool>,
     session: Option<Session>,
-    /// When a unit was started last, and how that failed.
+    /// The time at which the address unit was last started, and its last error.
     started: Option<(Instant, String)>,
     k3s_stops: Option<Instant>,
-    /// Since when there is an obstacle, and whether it was logged.
-    hindered: Option<(Instant, bool)>,
+    /// The time at which the current obstacle appeared, and whether it has been logged.
+    obstacle_since: Option<(Instant, bool)>,
 }
 
-impl<'a> Term<'a> {
-    fn new(keeper: &'a AddressController, address: Ipv4Addr) -> Self {
+impl<'a> AddressTask<'a> {
+    fn new(controller: &'a AddressController, address: Ipv4Addr) -> Self {
         Self {
-            boards: &keeper.boards,
-            clock: Arc::clone(&keeper.node.env().clock),
-            node: &keeper.node,
+            boards: &controller.boards,
+            clock: Arc::clone(&controller.node.env().clock),
+            node: &controller.node,
             address,
             election: Election::new(address),
-            stops: keeper.handle.stops.subscribe(),
+            stops: controller.handle.stops.subscribe(),
             session: None,
             started: None,
             k3s_stops: None,
-            hindered: None,
+            obstacle_since: None,
         }
     }
 
-    /// Ends when the daemon stops and the address has gone.
+    /// Runs the election until the daemon is stopping and the address has been released.
     async fn run(mut self) {
         let (listener, mut waiting) = (listen(), Vec::new());
         let mut changes = self.boards.changes();
@@ -190,8 +193,8 @@ impl<'a> Term<'a> {
         let (now, boards, own) = (self.clock.now(), self.boards, self.node.status().node);
         let is_ready = boards.own::<K3sHealth>().is_some_and(|k3s| k3s.state == K3sState::Ready)
             && !self.node.is_fenced(own)
-            && self.k3s_stops.is_none_or(|told| told + K3S_STOPPING < now)
-            && !boards.own::<Turn>().is_some_and(|turn| turn.is_leaving);
+            && self.k3s_stops.is_none_or(|announced| announced + K3S_STOPPING < now)
+            && !boards.own::<RolloutSection>().is_some_and(|section| section.is_leaving);
         let fitness = match (*self.stops.borrow(), is_ready) {
             (true, _) => Fitness::Unfit,
             (false, false) => Fitness::Alive,
@@ -215,31 +218,34 @@ impl<'a> Term<'a> {
         let (was_holder, before) = (self.election.is_holder(), self.election.standing().conflict);
         let order = self.election.step(self.clock.now(), view);
         if self.election.is_holder() {
-            // Before the first announcement, so that no server takes that for a withdrawn claim.
+            // Publish before the first announcement, so that no server takes the announcement for a
+            // withdrawn claim.
             self.boards.publish(self.election.standing());
         }
         let answer = self.ask(&order).await;
         self.election.see(self.clock.now(), answer);
         self.boards.publish(self.election.standing());
         if was_holder != self.election.is_holder() {
-            self.tell_move();
+            self.log_move();
         }
         let (address, conflict) = (self.address, self.election.standing().conflict);
         if let Some(mac) = conflict.filter(|_| conflict != before) {
             announce!(
                 EventId::ClusterAddressConflict,
                 { fields::ADDRESS } = %address,
-                "the device {mac} answers for the cluster address {address}"
+                "another device ({mac}) is using the cluster address {address}"
             );
         }
-        self.tell_obstacle();
+        self.log_obstacle();
     }
 
     async fn ask(&mut self, order: &UnitRequest) -> Result<UnitAnswer, String> {
         let now = self.clock.now();
         let session = match (self.session.take(), &self.started) {
             (Some(session), _) => Ok(session),
-            (None, Some((at, failure))) if now < *at + RESTART_PAUSE => return Err(failure.clone()),
+            (None, Some((at, failure))) if now < *at + RESTART_BACKOFF => {
+                return Err(failure.clone());
+            }
             (None, _) => {
                 self.started = Some((now, String::new()));
                 Session::open(self.address).await
@@ -258,25 +264,25 @@ impl<'a> Term<'a> {
         answer
     }
 
-    fn tell_move(&self) {
+    fn log_move(&self) {
         let address = self.address;
         let text = match self.election.gave_up().filter(|_| !self.election.is_holder()) {
-            Some(reason) => format!("gave up the cluster address {address}: {reason}"),
+            Some(reason) => format!("released the cluster address {address}: {reason}"),
             None => format!("this server holds the cluster address {address}"),
         };
         announce!(EventId::ClusterAddressChanged, { fields::ADDRESS } = %address, "{text}");
     }
 
-    fn tell_obstacle(&mut self) {
+    fn log_obstacle(&mut self) {
         let (now, address) = (self.clock.now(), self.address);
         let obstacle = self.election.standing().obstacle.as_ref();
-        // Without a link there is more wrong than the address, and other lines say so.
+        // A missing network link affects more than the address, and is logged elsewhere.
         let Some(obstacle) = obstacle.filter(|it| !matches!(it, Obstacle::NoCarrier(_))) else {
-            self.hindered = None;
+            self.obstacle_since = None;
             return;
         };
-        let (since, was_told) = self.hindered.get_or_insert((now, false));
-        if *since + OBSTACLE_PATIENCE <= now && !std::mem::replace(was_told, true) {
+        let (since, was_logged) = self.obstacle_since.get_or_insert((now, false));
+        if *since + OBSTACLE_LOG_DELAY <= now && !std::mem::replace(was_logged, true) {
             announce!(
                 EventId::ClusterAddressUnusable,
                 fix: obstacle.remedy(),
@@ -287,12 +293,13 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Only under systemd, which also stops K3s. The directory is in memory.
+/// Opens the handover socket. It exists only under systemd, which is also what stops K3s. The
+/// runtime directory is in memory, so this does not block on the card.
 fn listen() -> Option<UnixListener> {
     let path = run_dir::own()?.join(HANDOVER_SOCKET);
     drop(std::fs::remove_file(&path));
-    let tell = |error| tracing::warn!("{}: {error}", path.display());
-    UnixListener::bind(&path).map_err(tell).ok()
+    let warn = |error| tracing::warn!("{}: {error}", path.display());
+    UnixListener::bind(&path).map_err(warn).ok()
 }
 
 async fn accept(listener: Option<&UnixListener>) -> Option<UnixStream> {

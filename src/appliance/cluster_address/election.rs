@@ -1,16 +1,20 @@
-//! Decides whether this server holds the address. Pure: time and all input are arguments.
+//! Decides whether this server holds the cluster address. It does no I/O, and takes the time as an
+//! argument.
 //!
-//! The servers' reports say who *should* hold it: the holder while no other server is fitter, else
-//! the fittest with the lowest id. Raft has no part in that, because the address must outlast the
-//! quorum. ARP says who *does* hold it, also between servers whose reports do not get through.
+//! The servers' reports determine which server *should* hold the address: the current holder while
+//! no other server is fitter, and otherwise the fittest server with the lowest id. Raft is not
+//! involved, because the address must keep working without a quorum. ARP shows which server *does*
+//! hold it, even between servers that cannot exchange reports.
 //!
 //! # Invariants
 //!
-//! - A server takes the address only while no other device claims it on the wire.
-//! - Of two holders of which at least one hears the other, one gives up within [`CONTEST`].
-//! - A holder that is not [`Fitness::Ready`] gives way to a server that is, and to no other.
-//! - A server that hears nothing takes nothing. If it holds the address it keeps it, but stops
-//!   announcing it: it may be deaf, and must not keep the others from taking over.
+//! - A server takes the address only while no other device claims it on the network.
+//! - If there are two holders and at least one receives the other's packets, one releases the
+//!   address within [`CONTEST`].
+//! - A holder that is not [`Fitness::Ready`] yields to a server that is, and to no other.
+//! - A server that receives nothing never takes the address. If it already holds the address, it
+//!   keeps it but stops announcing it: it may be able to send but not receive, and must not prevent
+//!   the others from taking over.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,62 +31,68 @@ use crate::boards::ReportSection;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
 
-/// Reports and announcements come each second. After this long without one their sender is gone.
+/// The time without a report or announcement after which the sender counts as gone. Both are sent
+/// every second.
 pub const SILENCE: Duration = Duration::from_millis(2500);
 
-/// A server takes the address only if it has heard something within this time. One that has gone
-/// deaf misses the holder 1.5 s later at the earliest, when its other reports still count.
+/// The time within which a server must have received something in order to take the address. A
+/// server that stops receiving notices the holder's absence 1.5 s later at the earliest, when its
+/// other reports have not yet expired.
 const FRESH: Duration = Duration::from_millis(1250);
 
-/// How long the holder with the lower MAC waits for the other one to give up.
+/// The time for which the holder with the lower MAC address waits for the other holder to release
+/// the address.
 pub const CONTEST: Duration = Duration::from_secs(2);
 
-/// Between two announcements, and between two questions to the gateway.
+/// The interval between announcements, and between ARP requests for the gateway.
 const REPEAT: Duration = Duration::from_millis(950);
 
-/// Between two steps, and between two probes for an address that may be another device's.
+/// The normal interval between election steps, and between probes for an address that another
+/// device may be using.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The same while the address has no holder. A new holder's first announcements come as quickly.
+/// The step and probe interval while the address has no holder. A new holder's first announcements
+/// use it too.
 const QUICK: Duration = Duration::from_millis(100);
 
-/// How long an address is probed that a server had until just now, and announced quickly.
+/// The time for which a recently held address is probed before it is taken, and for which a new
+/// holder announces at the [`QUICK`] interval.
 const BURST: Duration = Duration::from_millis(300);
 
-/// Between the holder's probes, which find a device that was given the address later.
+/// The interval between the holder's probes, which detect a device that was assigned the address
+/// later.
 const RECHECK: Duration = Duration::from_secs(5);
 
-/// Devices whose claims are remembered.
+/// The maximum number of claiming devices that are tracked.
 const CLAIMS_MAX: usize = 16;
 
-/// How well a server would do as the holder.
+/// A server's suitability as the holder of the address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fitness {
-    /// It stops, or has an [`Obstacle`].
+    /// The server is stopping, or has an [`Obstacle`].
     #[default]
     Unfit,
-    /// Apps and joining work there.
+    /// The server can serve applications and joins.
     Alive,
-    /// Its K3s serves, too, and it hears a majority of the servers.
+    /// The server's K3s is ready too, and the server receives reports from a majority.
     Ready,
 }
 
-/// The section of a server's report on the address.
+/// The report section with a server's state in the election.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddressReport {
-    /// The address as that server knows it.
+    /// The cluster address as this server knows it.
     pub address: Option<Ipv4Addr>,
-    /// How well it would do.
     pub fitness: Fitness,
-    /// Its kernel has the address, or may still have it.
+    /// Whether the server's kernel has the address, or may still have it.
     pub holds: bool,
-    /// By which its claims are known.
+    /// The MAC addresses by which the server's ARP claims are recognized.
     pub macs: Vec<Mac>,
-    /// Why it is unfit.
+    /// The reason why the server cannot hold the address.
     pub obstacle: Option<Obstacle>,
-    /// A device that is no server and keeps claiming the address.
+    /// The MAC address of a device that keeps claiming the address and is not a server.
     pub conflict: Option<Mac>,
 }
 
@@ -90,30 +100,29 @@ impl ReportSection for AddressReport {
     const NAME: &'static str = "cluster-address";
 }
 
-/// Another member.
+/// Another member, as seen by the election.
 #[derive(Clone, Debug)]
 pub struct OtherServer {
-    /// Which.
     pub id: NodeId,
-    /// Since its last report.
+    /// The time since the member's last report.
     pub silent_for: Duration,
-    /// In that report; the default if it says nothing of this address.
+    /// The member's election state, or the default if its report does not cover this address.
     pub standing: AddressReport,
 }
 
-/// What a server knows apart from the wire.
+/// The election's inputs other than ARP traffic.
 #[derive(Clone, Debug)]
 pub struct ElectionView {
-    /// This server.
+    /// The local server's id.
     pub own: NodeId,
-    /// As far as its daemon and its K3s go.
+    /// The local fitness according to the daemon and K3s, before the network is considered.
     pub fitness: Fitness,
     /// All other members.
     pub others: Vec<OtherServer>,
 }
 
 impl ElectionView {
-    /// Those whose reports arrive.
+    /// Returns the members whose reports are currently arriving.
     pub fn near(&self) -> impl Iterator<Item = &OtherServer> {
         self.others.iter().filter(|other| other.silent_for < SILENCE)
     }
@@ -131,36 +140,40 @@ impl ElectionView {
     }
 }
 
-/// Why a holder gave the address up.
+/// The reason why a holder released the address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReleaseReason {
-    /// Its daemon stops.
+    /// The daemon is stopping.
     Stops,
-    /// It cannot hold it.
+    /// The server can no longer hold the address.
     Obstacle(Obstacle),
-    /// By a report or a demand.
+    /// A report or an ARP demand showed that another server is fitter.
     Fitter,
-    /// Another holder.
+    /// Another device claims the address too.
     Claimed(Mac),
 }
 
 impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stops => f.write_str("this server stops"),
+            Self::Stops => f.write_str("this server is stopping"),
             Self::Obstacle(obstacle) => write!(f, "it {obstacle}"),
-            Self::Fitter => f.write_str("another server has a ready K3s and a majority"),
-            Self::Claimed(mac) => write!(f, "{mac} answers for it, too"),
+            Self::Fitter => {
+                f.write_str("another server has a ready K3s and reaches a majority of the servers")
+            }
+            Self::Claimed(mac) => write!(f, "the device {mac} is using it too"),
         }
     }
 }
 
-/// When a device claimed the address first and last, without a [`SILENCE`] in between.
+/// The times of a device's first and last claim to the address, with no gap of [`SILENCE`] in
+/// between.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     first: Instant,
     last: Instant,
-    /// Since when the device is not known as a server. One that restarts reports no MAC at first.
+    /// The time since which the device has not been known as a server. A restarting server reports
+    /// no MAC address at first.
     unknown_since: Instant,
 }
 
@@ -170,36 +183,38 @@ impl Claim {
     }
 }
 
-/// What this server is about.
+/// The local server's role in the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Standby,
-    /// It is the one to take the address, and has probed since then.
+    /// The server is next to take the address, and has been probing since this time.
     Candidate(Instant),
-    /// Since then.
+    /// The server has held the address since this time.
     Holder(Instant),
 }
 
-/// One server's decision whether it holds the cluster address. Each [`Election::step`] is followed
-/// by an [`Election::see`].
+/// The state machine that decides whether this server holds the cluster address. Each
+/// [`Election::step`] must be followed by an [`Election::see`].
 #[derive(Debug)]
 pub struct Election {
     standing: AddressReport,
     role: Role,
-    /// `None` before the unit's first answer, and with an obstacle.
+    /// The network link. `None` before the unit's first response, and while there is an obstacle.
     link: Option<NetworkLink>,
     gave_up: Option<ReleaseReason>,
-    /// When the unit was last told to hold the address, unless it has confirmed a release since.
+    /// The time of the last request to hold the address, unless the unit has since confirmed a
+    /// release.
     renewed: Option<Instant>,
     outranked_since: Option<Instant>,
     claims: BTreeMap<Mac, Claim>,
-    /// When a server's claim was last known, and when one was withdrawn by its report.
+    /// The last time at which a server was seen claiming the address. `released` is the time at
+    /// which a report withdrew such a claim.
     served: Option<Instant>,
     released: Option<Instant>,
     demanded: Option<Instant>,
     heard: Option<Instant>,
-    /// When it last heard nothing. Probes from before that prove nothing.
-    deaf: Option<Instant>,
+    /// The last time at which this server was receiving nothing. Probes before that prove nothing.
+    last_not_receiving: Option<Instant>,
     sent: BTreeMap<ArpRequest, Instant>,
 }
 
@@ -208,7 +223,7 @@ fn is_within(now: Instant, at: Option<Instant>, time: Duration) -> bool {
 }
 
 impl Election {
-    /// For a server that has just learned of this address.
+    /// Creates the election state of a server that has just learned of `address`.
     pub fn new(address: Ipv4Addr) -> Self {
         Self {
             standing: AddressReport { address: Some(address), ..AddressReport::default() },
@@ -222,27 +237,27 @@ impl Election {
             released: None,
             demanded: None,
             heard: None,
-            deaf: None,
+            last_not_receiving: None,
             sent: BTreeMap::new(),
         }
     }
 
-    /// What the other servers are to be told.
+    /// Returns the report section to publish to the other servers.
     pub const fn standing(&self) -> &AddressReport {
         &self.standing
     }
 
-    /// Whether the last order was to hold the address.
+    /// Returns whether the last request to the unit was to hold the address.
     pub const fn is_holder(&self) -> bool {
         matches!(self.role, Role::Holder(_))
     }
 
-    /// Why it gave the address up last.
+    /// Returns the reason why the address was last released.
     pub const fn gave_up(&self) -> Option<&ReleaseReason> {
         self.gave_up.as_ref()
     }
 
-    /// Decides.
+    /// Advances the election, and returns the request to send to the address unit.
     pub fn step(&mut self, now: Instant, view: &ElectionView) -> UnitRequest {
         self.standing.fitness = match self.link {
             None => Fitness::Unfit,
@@ -250,11 +265,11 @@ impl Election {
             Some(_) => view.fitness.min(Fitness::Alive),
         };
         self.review_claims(now, view);
-        if !self.hears(now, view, FRESH) {
-            self.deaf = Some(now);
+        if !self.has_received(now, view, FRESH) {
+            self.last_not_receiving = Some(now);
         }
         if !self.is_holder() {
-            self.role = self.stand(now, view);
+            self.role = self.next_role(now, view);
         } else if let Some(reason) = self.reason_to_give_up(now, view) {
             (self.role, self.gave_up, self.outranked_since) = (Role::Standby, Some(reason), None);
         }
@@ -266,7 +281,7 @@ impl Election {
         UnitRequest { want, send: self.requests(now, view) }
     }
 
-    /// Takes the unit's answer to the last order, or why there is none.
+    /// Processes the unit's response to the last request, or the error that prevented one.
     pub fn see(&mut self, now: Instant, answer: Result<UnitAnswer, String>) {
         if answer.is_ok() && !self.is_holder() {
             (self.renewed, self.standing.holds) = (None, false);
@@ -277,7 +292,8 @@ impl Election {
         };
         match &link {
             Ok(link) => self.standing.macs.clone_from(&link.macs),
-            // Its answers for the address are then those of any other device that has it.
+            // The address is this host's own, so its ARP replies count like those of any other
+            // conflicting device.
             Err(Obstacle::Own(_)) => self.standing.macs.clear(),
             Err(_) => {}
         }
@@ -292,12 +308,12 @@ impl Election {
         self.heard = heard.anything.then_some(now).or(self.heard);
     }
 
-    /// How long the next step may wait, unless a report changes.
+    /// Returns the time to wait before the next step, unless a report changes first.
     pub fn pause(&self, now: Instant) -> Duration {
         let is_urgent = match self.role {
             Role::Holder(since) => is_within(now, Some(since), BURST) || !self.claims.is_empty(),
             Role::Candidate(_) => self.standing.conflict.is_none(),
-            // An announcement is overdue.
+            // Step quickly if the holder's announcement is overdue.
             Role::Standby => {
                 let last = self.claims.values().map(|claim| claim.last).max();
                 is_within(now, self.served, SILENCE) && !is_within(now, last, REPEAT + TICK)
@@ -306,7 +322,7 @@ impl Election {
         if is_urgent { QUICK } else { TICK }
     }
 
-    /// Forgets claims that have ended, and finds the one of a foreign device.
+    /// Drops expired and withdrawn claims, and detects a claim by a device that is not a server.
     fn review_claims(&mut self, now: Instant, view: &ElectionView) {
         let count = self.claims.len();
         let is_withdrawn = |mac: &Mac| {
@@ -320,11 +336,11 @@ impl Election {
         for (_, claim) in self.claims.iter_mut().filter(|(mac, _)| view.is_server(**mac)) {
             (self.served, self.released, claim.unknown_since) = (Some(now), None, claim.last);
         }
-        // A server's first claim may overtake its first report, most of all after a start.
+        // A server's first claim may arrive before its first report, especially after startup.
         let knows_all = view.others.iter().all(|other| other.silent_for < Duration::MAX);
-        let patience = if knows_all { REPEAT } else { 4 * SILENCE };
+        let grace_period = if knows_all { REPEAT } else { 4 * SILENCE };
         let is_foreign = |(_, claim): &(&Mac, &Claim)| {
-            patience <= claim.last.duration_since(claim.unknown_since)
+            grace_period <= claim.last.duration_since(claim.unknown_since)
         };
         self.standing.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
     }
@@ -333,8 +349,8 @@ impl Election {
         self.standing.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
-    /// Whether a report or any ARP packet has arrived within this time.
-    fn hears(&self, now: Instant, view: &ElectionView, time: Duration) -> bool {
+    /// Returns whether a report or any ARP packet has arrived within `time`.
+    fn has_received(&self, now: Instant, view: &ElectionView, time: Duration) -> bool {
         let has_report = view.others.iter().any(|other| other.silent_for < time);
         view.others.is_empty() || has_report || is_within(now, self.heard, time)
     }
@@ -357,18 +373,19 @@ impl Election {
         if is_outranked && !is_early || self.is_outbid(now) {
             return Some(ReleaseReason::Fitter);
         }
-        // A single packet of another device, such as a repeater's proxy answer, moves nothing.
-        let patience = |mac: Mac| match (mac < link.mac, view.is_server(mac)) {
+        // A single packet from another device, such as a Wi-Fi repeater's proxy ARP reply, must not
+        // move the address.
+        let grace_period = |mac: Mac| match (mac < link.mac, view.is_server(mac)) {
             (true, true) => Duration::ZERO,
             (true, false) => REPEAT,
             (false, _) => CONTEST,
         };
-        let wins = |(mac, claim): &(&Mac, &Claim)| patience(**mac) <= claim.length();
+        let wins = |(mac, claim): &(&Mac, &Claim)| grace_period(**mac) <= claim.length();
         self.claims.iter().find(wins).map(|(mac, _)| ReleaseReason::Claimed(*mac))
     }
 
-    /// The next role of a server that is not the holder.
-    fn stand(&self, now: Instant, view: &ElectionView) -> Role {
+    /// Returns the next role of a server that is not the holder.
+    fn next_role(&self, now: Instant, view: &ElectionView) -> Role {
         let rank = (self.standing.fitness, Reverse(view.own));
         let goes_first = |other: &OtherServer| {
             other.standing.holds || rank < (other.standing.fitness, Reverse(other.id))
@@ -385,14 +402,14 @@ impl Election {
             SILENCE
         };
         let is_free = self.claims.is_empty() && probing <= now.duration_since(since);
-        if is_free && !is_within(now, self.deaf, REPEAT) && !self.is_outbid(now) {
+        if is_free && !is_within(now, self.last_not_receiving, REPEAT) && !self.is_outbid(now) {
             Role::Holder(now)
         } else {
             Role::Candidate(since)
         }
     }
 
-    /// What is due to be sent.
+    /// Returns the ARP requests that are due, and records them as sent.
     fn requests(&mut self, now: Instant, view: &ElectionView) -> Vec<ArpRequest> {
         let pace = |since, later| if is_within(now, Some(since), BURST) { QUICK } else { later };
         let mut wanted = match self.role {
@@ -401,7 +418,7 @@ impl Election {
                 vec![(ArpRequest::Demand, pace(since, TICK))]
             }
             Role::Candidate(since) => vec![(ArpRequest::Probe, pace(since, TICK))],
-            Role::Holder(_) if !self.hears(now, view, SILENCE) => vec![],
+            Role::Holder(_) if !self.has_received(now, view, SILENCE) => vec![],
             Role::Holder(since) => vec![
                 (
                     ArpRequest::Announcement,
@@ -427,7 +444,7 @@ mod tests {
     const HOLDER: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
     #[test]
-    fn claim_of_a_server_that_reports_no_mac_any_more_is_a_conflict_only_if_it_goes_on() {
+    fn claim_by_a_server_that_stops_reporting_its_mac_is_a_conflict_only_if_it_continues() {
         let (mut election, start) = (Election::new([10, 0, 0, 50].into()), Instant::now());
         let mut conflict = |second, macs: &[Mac], claims: &[Mac]| {
             let now = start + Duration::from_secs(second);

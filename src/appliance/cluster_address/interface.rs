@@ -1,9 +1,9 @@
-//! Adds the address to an interface of its own, and removes it, by netlink.
+//! Adds the cluster address to a dedicated interface, and removes it, using netlink.
 //!
-//! The interface is an empty bridge, because every kernel that runs K3s has those, and it stays
-//! down. The kernel accepts packets for its address on any interface all the same. K3s, flannel,
-//! DHCP clients and mDNS look at other interfaces, and an address of link scope there is never
-//! chosen as the source of a connection.
+//! The interface is an empty bridge, because every kernel that can run K3s supports bridges, and it
+//! stays down. The kernel still accepts packets for its address on any interface. K3s, flannel,
+//! DHCP clients and mDNS look only at other interfaces, and a link-scoped address on this one is
+//! never chosen as the source address of a connection.
 
 use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
@@ -20,10 +20,11 @@ use socket2::{Socket, Type};
 
 use super::protocol::LIFETIME;
 
-/// Its name. The board package keeps NetworkManager and networkd off all that begin with `k3s-`.
+/// The name of the interface. The board package makes NetworkManager and networkd ignore all names
+/// that begin with `k3s-`.
 pub const INTERFACE: &str = "k3s-address";
 
-/// Makes the interface unless it is there. Returns its index.
+/// Creates the interface unless it exists, and returns its index.
 pub(super) fn create() -> io::Result<u32> {
     if let Ok(index) = if_nametoindex(INTERFACE) {
         return Ok(index);
@@ -34,12 +35,13 @@ pub(super) fn create() -> io::Result<u32> {
     Ok(if_nametoindex(INTERFACE)?)
 }
 
-/// Deletes the interface if it is there.
+/// Deletes the interface if it exists.
 pub(super) fn delete() -> io::Result<()> {
     unless_gone(request(RouteNetlinkMessage::DelLink(named()), 0))
 }
 
-/// Adds the address for its [`LIFETIME`], or renews it. It is deprecated from the start.
+/// Adds or renews the address for its [`LIFETIME`]. The address is marked as deprecated from the
+/// start.
 pub(super) fn renew(address: Ipv4Addr) -> io::Result<()> {
     let (mut message, mut life) = (on_interface(address, create()?), CacheInfo::default());
     life.ifa_valid = u32::try_from(LIFETIME.as_secs()).map_err(io::Error::other)?;
@@ -47,7 +49,7 @@ pub(super) fn renew(address: Ipv4Addr) -> io::Result<()> {
     request(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// Removes the address if it is there.
+/// Removes the address if it is present.
 pub(super) fn remove(address: Ipv4Addr) -> io::Result<()> {
     let Ok(index) = if_nametoindex(INTERFACE) else { return Ok(()) };
     unless_gone(request(RouteNetlinkMessage::DelAddress(on_interface(address, index)), 0))
@@ -78,7 +80,8 @@ fn unless_gone(done: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// The kernel has carried a request out when `send` returns, so the answer is there.
+/// Sends a netlink request and checks the acknowledgement. The kernel has processed the request
+/// when `send` returns, so the read does not block.
 fn request(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let mut message = NetlinkMessage::from(message);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
@@ -88,11 +91,11 @@ fn request(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let mut socket =
         Socket::new(libc::AF_NETLINK.into(), Type::RAW, Some(libc::NETLINK_ROUTE.into()))?;
     socket.send(&bytes)?;
-    let mut answer = [0; 1024];
-    let length = socket.read(&mut answer)?;
-    let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer[..length]);
-    let NetlinkPayload::Error(answer) = answer.map_err(io::Error::other)?.payload else {
-        return Err(io::Error::other("the kernel's answer is no acknowledgement"));
+    let mut response = [0; 1024];
+    let length = socket.read(&mut response)?;
+    let response = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&response[..length]);
+    let NetlinkPayload::Error(response) = response.map_err(io::Error::other)?.payload else {
+        return Err(io::Error::other("the kernel's netlink response is not an acknowledgement"));
     };
-    answer.code.map_or(Ok(()), |_| Err(answer.to_io()))
+    response.code.map_or(Ok(()), |_| Err(response.to_io()))
 }

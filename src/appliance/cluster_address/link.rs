@@ -1,4 +1,4 @@
-//! Finds the interface by which this board is in the network of an address.
+//! Finds the interface that connects this host to the network of the cluster address.
 
 use std::net::Ipv4Addr;
 use std::{fs, io};
@@ -10,7 +10,7 @@ use nix::sys::socket::{LinkAddr, SockaddrStorage};
 use super::interface::INTERFACE;
 use super::protocol::{Mac, NetworkLink, Obstacle};
 
-/// One IPv4 address of the board.
+/// One IPv4 address of this host, with its interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Attachment {
     interface: String,
@@ -26,21 +26,22 @@ impl Attachment {
     }
 }
 
-/// Where packets for the address are sent and heard.
+/// The interface on which ARP packets for the cluster address are sent and received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Port {
-    /// What a packet socket is bound to.
+    /// The link-layer address to bind a packet socket to.
     pub(super) hardware: LinkAddr,
-    /// The board's own address there.
+    /// The host's own address on this interface.
     pub(super) own: Ipv4Addr,
-    /// The router there.
+    /// The router on this interface.
     pub(super) gateway: Option<Ipv4Addr>,
     pub(super) link: NetworkLink,
-    /// Of every interface of the board: what they send is no other device's.
+    /// The MAC addresses of all local interfaces, used to ignore this host's own packets.
     pub(super) own_macs: Vec<Mac>,
 }
 
-/// The first interface in the address' network that works: on a Pi, Ethernet comes before Wi-Fi.
+/// Chooses the first working interface in the network of `address`. On a Pi, Ethernet comes before
+/// Wi-Fi.
 fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, NetworkLink), Obstacle> {
     if let Some(own) = all.iter().find(|one| one.own == address) {
         return Err(Obstacle::Own(own.interface.clone()));
@@ -59,7 +60,8 @@ fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, Network
     Ok((best, NetworkLink { mac, macs: inside().filter_map(|one| one.mac).collect() }))
 }
 
-/// As it is now.
+/// Inspects the current interfaces, and returns the one to use for `address` or the reason why
+/// there is none.
 pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
     let counts = |one: &InterfaceAddress| {
         one.interface_name != INTERFACE && !one.flags.contains(InterfaceFlags::IFF_LOOPBACK)
@@ -94,7 +96,7 @@ pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
     }))
 }
 
-/// A router that is reached by this interface.
+/// Returns a router that is reached through this interface.
 fn gateway(interface: &str) -> Option<Ipv4Addr> {
     let of_route = |line: &str| {
         let mut columns = line.split_whitespace();
@@ -126,12 +128,12 @@ mod tests {
         ];
         for (address, expected) in [
             ("10.0.0.50", "wlan0, one of 2"),
-            ("10.0.0.1", "is the board's own address on eth0"),
+            ("10.0.0.1", "is this host's own address on eth0"),
             ("10.0.0.0", "is the network or broadcast address of 10.0.0.0/24"),
             ("10.0.0.255", "is the network or broadcast address of 10.0.0.0/24"),
             ("10.0.1.50", "is in the network of eth1, which has no link"),
             ("10.0.2.50", "is in the network of wg0, which has no ARP"),
-            ("10.0.3.50", "is outside the board's networks (10.0.0.0/24, "),
+            ("10.0.3.50", "is outside this host's networks (10.0.0.0/24, "),
         ] {
             let chosen = choose(address.parse().unwrap(), &all).map_or_else(
                 |obstacle| obstacle.to_string(),

@@ -1,18 +1,21 @@
-//! One IPv4 address that a living server holds, so that clients outlive any board.
+//! A virtual IPv4 address that moves to a working server, so that clients survive the failure of
+//! any server.
 //!
 //! # Shape
 //!
-//! The cluster remembers the address ([`setting`]). On each server a task ([`AddressController`]) feeds the
-//! other servers' reports and what is heard on the wire to the pure [`election`], and sends its
-//! orders ([`protocol`]) to a process of `k3s-server-cluster-address@.service` ([`unit`]). Only
-//! that process has privileges; it decides nothing. [`AddressOverview`] is what people are shown.
+//! The address is stored in the datastore ([`setting`]). On each server, a task
+//! ([`AddressController`]) feeds the other servers' reports and the observed ARP traffic to the
+//! I/O-free [`election`], and sends the resulting requests ([`protocol`]) to a process of
+//! `k3s-server-cluster-address@.service` ([`unit`]). Only that process is privileged, and it makes
+//! no decisions. [`AddressOverview`] summarizes the state for display.
 //!
 //! # Invariants
 //!
-//! - Holding and moving need no quorum, wait for no card, and write to none.
-//! - The address is a lease twice over: the unit removes it when the daemon's orders stop, and the
-//!   kernel when the unit's renewals stop.
-//! - It is on an interface of its own that is down, so no program takes it for the board's own.
+//! - Holding and moving the address need no quorum, and neither read from nor write to a card.
+//! - The address is leased at two levels: the unit removes it when the daemon's requests stop, and
+//!   the kernel removes it when the unit's renewals stop.
+//! - The address is on a dedicated interface that is down, so no program mistakes it for the host's
+//!   own address.
 
 mod arp;
 mod controller;

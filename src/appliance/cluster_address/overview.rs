@@ -1,4 +1,4 @@
-//! What people are shown of the address, from the servers' reports.
+//! Summarizes the state of the cluster address for display, from the servers' reports.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -7,21 +7,22 @@ use super::election::{AddressReport, SILENCE};
 use super::protocol::{Mac, Obstacle};
 use crate::boards::ReportedBoard;
 
-/// The address as one server sees it.
+/// The state of the cluster address, as seen by one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressOverview {
-    /// The address.
     pub address: Ipv4Addr,
-    /// The name of the server that holds it. There is none for a moment in every move.
+    /// The name of the server that holds the address. It is briefly `None` whenever the address
+    /// moves.
     pub holder: Option<String>,
-    /// Another device that answers for it.
+    /// The MAC address of another device that is using the address.
     pub conflict: Option<Mac>,
-    /// The servers that cannot hold it, and why.
+    /// The servers that cannot hold the address, each with the reason.
     pub obstacles: Vec<(String, Obstacle)>,
 }
 
 impl AddressOverview {
-    /// `None` if the cluster has no address. A silent server's last report does not count.
+    /// Builds the overview, or returns `None` if the cluster has no address. Ignores the reports of
+    /// unreachable servers.
     pub fn of(boards: &[ReportedBoard]) -> Option<Self> {
         let address =
             boards.iter().find(|board| board.is_own)?.section::<AddressReport>()?.address?;
@@ -43,7 +44,7 @@ impl AddressOverview {
 impl fmt::Display for AddressOverview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, held by {}", self.address, self.holder.as_deref().unwrap_or("no server"))?;
-        self.conflict.map_or(Ok(()), |mac| write!(f, "; the device {mac} answers for it"))
+        self.conflict.map_or(Ok(()), |mac| write!(f, "; the device {mac} is also using it"))
     }
 }
 
@@ -53,7 +54,7 @@ mod tests {
     use k3s_server_raft::Member;
 
     #[test]
-    fn holder_is_no_server_that_is_silent_or_holds_a_former_address() {
+    fn holder_is_never_an_unreachable_server_or_one_with_a_previous_address() {
         let board = |name: &str, last, holds| {
             let member = Member { name: name.to_owned(), ..Member::default() };
             let address = Some(Ipv4Addr::new(10, 0, 0, last));

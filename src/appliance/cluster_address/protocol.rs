@@ -1,7 +1,7 @@
-//! What the daemon and the network unit tell each other: lines of JSON on a Unix socket.
+//! The protocol between the daemon and the privileged address unit: lines of JSON on a Unix socket.
 //!
-//! The first line is the address. After that each [`UnitRequest`] is answered by a [`UnitAnswer`]. Both
-//! ends are the same program, and the unit ends with the connection.
+//! The first line is the address. After that, the unit responds to each [`UnitRequest`] with a
+//! [`UnitAnswer`]. Both ends are the same binary, and the unit exits when the connection closes.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,16 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use k3s_server_base::events::EventId;
 
-/// Where systemd starts a unit for each connection.
+/// The socket on which systemd starts one unit per connection.
 pub const SOCKET: &str = "/run/k3s-server-cluster-address.sock";
 
-/// The unit removes the address and ends when no order has come for this long.
+/// The time without a request after which the unit removes the address and exits.
 pub const LEASE: Duration = Duration::from_secs(2);
 
-/// The kernel removes the address this long after its last renewal, or half a second later.
+/// The time after the last renewal at which the kernel removes the address, with up to half a
+/// second of delay.
 pub const LIFETIME: Duration = Duration::from_secs(3);
 
-/// A hardware address.
+/// An Ethernet hardware address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Mac(pub [u8; 6]);
 
@@ -29,77 +30,80 @@ impl fmt::Display for Mac {
     }
 }
 
-/// What becomes of the address on this board.
+/// The desired state of the address on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredState {
-    /// It is here.
+    /// Add or renew the address.
     Hold,
-    /// It is not here, whichever process has added it.
+    /// Remove the address, whichever process added it.
     Release,
-    /// It is left alone: for a command that only probes.
+    /// Leave the address unchanged. Used by commands that only probe.
     Look,
 }
 
-/// An ARP request to all.
+/// A kind of broadcast ARP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ArpRequest {
-    /// Asks whether a device has the address (RFC 5227).
+    /// Asks whether any device has the address (RFC 5227).
     Probe,
-    /// A probe with a mark: the sender's K3s is ready, and it reaches a majority of the servers.
+    /// A specially marked probe, which means that the sender's K3s is ready and that the sender
+    /// reaches a majority of the servers.
     Demand,
-    /// Tells that the address is here.
+    /// Announces that this host has the address.
     Announcement,
-    /// Asks for the gateway, whose answer shows that this board still receives.
+    /// Asks for the gateway, whose reply shows that this host can still receive.
     Gateway,
 }
 
-/// What the unit is to do.
+/// A request from the daemon to the address unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitRequest {
-    /// First this.
+    /// The state to put the address in.
     pub want: DesiredState,
-    /// Then these are sent.
+    /// The ARP requests to send afterwards.
     pub send: Vec<ArpRequest>,
 }
 
-/// How this board is attached to the network of the address.
+/// The host's link to the network of the address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkLink {
-    /// Of the interface that is used.
+    /// The MAC address of the interface in use.
     pub mac: Mac,
-    /// Of all its interfaces in that network: the kernel answers on each.
+    /// The MAC addresses of all local interfaces in that network. The kernel replies to ARP on each
+    /// of them.
     pub macs: Vec<Mac>,
 }
 
-/// Why a board cannot hold the address. Reads as a sentence after the address.
+/// The reason why a host cannot hold the address. Its message continues a sentence that begins with
+/// the address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
 pub enum Obstacle {
-    /// With the networks that the board is in.
-    #[error("is outside the board's networks ({})", listed(.0))]
+    /// The address is in none of the host's networks, which are listed.
+    #[error("is outside this host's networks ({})", listed(.0))]
     Outside(Vec<String>),
-    /// An interface has it already.
-    #[error("is the board's own address on {0}")]
+    /// The named interface already has the address.
+    #[error("is this host's own address on {0}")]
     Own(String),
-    /// The first or last one of this network.
+    /// The address is the first or last one of the named network.
     #[error("is the network or broadcast address of {0}")]
     Reserved(String),
-    /// The way to the internet, which is never taken, even while it does not answer.
-    #[error("is the board's router")]
+    /// The address is the router's. It is never taken, even while the router does not respond.
+    #[error("is the address of this host's router")]
     Gateway,
-    /// A tunnel.
+    /// The interface does not use ARP, for example because it is a tunnel.
     #[error("is in the network of {0}, which has no ARP")]
     NoArp(String),
-    /// The cable.
+    /// The interface has no carrier, for example because its cable is unplugged.
     #[error("is in the network of {0}, which has no link")]
     NoCarrier(String),
-    /// The unit does not answer.
-    #[error("needs k3s-server-cluster-address.socket: {0}")]
+    /// The address unit does not respond.
+    #[error("needs k3s-server-cluster-address.socket, which failed: {0}")]
     Unit(String),
 }
 
 impl Obstacle {
-    /// What the operator can do.
+    /// Returns the suggested fix.
     pub fn remedy(&self) -> &'static str {
         if matches!(self, Self::Unit(_)) {
             return "as root, run `systemctl start k3s-server-cluster-address.socket`";
@@ -112,22 +116,22 @@ fn listed(networks: &[String]) -> String {
     if networks.is_empty() { "it has none".to_owned() } else { networks.join(", ") }
 }
 
-/// What was heard from other devices since the last answer.
+/// The ARP traffic received from other devices since the unit's last response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArpObservations {
-    /// These have announced the address, or answered for it.
+    /// The devices that announced the address or replied for it.
     pub claims: Vec<Mac>,
-    /// A [`ArpRequest::Demand`].
+    /// Whether an [`ArpRequest::Demand`] arrived.
     pub demand: bool,
-    /// Any ARP packet.
+    /// Whether any ARP packet arrived.
     pub anything: bool,
 }
 
-/// The unit's answer. The order has been carried out.
+/// The unit's response, sent after it has carried out the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitAnswer {
-    /// With an obstacle the address is not here.
+    /// The network link, or an obstacle, in which case the address is not held.
     pub link: Result<NetworkLink, Obstacle>,
-    /// On that link.
+    /// The ARP traffic received on that link.
     pub heard: ArpObservations,
 }

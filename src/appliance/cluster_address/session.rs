@@ -1,4 +1,4 @@
-//! The unprivileged end of a connection to the network unit.
+//! The unprivileged end of a connection to the address unit.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -13,54 +13,56 @@ use super::protocol::{
     ArpRequest, DesiredState, LEASE, Mac, Obstacle, SOCKET, UnitAnswer, UnitRequest,
 };
 
-/// The first answer waits for a process that starts from a card.
+/// The timeout for the first response, which has to wait for the unit's process to load from the
+/// card.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between the probes of [`probe`].
-const PROBE_PAUSE: Duration = Duration::from_millis(500);
+/// The interval between the ARP probes of [`probe`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One unit, which ends when this is dropped.
+/// A connection to one instance of the unit, which exits when this is dropped.
 pub(super) struct Session {
     stream: BufReader<UnixStream>,
-    patience: Duration,
+    time_limit: Duration,
 }
 
 impl Session {
     pub(super) async fn open(address: Ipv4Addr) -> io::Result<Self> {
         let mut stream = UnixStream::connect(SOCKET).await?;
         stream.write_all(format!("\"{address}\"\n").as_bytes()).await?;
-        Ok(Self { stream: BufReader::new(stream), patience: START_TIMEOUT })
+        Ok(Self { stream: BufReader::new(stream), time_limit: START_TIMEOUT })
     }
 
-    /// After an error the session is of no further use.
-    pub(super) async fn ask(&mut self, order: &UnitRequest) -> io::Result<UnitAnswer> {
-        // Only an address that may be held has to be renewed in time.
-        let next = if order.want == DesiredState::Look { START_TIMEOUT } else { LEASE };
-        let patience = std::mem::replace(&mut self.patience, next);
+    /// Sends a request and waits for the response. After an error, the session is unusable.
+    pub(super) async fn ask(&mut self, request: &UnitRequest) -> io::Result<UnitAnswer> {
+        // The short timeout is needed only if the address may be held and must be renewed in time.
+        let next = if request.want == DesiredState::Look { START_TIMEOUT } else { LEASE };
+        let time_limit = std::mem::replace(&mut self.time_limit, next);
         let asked = async {
-            self.stream.write_all((serde_json::to_string(order)? + "\n").as_bytes()).await?;
-            let mut answer = String::new();
-            if self.stream.read_line(&mut answer).await? == 0 {
-                return Err(io::Error::other("its process has ended"));
+            self.stream.write_all((serde_json::to_string(request)? + "\n").as_bytes()).await?;
+            let mut response = String::new();
+            if self.stream.read_line(&mut response).await? == 0 {
+                return Err(io::Error::other("the unit's process has exited"));
             }
-            Ok(serde_json::from_str(&answer)?)
+            Ok(serde_json::from_str(&response)?)
         };
-        timeout(patience, asked).await?
+        timeout(time_limit, asked).await?
     }
 }
 
-/// Whether this board could hold the address, and which other device has it.
+/// Checks that this host could hold `address`, and returns the MAC address of another device that
+/// is using it, if any.
 pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let failed = |error: io::Error| Obstacle::Unit(error.to_string());
     let mut session = Session::open(address).await.map_err(failed)?;
-    let (order, mut began) =
+    let (request, mut began) =
         (UnitRequest { want: DesiredState::Look, send: vec![ArpRequest::Probe] }, None);
     loop {
-        let UnitAnswer { link, heard } = session.ask(&order).await.map_err(failed)?;
+        let UnitAnswer { link, heard } = session.ask(&request).await.map_err(failed)?;
         link?;
         if !heard.claims.is_empty() || SILENCE <= began.get_or_insert_with(Instant::now).elapsed() {
             return Ok(heard.claims.first().copied());
         }
-        sleep(PROBE_PAUSE).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }

@@ -1,7 +1,8 @@
-//! Which address the cluster has.
+//! Stores which address the cluster uses.
 //!
-//! The key `cluster-address` gives it one if it has never had any. From then on the record counts,
-//! so that servers with different files agree, and only `k3s-server address` changes it.
+//! The configuration key `cluster-address` sets the address only if the cluster has never had one.
+//! From then on the stored record is authoritative, so that servers with different configuration
+//! files agree, and only `k3s-server address` changes it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -18,14 +19,15 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 use k3s_server_store::mvcc::Store;
 
-/// Between two looks at the record.
+/// The interval at which the record is read.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The record.
+/// The record that holds the cluster address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddressSetting {
-    /// `None`: it was removed, and a line that is left in a file does not bring it back.
+    /// The address, or `None` if it was removed. A leftover line in a configuration file does not
+    /// bring it back.
     pub address: Option<Ipv4Addr>,
 }
 
@@ -33,18 +35,21 @@ impl ClusterRecord for AddressSetting {
     const NAME: &'static str = "cluster-address";
 }
 
-/// The address on this card, before the node runs. What cannot be read is reported elsewhere.
+/// Reads the address from the local store, before the node runs. Read errors are reported
+/// elsewhere.
 pub fn stored(store: &Store) -> Option<Ipv4Addr> {
     record::get_stored::<AddressSetting>(store).ok()?.value?.address
 }
 
-/// The address that this host's server knows, or is about to give its cluster.
+/// Returns the address that the local server has stored or, if there is no record yet, the
+/// configured one that it is about to store.
 pub async fn ask(config: &Config) -> Result<Option<Ipv4Addr>, RecordError> {
     let found = record::get_local_through::<AddressSetting>(&ClientTarget::of(config)).await?;
     Ok(found.value.map_or(config.cluster_address, |setting| setting.address))
 }
 
-/// Tells of every change of the record. A task of its own, because it may wait for the card.
+/// Publishes every change of the record to `to`, and stores the configured address if there is no
+/// record. It is a separate task because it may block on the card.
 pub(super) async fn follow(
     node: Node,
     written: Option<Ipv4Addr>,
@@ -54,18 +59,19 @@ pub(super) async fn follow(
     loop {
         match record::get::<AddressSetting>(&node).map(|found| found.value) {
             Ok(Some(setting)) => {
-                tell(setting.address, &to);
+                publish(setting.address, &to);
                 if compared.replace(setting) != Some(setting) {
                     compare(written, setting.address);
                 }
             }
             Ok(None) => {
-                tell(None, &to);
-                // Only the first write succeeds. After a failure the next round tries again.
+                publish(None, &to);
+                // Only the first server's write succeeds. After an error, the next iteration
+                // retries.
                 let first = AddressSetting { address: written };
                 if written.is_some() && record::swap(&node, 0, Some(&first)).await.unwrap_or(false)
                 {
-                    tell(written, &to);
+                    publish(written, &to);
                 }
             }
             Err(error) => task_health::failed(error),
@@ -74,14 +80,18 @@ pub(super) async fn follow(
     }
 }
 
-fn tell(address: Option<Ipv4Addr>, to: &watch::Sender<Option<IpAddr>>) {
+fn publish(address: Option<Ipv4Addr>, to: &watch::Sender<Option<IpAddr>>) {
     let address = address.map(IpAddr::V4);
     if to.send_if_modified(|known| std::mem::replace(known, address) != address) {
-        announce!(EventId::ClusterAddressChanged, "the cluster address is {} now", word(address));
+        announce!(
+            EventId::ClusterAddressChanged,
+            "the cluster address is now {}",
+            describe(address)
+        );
     }
 }
 
-fn word(address: Option<impl ToString>) -> String {
+fn describe(address: Option<impl ToString>) -> String {
     address.map_or_else(|| "none".to_owned(), |address| address.to_string())
 }
 
@@ -91,8 +101,9 @@ fn compare(written: Option<Ipv4Addr>, address: Option<Ipv4Addr>) {
             EventId::ConfigurationWarning,
             fix: "remove `cluster-address` from the file, or run `k3s-server address set` with its value",
             { fields::ADDRESS } = %written,
-            "cluster-address is {written} on this server, and has no effect: the cluster remembers {}",
-            word(address)
+            "cluster-address is set to {written} on this server but has no effect: the \
+             cluster's stored address is {}",
+            describe(address)
         );
     }
 }

@@ -1,8 +1,9 @@
-//! The process of `k3s-server-cluster-address@.service`: carries out the orders of one connection.
+//! The process of `k3s-server-cluster-address@.service`, which carries out the requests of one
+//! connection.
 //!
-//! It reads no configuration and logs nothing while it runs, so no card can hold it up. Whatever
-//! it is told, it takes no address outside the board's networks, nor the router's, and none for
-//! longer than it is told to.
+//! It reads no configuration and logs nothing while it runs, so it never blocks on the card.
+//! Whatever it is asked, it never takes an address outside the host's networks or the router's
+//! address, and it holds an address only while requests keep arriving.
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
@@ -20,10 +21,12 @@ use super::protocol::{
     ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, UnitAnswer, UnitRequest,
 };
 
-/// Each renewal wakes every program that follows the host's addresses.
+/// The interval between renewals. Each renewal wakes every program that watches the host's
+/// addresses.
 const RENEWAL: Duration = Duration::from_millis(900);
 
-/// Serves the connection that systemd has made the standard input, until it or the lease ends.
+/// Serves the connection that systemd passed as standard input, until it closes or the lease
+/// expires.
 pub async fn run() -> io::Result<()> {
     let stream = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     stream.set_nonblocking(true)?;
@@ -41,10 +44,10 @@ struct Unit {
     address: Ipv4Addr,
     wire: Option<(Port, ArpSocket)>,
     heard: ArpObservations,
-    /// When the address was added or renewed, while it is held.
+    /// The time at which the address was last added or renewed, while it is held.
     renewed: Option<Instant>,
-    /// When the last order came that was more than a look.
-    ordered: Option<Instant>,
+    /// The time of the last request to hold or release the address.
+    last_request: Option<Instant>,
 }
 
 impl Unit {
@@ -54,39 +57,40 @@ impl Unit {
             wire: None,
             heard: ArpObservations::default(),
             renewed: None,
-            ordered: None,
+            last_request: None,
         }
     }
 
     async fn serve(&mut self, stream: BufReader<UnixStream>) -> io::Result<()> {
         let mut lines = stream.lines();
         loop {
-            let lease = self.renewed.and(self.ordered).map(|ordered| ordered + LEASE);
+            let lease =
+                self.renewed.and(self.last_request).map(|last_request| last_request + LEASE);
             tokio::select! {
                 biased;
                 () = sleep_until(lease.unwrap_or_else(Instant::now)), if lease.is_some() => {
                     return Ok(());
                 }
                 line = lines.next_line() => {
-                    // An order that has waited while this process was stopped is out of date.
+                    // A request that was queued while this process was suspended is out of date.
                     let is_current = lease.is_none_or(|end| Instant::now() < end);
                     let Some(line) = line.ok().flatten().filter(|_| is_current) else {
                         return Ok(());
                     };
-                    let seen = self.obey(&serde_json::from_str(&line)?)?;
+                    let seen = self.handle_request(&serde_json::from_str(&line)?)?;
                     let answer = serde_json::to_string(&seen)? + "\n";
                     if lines.get_mut().write_all(answer.as_bytes()).await.is_err() {
                         return Ok(());
                     }
                 }
                 packet = receive(self.wire.as_ref()) => {
-                    packet.inspect(|packet| self.hear(packet));
+                    packet.inspect(|packet| self.handle_packet(packet));
                 }
             }
         }
     }
 
-    fn obey(&mut self, order: &UnitRequest) -> io::Result<UnitAnswer> {
+    fn handle_request(&mut self, request: &UnitRequest) -> io::Result<UnitAnswer> {
         let found = link::find(self.address)?;
         self.wire = match (self.wire.take(), found.clone()) {
             (Some((known, socket)), Ok(port)) if known.hardware == port.hardware => {
@@ -95,18 +99,18 @@ impl Unit {
             (_, Ok(port)) => Some(ArpSocket::open(&port.hardware).map(|socket| (port, socket))?),
             (_, Err(_)) => None,
         };
-        if order.want != DesiredState::Look {
-            self.keep(order.want == DesiredState::Hold && self.wire.is_some())?;
+        if request.want != DesiredState::Look {
+            self.keep(request.want == DesiredState::Hold && self.wire.is_some())?;
         }
-        order.send.iter().for_each(|request| self.send(*request));
+        request.send.iter().for_each(|request| self.send(*request));
         Ok(UnitAnswer { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
     }
 
     fn keep(&mut self, holds: bool) -> io::Result<()> {
         let now = Instant::now();
-        if self.ordered.replace(now).is_none() {
-            // What can fail fails before this server is chosen. A unit that was killed has left
-            // the address behind.
+        if self.last_request.replace(now).is_none() {
+            // Do everything that can fail before this server is elected. Also remove an address
+            // that a killed unit left behind.
             interface::create()?;
             interface::remove(self.address)?;
         }
@@ -135,22 +139,23 @@ impl Unit {
         packet.inspect(|packet| socket.send(packet));
     }
 
-    fn hear(&mut self, packet: &Packet) {
+    fn handle_packet(&mut self, packet: &Packet) {
         let Some((port, socket)) = &self.wire else { return };
         if port.own_macs.contains(&packet.sender.0) {
             return;
         }
         packet.note(self.address, &mut self.heard);
-        // The kernel answers, too, but not with `arp_ignore`, which load balancers ask for.
+        // The kernel replies too, except when `arp_ignore` is set, as some load balancers require.
         if let Some(answer) = self.renewed.and(packet.answer((port.link.mac, self.address))) {
             socket.send(&answer);
         }
     }
 
-    /// After a longer stop of this process the kernel has removed the address, and the interface
-    /// may be another unit's.
+    /// Removes the address and the interface. Does nothing if this process was suspended for longer
+    /// than [`LIFETIME`]: the kernel has then removed the address, and another unit may own the
+    /// interface.
     fn clean_up(&self) -> io::Result<()> {
-        if self.ordered.is_none_or(|ordered| LIFETIME < ordered.elapsed()) {
+        if self.last_request.is_none_or(|last_request| LIFETIME < last_request.elapsed()) {
             return Ok(());
         }
         interface::remove(self.address)?;

@@ -1,4 +1,5 @@
-//! Decides what is wrong with the cluster as a whole, and with the servers that cannot say it.
+//! Checks the cluster as a whole (quorum, alarms, backups) and reports servers that are
+//! unreachable.
 
 use std::time::{Duration, Instant};
 
@@ -14,33 +15,33 @@ use super::servers::{BoardOverview, RESET_REMEDY, away, has_quorum};
 use super::tracker::Finding;
 use k3s_server_raft::majority;
 
-/// The schedule has waited for so long when a backup is old.
+/// The delay after which an overdue scheduled backup raises `backup-old`.
 const BACKUP_LATE: Duration = Duration::from_hours(2);
 
-/// A board that has not come back from its turn by then stops the rollout.
+/// The time after which a rollout stops if the rebooted server has not come back.
 const REBOOT_MAX: Duration = Duration::from_mins(10);
 
-/// What the owner has chosen for copies of backups.
+/// The configuration for keeping copies of backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Copies {
-    /// The servers copy each other's.
-    pub(super) are_taken: bool,
-    /// Backups go to a directory that the owner has named, which may be on another device.
-    pub(super) go_elsewhere: bool,
-    /// By then a copy has been made, if one can be.
-    pub(super) patience: Duration,
+pub(super) struct CopySettings {
+    /// Whether the servers copy each other's backups.
+    pub(super) between_servers: bool,
+    /// Whether backups go to a directory that the operator chose, which may be on another device.
+    pub(super) has_custom_directory: bool,
+    /// The time within which a new backup is normally copied.
+    pub(super) grace_period: Duration,
 }
 
-/// What this server knows beside the reports.
+/// The local inputs of the cluster checks, in addition to the servers' reports.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterFacts {
     pub(super) outage: Option<Outage>,
     pub(super) alarms: Vec<AlarmType>,
     pub(super) backup_overdue: Duration,
-    pub(super) copies: Copies,
+    pub(super) copies: CopySettings,
 }
 
-/// What is wrong. The overview's own conditions play no part.
+/// Returns the cluster-wide problems. Ignores the conditions that `overview` already contains.
 pub(super) fn judge(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
     let whole =
         [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
@@ -49,7 +50,7 @@ pub(super) fn judge(facts: &ClusterFacts, overview: &Overview, now: Instant) -> 
     whole.into_iter().flatten().chain(away).collect()
 }
 
-/// A server without a vote is told of no outage, so the reports count too.
+/// Checks for a lost quorum. Raft reports no outage to a learner, so the reports are checked too.
 fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Finding> {
     let outage = facts.outage.clone().or_else(|| {
         let voters = || overview.boards.iter().filter(|board| board.is_voter);
@@ -61,7 +62,8 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
             silent,
         })
     })?;
-    let sentence = format!("There is no quorum: writes wait for {}", outage.awaited());
+    let sentence =
+        format!("There is no quorum: writes are blocked waiting for {}", outage.awaited());
     let mut finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
     if outage.voters.saturating_sub(outage.silent.len()) < majority(outage.voters) {
         finding.remedy = [&finding.remedy, "; ", RESET_REMEDY].concat();
@@ -71,60 +73,63 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
     Some(Finding { lasted, ..finding.with(severity) })
 }
 
-/// One of two servers reboots in its turn.
+/// Returns whether the quorum is lost only because a rollout is rebooting one of two servers.
 fn is_planned(overview: &Overview) -> bool {
     let mut voters = overview.boards.iter().filter(|board| board.is_voter);
-    let has_turn = |board: &BoardOverview| {
+    let is_current_step = |board: &BoardOverview| {
         overview.shared.turn() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
     };
-    voters.clone().count() == 2 && voters.any(|board| !board.is_own && has_turn(board))
+    voters.clone().count() == 2 && voters.any(|board| !board.is_own && is_current_step(board))
 }
 
 fn alarm(ClusterFacts { alarms, .. }: &ClusterFacts) -> Option<Finding> {
     let (why, remedy) = if alarms.contains(&AlarmType::Corrupt) {
         (
-            "the servers' data differs (CORRUPT)",
-            "find the member that differs, remove it and join it again",
+            "the data differs between servers (CORRUPT)",
+            "find the server whose data differs, remove it from the cluster and join it again",
         )
     } else if alarms.contains(&AlarmType::Nospace) {
-        let remedy = "free space on the full cards; for a quota, compact and defragment, or raise \
-                      `quota-backend-bytes`, then `etcdctl alarm disarm`";
-        ("its cards or its quota are full (NOSPACE)", remedy)
+        let remedy = "free up space on the full cards; if the quota was reached, compact and defragment \
+             the datastore or raise `quota-backend-bytes`, then run `etcdctl alarm disarm`";
+        ("its cards are full or its quota is reached (NOSPACE)", remedy)
     } else {
         return None;
     };
-    let sentence = format!("The datastore refuses writes: {why}");
+    let sentence = format!("The datastore is rejecting writes: {why}");
     Some(Finding::new(Kind::DatastoreAlarm, sentence, remedy).with(Severity::Critical))
 }
 
 fn backup_age(ClusterFacts { backup_overdue, .. }: &ClusterFacts) -> Option<Finding> {
     (BACKUP_LATE <= *backup_overdue).then(|| {
-        let sentence = format!("The scheduled backup is {} late", span(backup_overdue.as_secs()));
+        let sentence =
+            format!("The scheduled backup is {} overdue", span(backup_overdue.as_secs()));
         let remedy = EventId::BackupMissing.remedy().unwrap_or_default();
-        // After a power cut the leader makes it at once. The others see it at their next look.
-        let patience = Timings::of_process().backup_settle * 3 / 2;
-        Finding { patience, ..Finding::new(Kind::BackupOld, sentence, remedy) }
+        // After a power cut the leader takes the backup immediately, but the other servers only see
+        // it at their next check.
+        let grace_period = Timings::of_process().backup_settle * 3 / 2;
+        Finding { grace_period, ..Finding::new(Kind::BackupOld, sentence, remedy) }
     })
 }
 
-/// A warning only where a copy was to be expected.
+/// Checks that the newest backup has a copy. A missing copy is a warning only if one was expected.
 fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Option<Finding> {
     let backup = overview.backup.as_ref().filter(|_| !overview.is_backup_in_s3)?;
     let [server] = backup.servers.as_slice() else { return None };
-    let (severity, remedy) = if copies.are_taken && 1 < overview.boards.len() {
-        let remedy = "give the other servers room for it, on their cards and in `backup-copies`";
-        // Without another server there is no copy to expect, and their absence is the alarm.
+    let (severity, remedy) = if copies.between_servers && 1 < overview.boards.len() {
+        let remedy = "free up space on the other servers' cards, and check that `backup-copies` is large \
+             enough";
+        // If no other server is reachable, no copy can be made, and `server-away` is the warning.
         let has_others =
             overview.boards.iter().any(|board| board.name != *server && board.answers());
         (if has_others { Severity::Warning } else { Severity::Notice }, remedy)
-    } else if copies.go_elsewhere {
+    } else if copies.has_custom_directory {
         return None;
     } else {
         (Severity::Notice, "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device")
     };
-    let sentence = format!("The newest backup has no copy: only {server} has it");
+    let sentence = format!("The newest backup has no copy: it exists only on {server}");
     let finding = Finding::new(Kind::BackupWithoutCopy, sentence, remedy);
-    Some(Finding { patience: copies.patience, ..finding.with(severity) })
+    Some(Finding { grace_period: copies.grace_period, ..finding.with(severity) })
 }
 
 #[cfg(test)]
@@ -134,7 +139,7 @@ mod tests {
     use crate::conditions::sections::BackupSummary;
 
     fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut Overview)) -> Vec<String> {
-        let copies = Copies { are_taken: true, ..Copies::default() };
+        let copies = CopySettings { between_servers: true, ..CopySettings::default() };
         let mut facts = ClusterFacts { copies, ..ClusterFacts::default() };
         let mut overview = Overview::of(&(1..=servers).map(board).collect::<Vec<_>>());
         change(&mut facts, &mut overview);
@@ -143,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_voters_away_is_no_quorum_and_a_learner_is_no_loss() {
+    fn quorum_is_lost_with_half_of_the_voters_but_not_with_a_learner() {
         let away = |count: usize| {
             move |_: &mut ClusterFacts, overview: &mut Overview| {
                 let last = overview.boards.iter_mut().rev().take(count);
@@ -163,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_late_after_hours_and_lacks_a_copy_unless_one_is_anywhere() {
+    fn reports_overdue_backups_and_backups_without_a_copy() {
         let late = |by| found(3, move |facts, _| facts.backup_overdue = by);
         assert!(late(BACKUP_LATE / 2).is_empty());
         assert_eq!(late(BACKUP_LATE), ["warning backup-old"]);
@@ -175,17 +180,17 @@ mod tests {
             (1, 1, false, false, Some("notice backup-without-copy")),
             (1, 1, false, true, None),
         ] {
-            let said = found(servers, |facts, overview| {
+            let actual = found(servers, |facts, overview| {
                 let servers = vec!["pi-1".to_owned(); holders];
                 overview.backup = Some(BackupSummary { servers, ..BackupSummary::default() });
-                (overview.is_backup_in_s3, facts.copies.go_elsewhere) = (in_s3, elsewhere);
+                (overview.is_backup_in_s3, facts.copies.has_custom_directory) = (in_s3, elsewhere);
             });
-            assert_eq!(said, Vec::from_iter(expected), "{servers} {holders} {in_s3} {elsewhere}");
+            assert_eq!(actual, Vec::from_iter(expected), "{servers} {holders} {in_s3} {elsewhere}");
         }
     }
 
     #[test]
-    fn reboot_of_one_of_two_servers_is_no_alarm_until_it_takes_too_long() {
+    fn planned_reboot_of_one_of_two_servers_is_a_notice_until_it_times_out() {
         let first = |away_for| {
             found(2, |_, overview| {
                 overview.shared.rollout = Some(rollout(crate::rollout::RolloutState::Running));
@@ -198,12 +203,12 @@ mod tests {
     }
 
     #[test]
-    fn each_alarm_of_the_datastore_has_its_own_remedy() {
+    fn each_datastore_alarm_has_its_own_fix() {
         let remedy = |kind| {
             alarm(&ClusterFacts { alarms: vec![kind], ..ClusterFacts::default() }).unwrap().remedy
         };
-        assert!(remedy(AlarmType::Corrupt).starts_with("find the member that differs"));
+        assert!(remedy(AlarmType::Corrupt).starts_with("find the server whose data differs"));
         let full = remedy(AlarmType::Nospace);
-        assert!(full.contains("for a quota, compact") && !full.contains("CORRUPT"), "{full}");
+        assert!(full.contains("if the quota was reached") && !full.contains("CORRUPT"), "{full}");
     }
 }

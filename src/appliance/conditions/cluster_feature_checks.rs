@@ -1,5 +1,5 @@
-//! What the reports say of the cluster's address, of a rollout and of K3s' certificates, and what
-//! is wrong with these.
+//! Summarizes and checks the cluster address, the current rollout, the workers and K3s'
+//! certificates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,33 +15,36 @@ use crate::cluster_address;
 use crate::rollout::certificates::{day, is_overdue};
 use crate::rollout::{Rollout, RolloutState, RolloutView, STOPPED_REMEDY};
 
-/// A certificate that ends within so many seconds is critical.
-const LAST_WEEK: i64 = 7 * 86_400;
+/// The remaining lifetime, in seconds, below which an expiring certificate is critical.
+const CRITICAL_EXPIRY_SECONDS: i64 = 7 * 86_400;
 
-/// A board that boots has no link and no unit for a while.
-const OBSTACLE_PATIENCE: Duration = Duration::from_secs(30);
+/// The grace period for problems with the cluster address: a booting server has neither a network
+/// link nor the address unit for a while.
+const OBSTACLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Longer than a worker takes to boot after a power cut, or to find another server.
-const WORKER_PATIENCE: Duration = Duration::from_mins(3);
+/// The grace period for an unreachable worker. It exceeds the time that a worker needs to boot
+/// after a power cut, or to connect to another server.
+const WORKER_GRACE_PERIOD: Duration = Duration::from_mins(3);
 
-/// For so long a rollout may be paused without a warning.
-const PAUSE_EXCUSED: Duration = Duration::from_hours(24);
+/// The time for which a paused rollout is a notice rather than a warning.
+const PAUSED_WARNING_AFTER: Duration = Duration::from_hours(24);
 
-/// In times that a board may be away: more than the leader allows any job.
-const TURN_LIMITS: u32 = 13;
+/// The time after which a rollout step counts as stuck, as a multiple of the step timeout. It
+/// exceeds the longest time that the leader allows any job.
+const STUCK_STEP_FACTOR: u32 = 13;
 
-/// The cluster's address, rollout, workers and certificates, by the reports.
+/// The state of the cluster address, rollout, workers and certificates, according to the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterOverview {
-    /// The cluster's address, if it has one.
+    /// The state of the cluster address, if one is configured.
     pub address: Option<cluster_address::AddressOverview>,
-    /// The rollout, unless it is over.
+    /// The current rollout, if one is unfinished.
     pub rollout: Option<Rollout>,
-    /// Each worker, and whether it answers.
+    /// The name of each worker, and whether it is reachable.
     pub workers: Vec<(String, bool)>,
-    /// When K3s' first certificate ends on each server and worker that answers.
+    /// The earliest expiry of a K3s certificate on each reachable node, in Unix seconds.
     pub certificates: BTreeMap<String, i64>,
-    /// When the first of K3s' CAs ends.
+    /// The earliest expiry of a K3s CA certificate, in Unix seconds.
     pub authority_end: Option<i64>,
 }
 
@@ -62,17 +65,18 @@ impl ClusterOverview {
         }
     }
 
-    /// The board that has its turn in a rollout.
+    /// Returns the name of the node that the rollout is currently working on.
     pub fn turn(&self) -> Option<&str> {
         self.rollout.as_ref()?.turn()
     }
 
-    /// The server that holds the address.
+    /// Returns the name of the server that holds the cluster address.
     pub fn holder(&self) -> Option<&str> {
         self.address.as_ref()?.holder.as_deref()
     }
 
-    /// `idle`, `running` or `stopped`. One that its owner has paused counts as running.
+    /// Returns `idle`, `running` or `stopped`. A rollout that the operator paused counts as
+    /// running.
     pub fn rollout_state(&self) -> &'static str {
         match self.rollout.as_ref().map(|rollout| &rollout.state) {
             None | Some(RolloutState::Done | RolloutState::Cancelled(_)) => "idle",
@@ -81,13 +85,16 @@ impl ClusterOverview {
         }
     }
 
-    /// The rollout in one line.
+    /// Returns a one-line summary of the current rollout.
     pub fn rollout_summary(&self) -> Option<String> {
         self.rollout.as_ref().map(|rollout| one_line(&rollout.summary()))
     }
 
-    /// What is wrong. `ends` are the last known [`Self::certificates`]: silence renews none.
-    /// `clock` tells the time of a board, or of the cluster.
+    /// Returns the problems with the rollout, the cluster address, workers and certificates.
+    ///
+    /// `ends` holds the last known [`Self::certificates`], so that the warning persists while a
+    /// node is unreachable. `clock` returns the time on the named node, or the cluster's time for
+    /// `None`.
     pub(super) fn judge(
         &self,
         ends: &BTreeMap<String, i64>,
@@ -103,12 +110,13 @@ impl ClusterOverview {
             self.workers.iter().filter(|(_, answers)| !answers).map(|(name, _)| away(name)),
         );
         for (name, end) in ends {
-            let remedy = "run `k3s-server restart`: K3s renews them when it starts";
+            let remedy = "run `k3s-server restart`: K3s renews its certificates when it starts";
             let finding =
                 ending(&format!("K3s' certificates on {name}"), *end, clock(Some(name)), remedy);
             found.extend(finding.map(|one| Finding { board: Some(name.clone()), ..one }));
         }
-        let remedy = "replace them with `k3s certificate rotate-ca`, as K3s' manual describes";
+        let remedy =
+            "rotate them with `k3s certificate rotate-ca`, as described in the K3s documentation";
         found.extend(
             self.authority_end.and_then(|end| ending("K3s' CAs", end, clock(None), remedy)),
         );
@@ -116,47 +124,51 @@ impl ClusterOverview {
     }
 }
 
-/// No certificate is renewed by a rollout while another one is under way.
+/// Reports a rollout that makes no progress. This matters because certificates are renewed by a
+/// rollout, and only one can run at a time.
 pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.goes_on())?;
     let (name, limit) = (&rollout.name, Timings::of_process().turn_patience);
-    let (how, patience, excused) = match (rollout.turn(), &rollout.state) {
+    let (how, grace_period, warning_after) = match (rollout.turn(), &rollout.state) {
         (Some(board), _) => {
-            (format!("does not end the turn of {board}"), limit * TURN_LIMITS, Duration::ZERO)
+            (format!("is stuck on {board}"), limit * STUCK_STEP_FACTOR, Duration::ZERO)
         }
-        (None, RolloutState::Paused) => ("is paused".to_owned(), Duration::ZERO, PAUSE_EXCUSED),
+        (None, RolloutState::Paused) => {
+            ("is paused".to_owned(), Duration::ZERO, PAUSED_WARNING_AFTER)
+        }
         (None, _) => {
             let why = view.unwell(Some(&rollout.step()?.board));
-            let why = why.unwrap_or_else(|| "a node is not uncordoned yet".to_owned());
-            (format!("waits, because {why}"), OBSTACLE_PATIENCE, limit)
+            let why = why.unwrap_or_else(|| "a node has not been uncordoned yet".to_owned());
+            (format!("is waiting because {why}"), OBSTACLE_GRACE_PERIOD, limit)
         }
     };
     let sentence = one_line(&format!("The rollout \"{name}\" {how}"));
-    let remedy = "remove what it waits for, or run `k3s-server rollout resume` or `k3s-server rollout cancel`: \
-                  it holds up the renewal of certificates";
+    let remedy = "resolve the cause, or run `k3s-server rollout resume` or `k3s-server rollout cancel`: \
+         certificates are not renewed while a rollout is unfinished";
     let board = rollout.turn().map(one_line);
     Some(Finding {
         board,
-        patience,
-        excused,
+        grace_period,
+        warning_after,
         ..Finding::new(Kind::RolloutWaiting, sentence, remedy)
     })
 }
 
 fn away(name: &str) -> Finding {
     let remedy = format!(
-        "check its power and its cable; if it is gone for good, run `k3s-server rollout forget {name}`"
+        "check its power supply and network cable; if it is permanently gone, run `k3s-server \
+         rollout forget {name}`"
     );
-    let sentence = format!("The worker {name} does not answer");
+    let sentence = format!("The worker {name} is not responding");
     let finding = Finding::new(Kind::WorkerAway, sentence, &remedy);
-    let patience = Timings::of_process().pause(WORKER_PATIENCE);
-    Finding { board: Some(name.to_owned()), patience, ..finding }
+    let grace_period = Timings::of_process().pause(WORKER_GRACE_PERIOD);
+    Finding { board: Some(name.to_owned()), grace_period, ..finding }
 }
 
 fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
     is_overdue(end, wall).then(|| {
         let ends = if end <= wall { "expired" } else { "expire" };
-        let is_close = end.saturating_sub(wall) < LAST_WEEK;
+        let is_close = end.saturating_sub(wall) < CRITICAL_EXPIRY_SECONDS;
         Finding::new(Kind::CertificateEnding, format!("{what} {ends} on {}", day(end)), remedy)
             .with(if is_close { Severity::Critical } else { Severity::Warning })
     })
@@ -165,22 +177,23 @@ fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
 fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
     let address = seen.address;
     let conflict = seen.conflict.map(|mac| {
-        let sentence = format!("The device {mac} answers for the cluster's address {address}");
+        let sentence = format!("Another device ({mac}) is using the cluster address {address}");
         let remedy = EventId::ClusterAddressConflict.remedy().unwrap_or_default();
         Finding::new(Kind::AddressConflict, sentence, remedy).with(Severity::Critical)
     });
     let obstacles = seen.obstacles.iter().map(|(name, obstacle)| {
-        let sentence = format!("{name} cannot hold the cluster's address: {address} {obstacle}");
+        let sentence = format!("{name} cannot hold the cluster address: {address} {obstacle}");
         let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.remedy());
-        Finding { board: Some(one_line(name)), patience: OBSTACLE_PATIENCE, ..finding }
+        Finding { board: Some(one_line(name)), grace_period: OBSTACLE_GRACE_PERIOD, ..finding }
     });
     let is_unexplained =
         seen.holder.is_none() && seen.conflict.is_none() && seen.obstacles.is_empty();
     let unheld = is_unexplained.then(|| {
-        let sentence = format!("No server holds the cluster's address {address}");
-        let remedy = "`journalctl -u k3s-server` on the servers shows why none takes it";
+        let sentence = format!("No server holds the cluster address {address}");
+        let remedy =
+            "run `journalctl -u k3s-server` on the servers to see why none claims the address";
         Finding {
-            patience: OBSTACLE_PATIENCE,
+            grace_period: OBSTACLE_GRACE_PERIOD,
             ..Finding::new(Kind::AddressUnusable, sentence, remedy)
         }
     });
@@ -202,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_named_when_their_renewal_is_overdue() {
+    fn reports_certificates_whose_renewal_is_overdue() {
         let ending = |number, days: i64| {
             let mut report = RolloutReport::default();
             report.board.facts.certificates_end = Some(WALL + days * 86_400);
@@ -219,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_that_stops_is_a_condition_and_excuses_no_board() {
+    fn stopped_rollout_is_a_condition_and_has_no_current_node() {
         let with = |state| {
             [board(1)
                 .with(&RolloutReport { rollout: Some(rollout(state)), ..RolloutReport::default() })]
@@ -234,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_that_one_server_hears_is_the_clusters() {
+    fn address_conflict_seen_by_one_server_is_a_cluster_condition() {
         let quiet =
             || AddressReport { address: Some([10, 0, 0, 50].into()), ..AddressReport::default() };
         let boards = [
@@ -247,14 +260,16 @@ mod tests {
         assert_eq!(
             found(&boards),
             [
-                "critical: The device 02:00:00:00:00:09 answers for the cluster's address 10.0.0.50",
-                "warning: pi-1 cannot hold the cluster's address: 10.0.0.50 is in the network of wg0, which has no ARP",
+                "critical: Another device (02:00:00:00:00:09) is using the cluster address \
+                 10.0.0.50",
+                "warning: pi-1 cannot hold the cluster address: 10.0.0.50 is in the network of \
+                 wg0, which has no ARP",
             ]
         );
     }
 
     #[test]
-    fn a_worker_is_away_when_no_server_hears_it() {
+    fn worker_is_away_only_if_no_server_receives_its_reports() {
         let hearing = |number, state| {
             let workers = [("pi-4".to_owned(), state)].into();
             board(number).with(&RolloutReport { workers, ..RolloutReport::default() })
@@ -262,7 +277,7 @@ mod tests {
         assert!(found(&[hearing(1, None), hearing(2, Some(<_>::default()))]).is_empty());
         assert_eq!(
             found(&[hearing(1, None), hearing(2, None)]),
-            ["warning: The worker pi-4 does not answer"]
+            ["warning: The worker pi-4 is not responding"]
         );
     }
 }

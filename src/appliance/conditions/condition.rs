@@ -1,29 +1,31 @@
-//! What a condition is, and which ones there are.
+//! Defines a condition (a problem with the cluster or one node) and lists all kinds of conditions.
 //!
 //! # Invariants
 //!
-//! - An id never changes its meaning: alert rules and automations name it.
-//! - A condition carries its id as text, so one of a later release is shown and passed on.
+//! - An id never changes its meaning, because alert rules and automations refer to it.
+//! - A condition carries its id as text, so an id from a later release is still displayed and
+//!   forwarded.
 
 use serde::{Deserialize, Serialize};
 
-/// How urgent a condition is. Ordered: the most urgent is the greatest.
+/// The urgency of a condition. A more urgent severity compares as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
-    /// Expected, such as a board that restarts in its turn. The cluster still counts as well.
+    /// An expected state, such as a node restarting in a rollout. The cluster still counts as
+    /// healthy.
     Notice,
-    /// The cluster works, and needs its owner within days.
+    /// The cluster works, but the operator should act within days.
     Warning,
     /// The cluster does not work, or is about to stop.
     Critical,
 }
 
 impl Severity {
-    /// All of them, the least urgent first.
+    /// All severities, from least to most urgent.
     pub const ALL: [Self; 3] = [Self::Notice, Self::Warning, Self::Critical];
 
-    /// As it is written in JSON, in labels and on D-Bus.
+    /// Returns the name used in JSON, in metric labels and on D-Bus.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Notice => "notice",
@@ -33,20 +35,20 @@ impl Severity {
     }
 }
 
-/// Declares the kinds with their ids.
+/// Declares the condition kinds together with their ids.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $id:literal,)+) => {
-        /// What this release can find wrong.
+        /// A kind of problem that this release can detect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Kind {
             $($(#[$doc])* $name,)+
         }
 
         impl Kind {
-            /// Every kind.
+            /// All kinds, in display order.
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
 
-            /// The stable name.
+            /// Returns the stable id, such as `no-quorum`.
             pub const fn id(self) -> &'static str {
                 match self {
                     $(Self::$name => $id,)+
@@ -57,106 +59,109 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Writes wait for a quorum.
+    /// Writes are blocked because the cluster has no quorum.
     NoQuorum = "no-quorum",
-    /// Two clusters go on where there was one.
+    /// The cluster has split into two clusters that both keep running.
     SplitCluster = "split-cluster",
-    /// An alarm of the datastore refuses writes.
+    /// An etcd alarm is active, so the datastore rejects writes.
     DatastoreAlarm = "datastore-alarm",
-    /// A server does not answer.
+    /// A server is not responding.
     ServerAway = "server-away",
-    /// A worker with k3s-server does not answer.
+    /// A worker that runs k3s-server is not responding.
     WorkerAway = "worker-away",
-    /// The link from one running server to another fails.
+    /// One running server cannot connect to another.
     LinkBroken = "link-broken",
-    /// A card is nearly full, or full.
+    /// An SD card is full or nearly full.
     CardFull = "card-full",
-    /// A card's fsyncs take long, or one hangs.
+    /// A card's fsyncs are slow, or one is stuck.
     CardSlow = "card-slow",
-    /// The check of a card has found damage, or the card reports the end of its life.
+    /// The scrub found corrupt data on a card, or the card reports that it is worn out.
     CardDamaged = "card-damaged",
-    /// The supply's voltage is too low, or was within the last hour.
+    /// The power supply's voltage is too low, or was within the last hour.
     UnderVoltage = "under-voltage",
-    /// The processor is too hot for its full speed.
+    /// The CPU is hot enough to be throttled.
     TooHot = "too-hot",
-    /// K3s is installed and does not answer as ready.
+    /// K3s is installed but not ready.
     K3sNotReady = "k3s-not-ready",
-    /// Kubernetes does not call a Node ready.
+    /// A Kubernetes Node is not ready.
     NodeNotReady = "node-not-ready",
-    /// Pods that can run nowhere else wait for a Node that is not ready.
+    /// Pods that cannot be rescheduled are waiting for a Node that is not ready.
     PodsWaiting = "pods-waiting",
-    /// systemd has to start K3s again and again.
+    /// systemd keeps restarting K3s.
     K3sRestarting = "k3s-restarting",
-    /// The schedule has been waiting for a backup for hours.
+    /// The scheduled backup is hours overdue.
     BackupOld = "backup-old",
     /// A server's last attempt to make or upload a backup failed.
     BackupFailed = "backup-failed",
     /// The newest backup is on one card only.
     BackupWithoutCopy = "backup-without-copy",
-    /// K3s' certificates on a board end soon, or have ended.
+    /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
-    /// A rollout has stopped at a board.
+    /// A rollout has stopped because a step failed.
     RolloutStopped = "rollout-stopped",
-    /// A rollout is paused, waits for a board, or has a turn that does not end.
+    /// A rollout is paused, is waiting for a node, or is stuck in one step.
     RolloutWaiting = "rollout-waiting",
-    /// Another device answers for the cluster's address.
+    /// Another device on the network is using the cluster address.
     AddressConflict = "address-conflict",
-    /// A server cannot hold the cluster's address, or none holds it.
+    /// A server cannot hold the cluster address, or no server holds it.
     AddressUnusable = "address-unusable",
-    /// A board's clock is unset, or far from those of the others.
+    /// A server's clock is not set, or differs widely from the other servers' clocks.
     ClockWrong = "clock-wrong",
-    /// A task of a server hangs, or fails again and again.
+    /// A background task of a server is stuck or keeps failing.
     DutyFailing = "duty-failing",
     /// A server cannot renew the datastore's own certificates.
     RenewalFailed = "renewal-failed",
-    /// A server runs without a setting that it cannot read.
+    /// A server's configuration has errors, so it runs without some of its settings.
     ConfigurationWrong = "configuration-wrong",
-    /// Something that "all is well" would promise cannot be found out.
+    /// Information that is needed to call the cluster healthy is unavailable.
     Unknown = "unknown",
-    /// A unit of the package, or a file under `/run`, is gone.
+    /// One of the package's systemd units, or a file under `/run`, is missing.
     FilesMissing = "files-missing",
-    /// apt has kept updates back in the last upgrade.
+    /// apt kept back some updates during the last upgrade.
     UpdatesKeptBack = "updates-kept-back",
     /// A backup was restored within the last day.
     Restored = "restored",
-    /// A server has set its data aside by itself within the last day.
+    /// A server quarantined its data automatically within the last day.
     DataSetAside = "data-set-aside",
 }
 
-/// One thing that is wrong. `id` and `board` identify it, and are equal on every server.
+/// One current problem. The pair of `id` and `board` identifies it, and is the same on every
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// [`Kind::id`].
+    /// The kind of problem; see [`Kind::id`].
     pub id: String,
-    /// The name of the board that it is about; `None`: the whole cluster.
+    /// The name of the affected node, or `None` if the whole cluster is affected.
     pub board: Option<String>,
-    /// May change while the condition lasts.
+    /// The urgency, which may change while the condition is active.
     pub severity: Severity,
-    /// When it began, in seconds since 1970.
+    /// The start of the condition, in Unix seconds.
     pub since: i64,
-    /// One sentence that names the board, without a full stop. Its numbers may change.
+    /// A one-sentence description that names the node, without a full stop. Figures in it may
+    /// change while the condition is active.
     pub sentence: String,
-    /// What helps.
+    /// The suggested fix.
     pub remedy: String,
 }
 
 impl Condition {
-    /// What identifies it.
+    /// Returns the id and the node name, which together identify the condition.
     pub fn key(&self) -> (&str, Option<&str>) {
         (&self.id, self.board.as_deref())
     }
 
-    /// Whether it is of this kind.
     pub fn is(&self, kind: Kind) -> bool {
         self.id == kind.id()
     }
 
-    /// Whether it tells of something that has happened: the owner hears of it once, and of no end.
+    /// Returns whether the condition reports a past event. Such a condition is notified once, and
+    /// no "resolved" notification follows.
     pub fn is_news(&self) -> bool {
         self.is(Kind::Restored) || self.is(Kind::DataSetAside)
     }
 
-    /// Whether the owner has to act.
+    /// Returns whether the operator needs to act, which is true for warnings and critical
+    /// conditions.
     pub fn is_alarm(&self) -> bool {
         Severity::Notice < self.severity
     }

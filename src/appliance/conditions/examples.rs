@@ -1,4 +1,4 @@
-//! Boards, counters and conditions for the tests.
+//! Sample servers, counters and conditions for tests.
 
 use k3s_server_base::metrics::{Histogram, MICROS};
 use k3s_server_base::types::NodeId;
@@ -10,10 +10,10 @@ use super::sections::{BoardMeasurements, Counters, Verdict};
 use crate::boards::ReportedBoard;
 use crate::rollout::{Action, PlannedStep, Rollout, RolloutState, StepStage};
 
-/// The time in the tests.
+/// The wall-clock time used in tests, in Unix seconds.
 pub(crate) const WALL: i64 = 1_800_000_000;
 
-/// A voter that is well. The first one is the own.
+/// Returns the report of a healthy voter. Number 1 is the local server.
 pub(crate) fn board(number: u64) -> ReportedBoard {
     let member = Member {
         id: NodeId::new(number),
@@ -26,7 +26,7 @@ pub(crate) fn board(number: u64) -> ReportedBoard {
         .with(&Verdict::default())
 }
 
-/// Its sentence is its id.
+/// Returns a condition whose description is its id.
 pub(crate) fn condition(
     kind: Kind,
     board: Option<&str>,
@@ -37,7 +37,8 @@ pub(crate) fn condition(
     Condition { sentence: id.clone(), id, board, severity, since, remedy: String::new() }
 }
 
-/// Of a card that takes one block from the datastore each second, in 3 ms, and 1,000 other bytes.
+/// Returns the counters of a card that, every second, writes one datastore block in 3 ms and 1,000
+/// other bytes.
 pub(crate) fn counters(run: u64, seconds: u64) -> Counters {
     let mut fsyncs = vec![0; MICROS.len() + 1];
     fsyncs[MICROS.partition_point(|bound| *bound < 3_000)] = seconds;
@@ -51,7 +52,7 @@ pub(crate) fn counters(run: u64, seconds: u64) -> Counters {
     }
 }
 
-/// A minute with so many fsyncs of 3 ms, and one that took so long.
+/// Returns the usage of a minute with `fast` fsyncs of 3 ms and one fsync of `micros`.
 pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
     let histogram = Histogram::new(&MICROS);
     (0..fast).for_each(|_| histogram.observe(3_000));
@@ -63,7 +64,7 @@ pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
     Usage::sum(&history.graph(0).bars)
 }
 
-/// A reboot of three boards, at the second one.
+/// Returns a rollout that reboots three servers and has reached the second.
 pub(crate) fn rollout(state: RolloutState) -> Rollout {
     let step = |number| PlannedStep { board: format!("pi-{number}"), action: Action::Reboot };
     Rollout {

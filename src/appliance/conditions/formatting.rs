@@ -1,13 +1,13 @@
-//! Sizes, times and foreign text, as people read them.
+//! Formats sizes, durations and untrusted text for display.
 
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 
-/// Longest text from outside that goes into a report, in characters.
-const FOREIGN_MAX: usize = 400;
+/// The maximum length of untrusted text in a report, in characters.
+const UNTRUSTED_CHARS_MAX: usize = 400;
 
-/// A number of bytes.
+/// Formats a byte count with a binary unit, such as `1.5 GiB`.
 pub fn size(bytes: u64) -> String {
     #[allow(clippy::cast_precision_loss, reason = "shown with one digit after the point")]
     let of = |unit: u64| bytes as f64 / unit as f64;
@@ -19,7 +19,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// The time of an fsync. `u64::MAX` stands for one above all buckets.
+/// Formats an fsync latency. `u64::MAX` means that it exceeded the largest histogram bucket.
 pub fn micros(micros: u64) -> String {
     match micros {
         u64::MAX => "more than 30 s".to_owned(),
@@ -29,7 +29,7 @@ pub fn micros(micros: u64) -> String {
     }
 }
 
-/// A length of time, in the largest unit of which it has two.
+/// Formats a duration in the largest unit that gives a value of at least two.
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -39,22 +39,22 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
-/// A time in seconds since 1970.
+/// Formats Unix seconds as a UTC date and time, to the minute.
 pub fn to_the_minute(seconds: i64) -> String {
     let time = Timestamp::from_second(seconds).unwrap_or_default();
     time.strftime("%Y-%m-%d %H:%M UTC").to_string()
 }
 
-/// Seconds since 1970.
+/// Converts a wall-clock time to Unix seconds.
 pub fn unix(wall: SystemTime) -> i64 {
     Timestamp::try_from(wall).unwrap_or_default().as_second()
 }
 
-/// Text from outside as one line of bounded length that a terminal does not obey.
+/// Reduces untrusted text to one line of bounded length, without terminal control characters.
 pub fn one_line(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());
     let mut line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-    if let Some((end, _)) = line.char_indices().nth(FOREIGN_MAX) {
+    if let Some((end, _)) = line.char_indices().nth(UNTRUSTED_CHARS_MAX) {
         line.truncate(end);
         line.push('…');
     }
@@ -66,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_text_is_one_bounded_line_without_control_characters() {
+    fn untrusted_text_becomes_one_bounded_line_without_control_characters() {
         assert_eq!(one_line("a\n  b\x1b[2Jc\0"), "a b [2Jc");
-        assert_eq!(one_line(&"é".repeat(FOREIGN_MAX)), "é".repeat(FOREIGN_MAX));
-        assert_eq!(one_line(&"é".repeat(5_000)), "é".repeat(FOREIGN_MAX) + "…");
+        assert_eq!(one_line(&"é".repeat(UNTRUSTED_CHARS_MAX)), "é".repeat(UNTRUSTED_CHARS_MAX));
+        assert_eq!(one_line(&"é".repeat(5_000)), "é".repeat(UNTRUSTED_CHARS_MAX) + "…");
     }
 }

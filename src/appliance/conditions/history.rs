@@ -1,7 +1,8 @@
-//! The last 24 hours of one card, minute by minute, in memory.
+//! Keeps per-minute I/O statistics of one SD card for the last 24 hours, in memory.
 //!
-//! Every server keeps the history of every card, so a board that restarts loses none of its own on
-//! the others. Minutes are counted on the monotonic clock: setting the time moves nothing.
+//! Every server keeps the history of every card, so the other servers still have a server's history
+//! after it restarts. Minutes are counted on the monotonic clock, so setting the time has no
+//! effect.
 
 use std::collections::VecDeque;
 
@@ -11,20 +12,23 @@ use super::sections::Counters;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
-/// Bytes count from so long after a start. A first one fills 100 MiB, which is no day's pace.
+/// The uptime from which written bytes are counted. A first start writes 100 MiB, which would
+/// distort the daily rate.
 const SETTLED_MILLIS: u64 = 120_000;
 
-/// Minutes that a graph spans, and minutes in each of its bars. A young history gets a short one.
+/// The available graph scales, as (total minutes, minutes per bar). A short history uses a short
+/// scale.
 const SCALES: [(u64, u64); 3] = [(60, 1), (6 * 60, 5), (DAY_MINUTES, 15)];
 
-/// What a card did in some time.
+/// The I/O statistics of a card over one period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The time in which bytes were counted; 0 where the board was not heard, or had just started.
+    /// The time during which bytes were counted. Zero if the server sent no report or had just
+    /// started.
     pub millis: u64,
-    /// Fsyncs of the log.
+    /// The number of WAL fsyncs.
     pub fsyncs: u64,
-    /// The bucket of the slowest one, in microseconds.
+    /// The upper bound of the histogram bucket of the slowest fsync, in microseconds.
     pub slowest_micros: u64,
     fsync_micros: u64,
     datastore_bytes: u64,
@@ -32,7 +36,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// `None` if the node has started again in between.
+    /// Returns the difference between two counter readings, or `None` if the node restarted in
+    /// between.
     fn between(before: &Counters, now: &Counters) -> Option<Self> {
         if before.run != now.run {
             return None;
@@ -66,24 +71,25 @@ impl Usage {
         self.card_bytes = self.card_bytes.saturating_add(other.card_bytes);
     }
 
-    /// The sum of these.
+    /// Adds up the statistics of several periods.
     pub fn sum<'u>(parts: impl IntoIterator<Item = &'u Self>) -> Self {
         let mut sum = Self::default();
         parts.into_iter().for_each(|part| sum.add(part));
         sum
     }
 
-    /// The average time of an fsync; 0 without one.
+    /// Returns the average fsync latency, or 0 if there was no fsync.
     pub fn average_micros(&self) -> u64 {
         self.fsync_micros.checked_div(self.fsyncs).unwrap_or(0)
     }
 
-    /// Bytes that the datastore writes in a day at this pace.
+    /// Returns the datastore's write rate, in bytes per day.
     pub fn datastore_a_day(&self) -> u64 {
         self.a_day(self.datastore_bytes)
     }
 
-    /// The same for everything else on the card: K3s, pods, the journal, the file system itself.
+    /// Returns the rate of all other writes to the card (K3s, pods, the journal, file system
+    /// metadata), in bytes per day.
     pub fn rest_a_day(&self) -> u64 {
         self.a_day(self.card_bytes.saturating_sub(self.datastore_bytes))
     }
@@ -94,16 +100,16 @@ impl Usage {
     }
 }
 
-/// A history in bars of equal length, the oldest first; the last one ends now.
+/// A card's history, divided into bars of equal duration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Graph {
-    /// The time that all bars span.
+    /// The total time that the bars cover.
     pub hours: u64,
-    /// The bars.
+    /// The bars, oldest first. The last bar ends now.
     pub bars: Vec<Usage>,
 }
 
-/// What one card did in each of the last 24 hours' minutes.
+/// The per-minute statistics of one card for the last 24 hours.
 #[derive(Debug, Default)]
 pub(super) struct History {
     last: Option<Counters>,
@@ -111,7 +117,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// The board's counters are these in this minute. The same ones again add nothing.
+    /// Adds the change since the previous counter reading to `minute`. Repeated readings are
+    /// ignored.
     pub(super) fn record(&mut self, minute: u64, counters: &Counters) {
         if self.last.as_ref() == Some(counters) {
             return;
@@ -129,14 +136,15 @@ impl History {
         }
     }
 
-    /// The last `count` minutes up to `minute`, the newest first, each with its age.
+    /// Returns the last `count` minutes up to `minute`, newest first, each with its age in minutes.
     pub(super) fn last(&self, minute: u64, count: u64) -> impl Iterator<Item = (u64, &Usage)> {
         let aged = self.minutes.iter().rev();
         aged.map(move |(at, usage)| (minute.saturating_sub(*at), usage))
             .take_while(move |(age, _)| *age < count)
     }
 
-    /// All boards have the same scale in the same `minute`.
+    /// Builds the graph that ends at `minute`. The scale depends only on `minute`, so all servers'
+    /// graphs share it.
     pub(super) fn graph(&self, minute: u64) -> Graph {
         let fitting = SCALES.into_iter().find(|(span, _)| minute < *span);
         let (span, width) = fitting.unwrap_or(SCALES[SCALES.len() - 1]);
@@ -157,7 +165,7 @@ mod tests {
     use crate::conditions::examples::counters;
 
     #[test]
-    fn three_days_leave_one_day_with_the_pace_of_the_card() {
+    fn keeps_only_the_last_day_and_computes_daily_rates() {
         let mut history = History::default();
         for third in 0..3 * 3 * DAY_MINUTES {
             history.record(third / 3, &counters(1, third * 20));
@@ -175,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_and_an_absence_are_gaps_and_no_peaks() {
+    fn restarts_and_missing_reports_leave_gaps_rather_than_peaks() {
         let mut history = History::default();
         for (minute, run, seconds) in [(0, 1, 0), (1, 1, 60), (5, 2, 900), (6, 2, 960)] {
             history.record(minute, &counters(run, seconds));
@@ -183,7 +191,11 @@ mod tests {
         let graph = history.graph(7);
         let fsyncs: Vec<u64> = graph.bars[52..].iter().map(|bar| bar.fsyncs).collect();
         assert_eq!((graph.hours, fsyncs), (1, vec![0, 60, 0, 0, 0, 0, 60, 0]));
-        assert_eq!(Usage::sum(&graph.bars).millis, 60_000, "a start's bytes are no pace");
+        assert_eq!(
+            Usage::sum(&graph.bars).millis,
+            60_000,
+            "bytes written during startup are not counted"
+        );
         assert_eq!(Usage::sum(&history.graph(2 * DAY_MINUTES).bars), Usage::default());
     }
 }

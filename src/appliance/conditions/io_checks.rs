@@ -1,4 +1,4 @@
-//! Finds out what may take long to find out: it needs the card, or an answer from the network.
+//! Runs the checks that can block, because they read from the card or connect over the network.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,48 +26,48 @@ use k3s_server_data::data_dir::scrub::ScrubProgress;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// While the store has no data yet.
-const LOOK_SOON: Duration = Duration::from_secs(1);
+/// The check interval while the store is still empty.
+const EMPTY_STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is looked at.
+/// The inputs of the condition checks.
 #[derive(Clone)]
 pub struct IoCheckInputs {
-    /// The node.
     pub node: Node,
-    /// The reports.
+    /// The reports of all servers.
     pub boards: Boards,
-    /// Its configuration.
     pub config: Config,
-    /// Its data directory.
+    /// The data directory.
     pub path: PathBuf,
-    /// The check of its card.
+    /// The progress and findings of the scrub.
     pub scrub: Arc<ScrubProgress>,
-    /// What it knows of other sides of a reset.
+    /// The records about peers, including any other partition of a split brain.
     pub book: Arc<PeerRecords>,
-    /// What [`run_io_checks`] finds.
+    /// The channel on which [`run_io_checks`] publishes its results.
     pub slowly: IoCheckResults,
 }
 
-/// What the last look has found.
+/// The results of the latest I/O checks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
     pub(super) aside: Vec<QuarantineDirectory>,
-    /// This server holds the cluster's address, and its K3s listens, but not there.
+    /// The cluster address, if this server holds it and its K3s accepts connections only on another
+    /// address.
     pub(super) refuses_at: Option<SocketAddr>,
 }
 
-/// Carries them to the task that lists the conditions, which must wait for no card.
+/// A channel that passes the I/O check results to the main condition task, which must never block
+/// on the card.
 #[derive(Clone, Debug, Default)]
 pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 
-/// Looks again and again, for as long as the node runs.
+/// Repeats the I/O checks for as long as the node runs.
 pub async fn run_io_checks(watched: IoCheckInputs) {
     let IoCheckInputs { node, path, slowly, .. } = &watched;
     loop {
@@ -80,7 +80,7 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
             }
             Err(error) => task_health::failed(error),
         }
-        let pause = if has_data { LOOK } else { LOOK_SOON };
+        let pause = if has_data { CHECK_INTERVAL } else { EMPTY_STORE_CHECK_INTERVAL };
         task_health::rest(&*node.env().clock, Timings::of_process().pause(pause)).await;
     }
 }
@@ -90,7 +90,8 @@ fn stored(IoCheckInputs { node, .. }: &IoCheckInputs) -> Result<SlowFacts, Store
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
     if let Some(reset) = apply::resets(&view)?.pop() {
-        // Without a record that can be read, they are missed again.
+        // If the record cannot be read, servers that the operator gave up on are reported as
+        // missing again.
         let given_up = record::get::<GivenUp>(node).ok().and_then(|found| found.value);
         facts.left_behind =
             missing_servers::missed(&reset, &apply::nodes(&view)?, &given_up.unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Decides what is wrong with the K3s of workers and with Nodes, and what is not known of K3s.
+//! Checks K3s on workers and the Kubernetes Nodes, and reports missing information about K3s.
 
 use std::time::Duration;
 
@@ -12,15 +12,16 @@ use crate::boards::K3sState;
 use crate::node_failure::{NodeSeen, NodesSeen};
 use crate::rollout::{BoardState, RolloutBoard};
 
-/// A kubelet that has started reports within this time.
-const NODE_EXCUSED: Duration = Duration::from_mins(2);
+/// The time for which an unready Node is only a notice. A kubelet reports within this time after it
+/// starts.
+const NODE_WARNING_AFTER: Duration = Duration::from_mins(2);
 
-/// Longer than a reboot.
-const PODS_EXCUSED: Duration = Duration::from_mins(3);
+/// The time for which waiting pods are only a notice. It is longer than a reboot.
+const PODS_WARNING_AFTER: Duration = Duration::from_mins(3);
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// What is wrong on these boards, and with these Nodes.
+/// Returns the problems with K3s on `boards` and with the Kubernetes Nodes.
 pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
     let mut found = Vec::new();
     for board in boards {
@@ -37,7 +38,7 @@ pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Ve
         ];
         found.extend(of_board.into_iter().flatten().map(|one| one.on(name)));
     }
-    // Without any K3s, Nodes are data like any other.
+    // If no host runs K3s, Node objects are just data and their status means nothing.
     if boards.iter().filter_map(|board| board.state.as_ref()).all(|it| it.k3s == K3sState::Absent) {
         return found;
     }
@@ -47,39 +48,42 @@ pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Ve
             own.map_or(&*board.name, |own| own.as_str()) == node
         };
         let board = boards.iter().find(has_it);
-        // A board that is away, or whose K3s is, has a condition that says more.
-        let is_told = board.is_some_and(|it| {
+        // If the host is unreachable or its K3s is not running, a more specific condition reports
+        // that.
+        let is_already_reported = board.is_some_and(|it| {
             it.state.as_ref().is_none_or(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
         });
         let (node, name) = (&one_line(node), one_line(board.map_or(node, |board| &board.name)));
-        let of_node = [(!is_told).then(|| not_ready(node, "is not ready")), waiting(node, seen)];
+        let of_node =
+            [(!is_already_reported).then(|| not_ready(node, "is not ready")), waiting(node, seen)];
         found.extend(of_node.into_iter().flatten().map(|one| one.on(&name)));
     }
     found
 }
 
 fn worker(name: &str, state: &BoardState) -> Option<Finding> {
-    let (how, excused) = match state.k3s {
+    let (how, warning_after) = match state.k3s {
         K3sState::Ready => return None,
-        K3sState::Absent => ("is not installed, or masked", K3S_STARTING),
-        K3sState::Down => ("does not run", K3S_DOWN),
-        K3sState::Starting => ("has started, and is not ready", K3S_STARTING),
+        K3sState::Absent => ("is not installed, or its unit is masked", K3S_STARTING),
+        K3sState::Down => ("is not running", K3S_DOWN),
+        K3sState::Starting => ("has started but is not ready", K3S_STARTING),
     };
     let sentence = format!("K3s on the worker {name} {how}");
-    Some(Finding { excused, ..Finding::new(Kind::K3sNotReady, sentence, K3S_REMEDY) })
+    Some(Finding { warning_after, ..Finding::new(Kind::K3sNotReady, sentence, K3S_REMEDY) })
 }
 
-/// Nothing renews certificates whose end is not known.
+/// Reports that the expiry of K3s' certificates is unknown, which prevents their automatic renewal.
 fn unknown(name: &str, state: &BoardState) -> Option<Finding> {
     (state.k3s == K3sState::Ready && state.facts.certificates_end.is_none()).then(|| {
-        let why = if state.lacks_root { "has not run" } else { "finds none" };
+        let why = if state.lacks_root { "has not run" } else { "found no certificates" };
         let sentence = format!(
-            "When K3s' certificates on {name} expire is not known: k3s-server-turn.service {why}"
+            "The expiry date of K3s' certificates on {name} is unknown: k3s-server-turn.service \
+             {why}"
         );
-        let remedy = "run `systemctl start k3s-server-turn.path k3s-server-turn` on that board; \
-                      `journalctl -u k3s-server-turn` shows what it finds";
+        let remedy = "run `systemctl start k3s-server-turn.path k3s-server-turn` on that node, then \
+             check `journalctl -u k3s-server-turn`";
         Finding {
-            patience: Timings::of_process().duty_patience,
+            grace_period: Timings::of_process().duty_patience,
             ..Finding::new(Kind::Unknown, sentence, remedy)
         }
     })
@@ -88,44 +92,55 @@ fn unknown(name: &str, state: &BoardState) -> Option<Finding> {
 fn files_missing(name: &str, state: &BoardState) -> Option<Finding> {
     (!state.missing.is_empty()).then(|| {
         let sentence =
-            one_line(&format!("On {name} k3s-server lacks {}", state.missing.join(", ")));
-        let remedy = "bring a unit back with `systemctl unmask`, or install the package again; \
-                      then reboot that board, which also makes the files under /run anew";
-        // An upgrade of the package replaces the units, and a start of K3s the files.
-        let patience = Timings::of_process().duty_patience;
-        Finding { patience, ..Finding::new(Kind::FilesMissing, sentence, remedy) }
+            one_line(&format!("Files of k3s-server are missing on {name}: {}", state.missing.join(", ")));
+        let remedy = "restore a masked unit with `systemctl unmask`, or reinstall the package; then \
+             reboot that node, which also recreates the files under /run";
+        // The units are briefly absent during a package upgrade, and the files while K3s starts.
+        let grace_period = Timings::of_process().duty_patience;
+        Finding { grace_period, ..Finding::new(Kind::FilesMissing, sentence, remedy) }
     })
 }
 
 fn kept_back(name: &str, state: &BoardState) -> Option<Finding> {
     (!state.facts.kept_back.is_empty()).then(|| {
         let sentence =
-            one_line(&format!("On {name} apt has kept back {}", state.facts.kept_back.join(", ")));
-        let remedy = "run `apt full-upgrade` on that board, which shows what they would remove";
+            one_line(&format!("apt has kept back updates on {name}: {}", state.facts.kept_back.join(", ")));
+        let remedy = "run `apt full-upgrade` on that node, which shows the packages that these updates \
+             would remove";
         Finding::new(Kind::UpdatesKeptBack, sentence, remedy).with(Severity::Notice)
     })
 }
 
 fn not_ready(node: &str, how: &str) -> Finding {
     let remedy = format!(
-        "`kubectl describe node {node}` shows why; if its board is gone for good, run `kubectl delete node {node}`"
+        "run `kubectl describe node {node}` to see why; if the machine is permanently gone, run \
+         `kubectl delete node {node}`"
     );
     let sentence = format!("The Node {node} {how}");
-    Finding { excused: NODE_EXCUSED, ..Finding::new(Kind::NodeNotReady, sentence, &remedy) }
+    Finding {
+        warning_after: NODE_WARNING_AFTER,
+        ..Finding::new(Kind::NodeNotReady, sentence, &remedy)
+    }
 }
 
 fn waiting(node: &str, NodeSeen { waiting: (names, count), .. }: &NodeSeen) -> Option<Finding> {
     (0 < *count).then(|| {
         let more = count.checked_sub(names.len()).filter(|more| 0 < *more);
         let more = more.map(|more| format!(" and {more} more")).unwrap_or_default();
-        let sentence = one_line(&format!("Pods wait for {node}, and run nowhere else: {}{more}", names.join(", ")));
+        let sentence = one_line(&format!(
+            "Pods are waiting for {node} and cannot run elsewhere: {}{more}",
+            names.join(", ")
+        ));
         let remedy = format!(
-            "bring that board back. If it is off and stays off, \
-             `kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` ends its pods, and those \
-             with a controller and without a volume on its card start elsewhere; run \
-             `kubectl taint node {node} {OUT_OF_SERVICE}-` when it is back"
+            "bring that node back. If it is powered off and will stay off, `kubectl taint node \
+             {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` deletes its pods, and those \
+             that have a controller and no local volume are rescheduled; run `kubectl taint \
+             node {node} {OUT_OF_SERVICE}-` when the node is back"
         );
-        Finding { excused: PODS_EXCUSED, ..Finding::new(Kind::PodsWaiting, sentence, &remedy) }
+        Finding {
+            warning_after: PODS_WARNING_AFTER,
+            ..Finding::new(Kind::PodsWaiting, sentence, &remedy)
+        }
     })
 }
 
@@ -133,7 +148,11 @@ fn waiting(node: &str, NodeSeen { waiting: (names, count), .. }: &NodeSeen) -> O
 mod tests {
     use super::*;
 
-    fn said(k3s: Option<K3sState>, is_worker: bool, node: Option<NodeSeen>) -> Vec<&'static str> {
+    fn condition_ids(
+        k3s: Option<K3sState>,
+        is_worker: bool,
+        node: Option<NodeSeen>,
+    ) -> Vec<&'static str> {
         let state = |k3s, node: &str| {
             let mut state = BoardState { k3s, ..BoardState::default() };
             (state.facts.node, state.facts.certificates_end) = (node.parse().ok(), Some(1));
@@ -155,19 +174,19 @@ mod tests {
     }
 
     #[test]
-    fn every_board_needs_a_k3s_that_serves_and_a_node_that_is_ready() {
+    fn reports_unready_k3s_unready_nodes_and_waiting_pods() {
         use K3sState::{Down, Ready};
         let node = |is_ready, pods| Some(NodeSeen { is_ready, waiting: (Vec::new(), pods) });
-        assert_eq!(said(Some(Ready), true, node(true, 0)), [""; 0]);
-        assert_eq!(said(Some(Down), true, node(false, 0)), ["k3s-not-ready"]);
-        assert_eq!(said(Some(Ready), false, node(false, 0)), ["node-not-ready"]);
-        assert_eq!(said(Some(Ready), false, None), ["node-not-ready"]);
-        assert_eq!(said(None, false, node(false, 0)), [""; 0]);
-        assert_eq!(said(None, false, node(false, 2)), ["pods-waiting"]);
+        assert_eq!(condition_ids(Some(Ready), true, node(true, 0)), [""; 0]);
+        assert_eq!(condition_ids(Some(Down), true, node(false, 0)), ["k3s-not-ready"]);
+        assert_eq!(condition_ids(Some(Ready), false, node(false, 0)), ["node-not-ready"]);
+        assert_eq!(condition_ids(Some(Ready), false, None), ["node-not-ready"]);
+        assert_eq!(condition_ids(None, false, node(false, 0)), [""; 0]);
+        assert_eq!(condition_ids(None, false, node(false, 2)), ["pods-waiting"]);
     }
 
     #[test]
-    fn certificates_that_are_not_known_are_not_well() {
+    fn unknown_certificate_expiry_is_a_warning() {
         let state = BoardState { k3s: K3sState::Ready, ..BoardState::default() };
         assert_eq!(unknown("pi-1", &state).map(|one| one.severity), Some(Severity::Warning));
         assert_eq!(unknown("pi-1", &BoardState::default()), None);

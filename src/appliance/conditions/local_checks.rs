@@ -1,5 +1,7 @@
-//! Decides what is wrong with this board. A limit that was crossed has to be left by a margin, so
-//! a value that hovers around it is one condition and not many.
+//! Checks the local server's hardware, K3s and configuration.
+//!
+//! Thresholds have hysteresis: a value must recover by a margin before its condition ends. A value
+//! that hovers around a threshold therefore produces one condition rather than many.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,87 +17,93 @@ use super::tracker::{Finding, Tracker};
 use crate::boards::K3sState;
 use k3s_server_host::undervoltage;
 
-/// A card is nearly full below a tenth of its size, or below this if that is less. The kubelet
-/// evicts pods at a twentieth.
-const ROOM_BYTES: u64 = 4 << 30;
+/// A card is nearly full when its free space is below a tenth of its size, or below this value if
+/// that is smaller. The kubelet starts evicting pods at a twentieth.
+const LOW_SPACE_BYTES: u64 = 4 << 30;
 
-/// The minutes by which a card's pace is judged.
+/// The number of recent minutes over which a card's latency is evaluated.
 pub(super) const PACE_MINUTES: u64 = 10;
-/// An average fsync of a slow card, and how many it takes to tell.
+/// The average fsync latency from which a card counts as slow, given at least [`SLOW_FSYNCS_MIN`]
+/// samples.
 const SLOW_MICROS: u64 = 200_000;
 const SLOW_FSYNCS_MIN: u64 = 20;
-/// An fsync above this is a pause. One now and then is normal; so many minutes with one are not.
+/// The fsync latency above which the card counts as stalled. An occasional stall is normal, but
+/// stalls in [`PAUSED_MINUTES`] different minutes are not.
 const PAUSE_MICROS: u64 = 2_048_000;
 const PAUSED_MINUTES: usize = 3;
-/// An fsync that has not returned after this hangs.
-const HANGS: Duration = Duration::from_secs(10);
+/// The time after which an unfinished fsync counts as stuck.
+const STUCK_FSYNC: Duration = Duration::from_secs(10);
 
-/// A hot processor has to cool by so many degrees.
+/// The number of degrees by which a hot CPU must cool before `too-hot` ends.
 const COOLING: f64 = 5.0;
 
-/// Under-voltage is a condition for so many seconds after a dip: a weak supply dips under load.
-const DIP_SECONDS: u64 = 3_600;
+/// The number of seconds for which an under-voltage event keeps its condition active. A weak power
+/// supply only drops under load, so it looks fine in between.
+const UNDERVOLTAGE_SECONDS: u64 = 3_600;
 
-/// K3s may be down, and may start, for so long before that is a warning.
+/// The time for which K3s may be down before the notice becomes a warning.
 pub(super) const K3S_DOWN: Duration = Duration::from_secs(30);
 pub(super) const K3S_STARTING: Duration = Duration::from_secs(300);
-/// So many restarts within [`RESTARTS_WITHIN`] are a loop.
+/// The number of K3s restarts within [`RESTARTS_WITHIN`] that counts as a crash loop.
 const RESTARTS: usize = 3;
-/// See [`RESTARTS`].
+/// The window in which K3s restarts are counted.
 pub(super) const RESTARTS_WITHIN: Duration = Duration::from_secs(900);
 
-/// Clocks differ from so many seconds on. Well above the age of another board's [`BoardMeasurements`].
+/// The difference, in seconds, above which two clocks disagree. It is well above the age of another
+/// server's [`BoardMeasurements`].
 const CLOCKS_DIFFER: u64 = 120;
-/// The others' reports may be old when this process has stood still.
-const CLOCK_PATIENCE: Duration = Duration::from_secs(30);
+/// The grace period for a clock difference: the other servers' reports may be stale after this
+/// process has stalled.
+const CLOCK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that board, which shows why";
+pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node to see why";
 
-/// What is known of this board at one look.
+/// The state of the local server at the time of one check.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BoardFacts {
     pub(super) name: String,
     pub(super) wall: i64,
     pub(super) vitals: BoardMeasurements,
-    /// The card has room for deletes only.
+    /// Whether the card is so full that only deletes are accepted.
     pub(super) is_full: bool,
-    /// How long the running fsync has taken.
+    /// The time for which the current fsync has been running.
     pub(super) stalled: Duration,
-    /// The last [`PACE_MINUTES`].
+    /// The card's statistics for each of the last [`PACE_MINUTES`] minutes.
     pub(super) minutes: Vec<Usage>,
-    /// Places that the last check of the card found damaged.
+    /// The number of corrupt locations that the last scrub found.
     pub(super) damaged: u64,
-    /// What the card says of the end of its life.
+    /// The card's own end-of-life warning, if it reports one.
     pub(super) worn: Option<String>,
     pub(super) is_voltage_low: bool,
     pub(super) last_dip: Option<i64>,
     pub(super) k3s: Option<K3sState>,
-    /// Within [`RESTARTS_WITHIN`].
+    /// The number of K3s restarts within [`RESTARTS_WITHIN`].
     pub(super) k3s_restarts: usize,
     pub(super) is_clock_unset: bool,
-    /// Of the other boards that answer: the time, and whether it is a time server's.
+    /// The time on each other reachable server, and whether its clock is synchronized with a time
+    /// server.
     pub(super) clocks: Vec<(i64, bool)>,
     pub(super) backup_trouble: Option<String>,
-    /// A broken link in words, and its remedy.
+    /// The description of a broken link to a peer, and the suggested fix.
     pub(super) link: Option<(String, &'static str)>,
-    /// The errors of the journal that still hold.
+    /// The logged error events that are still unresolved.
     pub(super) errors: Vec<EventId>,
-    /// The keys of its configuration that it runs without.
+    /// The configuration keys that the server ignores because their values are invalid.
     pub(super) unread: Vec<&'static str>,
     /// See [`super::io_checks::SlowFacts::refuses_at`].
     pub(super) refuses_at: Option<SocketAddr>,
 }
 
-/// What is wrong, given what was at the last look.
+/// Returns the local server's problems. `before` holds the previous findings, for hysteresis.
 pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<Finding> {
-    let was = |kind| before.open(kind).is_some();
+    let was_active = |kind| before.open(kind).is_some();
     let link = facts.link.clone();
     let found = [
-        room(facts, was(Kind::CardFull)),
-        pace(facts, was(Kind::CardSlow)),
+        free_space(facts, was_active(Kind::CardFull)),
+        latency(facts, was_active(Kind::CardSlow)),
         damage(facts),
         voltage(facts),
-        heat(facts, was(Kind::TooHot)),
+        heat(facts, was_active(Kind::TooHot)),
         k3s(facts, before, now),
         k3s_restarts(facts),
         clock(facts),
@@ -109,36 +117,43 @@ pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<F
     found.into_iter().flatten().map(here).collect()
 }
 
-fn room(BoardFacts { name, vitals, is_full, .. }: &BoardFacts, was: bool) -> Option<Finding> {
+fn free_space(
+    BoardFacts { name, vitals, is_full, .. }: &BoardFacts,
+    was_active: bool,
+) -> Option<Finding> {
     let remedy = super::resets::ROOM_REMEDY;
     if *is_full {
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));
     }
     let (free, total) = vitals.free_bytes.zip(vitals.total_bytes)?;
-    let limit = (total / 10).min(ROOM_BYTES);
-    (free < if was { limit + limit / 4 } else { limit }).then(|| {
+    let limit = (total / 10).min(LOW_SPACE_BYTES);
+    (free < if was_active { limit + limit / 4 } else { limit }).then(|| {
         let (free, total) = (size(free), size(total));
-        let sentence = format!("The card of {name} is nearly full: {free} of {total} are free");
+        let sentence = format!("The card of {name} is nearly full: {free} of {total} free");
         Finding::new(Kind::CardFull, sentence, remedy)
     })
 }
 
-fn pace(BoardFacts { name, stalled, minutes, .. }: &BoardFacts, was: bool) -> Option<Finding> {
+fn latency(
+    BoardFacts { name, stalled, minutes, .. }: &BoardFacts,
+    was_active: bool,
+) -> Option<Finding> {
     let all = Usage::sum(minutes);
     let paused = minutes.iter().filter(|minute| PAUSE_MICROS < minute.slowest_micros).count();
-    let (slow, pauses) = if was { (SLOW_MICROS / 2, 1) } else { (SLOW_MICROS, PAUSED_MINUTES) };
-    let how = if HANGS <= *stalled {
-        format!("an fsync has not returned for over {}", span(HANGS.as_secs()))
+    let (slow, pauses) =
+        if was_active { (SLOW_MICROS / 2, 1) } else { (SLOW_MICROS, PAUSED_MINUTES) };
+    let how = if STUCK_FSYNC <= *stalled {
+        format!("an fsync has been stuck for over {}", span(STUCK_FSYNC.as_secs()))
     } else if SLOW_FSYNCS_MIN <= all.fsyncs && slow <= all.average_micros() {
         format!("an fsync takes {} on average", micros(all.average_micros()))
     } else if pauses <= paused {
-        format!("it paused for seconds in {paused} of the last {PACE_MINUTES} minutes")
+        format!("it stalled for several seconds in {paused} of the last {PACE_MINUTES} minutes")
     } else {
         return None;
     };
-    let remedy = "look for a pod that writes much, and for `mmc` errors in `journalctl -k`; if \
-                  there is neither, replace the card with one of class A2, or with an SSD";
+    let remedy = "check for a pod that writes heavily, and for `mmc` errors in `journalctl -k`; if you \
+         find neither, replace the card with a class A2 card or an SSD";
     Some(Finding::new(Kind::CardSlow, format!("The card of {name} is slow: {how}"), remedy))
 }
 
@@ -147,8 +162,13 @@ fn damage(BoardFacts { name, damaged, worn, .. }: &BoardFacts) -> Option<Finding
     let (sentence, severity) = match (damaged, worn) {
         (0, None) => return None,
         (0, Some(worn)) => (format!("The card of {name} is worn out: {worn}"), Severity::Warning),
-        (1, _) => (format!("The card of {name} is damaged in 1 place"), Severity::Critical),
-        _ => (format!("The card of {name} is damaged in {damaged} places"), Severity::Critical),
+        (1, _) => {
+            (format!("The card of {name} has corrupt data in 1 location"), Severity::Critical)
+        }
+        _ => (
+            format!("The card of {name} has corrupt data in {damaged} locations"),
+            Severity::Critical,
+        ),
     };
     Some(Finding::new(Kind::CardDamaged, sentence, remedy).with(severity))
 }
@@ -158,20 +178,20 @@ fn voltage(
 ) -> Option<Finding> {
     let when = if *is_voltage_low {
         "is too low"
-    } else if last_dip.is_some_and(|dip| dip.abs_diff(*wall) < DIP_SECONDS) {
+    } else if last_dip.is_some_and(|dip| dip.abs_diff(*wall) < UNDERVOLTAGE_SECONDS) {
         "was too low within the last hour"
     } else {
         return None;
     };
-    let sentence = format!("The supply voltage of {name} {when}");
+    let sentence = format!("The power supply voltage of {name} {when}");
     Some(Finding::new(Kind::UnderVoltage, sentence, undervoltage::REMEDY))
 }
 
-fn heat(BoardFacts { name, vitals, .. }: &BoardFacts, was: bool) -> Option<Finding> {
-    let limit = if was { THROTTLING_CELSIUS - COOLING } else { THROTTLING_CELSIUS };
+fn heat(BoardFacts { name, vitals, .. }: &BoardFacts, was_active: bool) -> Option<Finding> {
+    let limit = if was_active { THROTTLING_CELSIUS - COOLING } else { THROTTLING_CELSIUS };
     let celsius = vitals.celsius.filter(|celsius| limit <= f64::from(*celsius))?;
-    let sentence = format!("{name} is too hot for its full speed: {celsius} °C");
-    let remedy = "give that board a heat sink or a fan, and room for air";
+    let sentence = format!("The CPU of {name} is hot enough to be throttled: {celsius} °C");
+    let remedy = "add a heat sink or a fan to that board, and improve its ventilation";
     Some(Finding::new(Kind::TooHot, sentence, remedy))
 }
 
@@ -182,8 +202,8 @@ fn k3s(
 ) -> Option<Finding> {
     let (how, allowed) = match (*k3s)? {
         K3sState::Absent | K3sState::Ready => return None,
-        K3sState::Down => ("does not run", K3S_DOWN),
-        K3sState::Starting => ("has started, and is not ready", K3S_STARTING),
+        K3sState::Down => ("is not running", K3S_DOWN),
+        K3sState::Starting => ("has started but is not ready", K3S_STARTING),
     };
     let is_late = before.open(Kind::K3sNotReady).is_some_and(|open| {
         open.severity != Severity::Notice || allowed <= now.saturating_duration_since(open.began)
@@ -200,26 +220,26 @@ fn k3s_restarts(BoardFacts { name, k3s_restarts, .. }: &BoardFacts) -> Option<Fi
     })
 }
 
-/// A clock that follows a time server is right. Another one is wrong if it differs from such a
-/// clock, or from most of the others.
+/// Checks the local clock. A clock that is synchronized with a time server is trusted. Any other
+/// clock is wrong if it disagrees with a synchronized clock or with most other servers.
 fn clock(
     BoardFacts { name, wall, vitals, is_clock_unset, clocks, .. }: &BoardFacts,
 ) -> Option<Finding> {
     let differing = || clocks.iter().filter(|(other, _)| CLOCKS_DIFFER < other.abs_diff(*wall));
     let is_outvoted = differing().any(|(_, is_synchronized)| *is_synchronized)
         || clocks.len() < 2 * differing().count();
-    let (sentence, patience) = if *is_clock_unset {
+    let (sentence, grace_period) = if *is_clock_unset {
         let day = to_the_minute(wall - wall.rem_euclid(86_400));
         let day = day.split(' ').next().unwrap_or_default();
         (format!("The clock of {name} is not set: it shows {day}"), Duration::ZERO)
     } else if is_outvoted && !vitals.is_synchronized {
-        (format!("The clock of {name} differs from those of the other boards"), CLOCK_PATIENCE)
+        (format!("The clock of {name} differs from the other servers' clocks"), CLOCK_GRACE_PERIOD)
     } else {
         return None;
     };
-    let remedy = "let that board reach a time server; `timedatectl timesync-status` shows which \
-                  one it asks";
-    Some(Finding { patience, ..Finding::new(Kind::ClockWrong, sentence, remedy) })
+    let remedy = "make sure that this server can reach a time server; `timedatectl timesync-status` \
+         shows which one it uses";
+    Some(Finding { grace_period, ..Finding::new(Kind::ClockWrong, sentence, remedy) })
 }
 
 fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
@@ -230,22 +250,25 @@ fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
         .then(|| Finding::new(Kind::RenewalFailed, sentence, remedy))
 }
 
-/// The mistakes themselves may quote a secret.
+/// Reports configuration errors by key name only, because the error text may quote a secret.
 fn configuration(BoardFacts { name, errors, unread, .. }: &BoardFacts) -> Option<Finding> {
     let sentence = if !unread.is_empty() {
-        format!("{name} runs without {}, which it cannot read", unread.join(", "))
+        format!("{name} is ignoring invalid settings: {}", unread.join(", "))
     } else if errors.contains(&EventId::ConfigurationError) {
-        format!("The configuration of {name} has errors since it was changed")
+        format!("The configuration of {name} was changed and now has errors")
     } else {
         return None;
     };
-    let remedy = "correct what `k3s-server check` names on that board, then run `systemctl restart k3s-server` there";
+    let remedy = "fix the errors that `k3s-server check` reports on that server, then run `systemctl \
+         restart k3s-server` there";
     Some(Finding::new(Kind::ConfigurationWrong, sentence, remedy))
 }
 
 fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> {
-    let sentence =
-        format!("{name} holds the cluster's address, and its K3s refuses at {}", (*refuses_at)?);
+    let sentence = format!(
+        "{name} holds the cluster address, but its K3s refuses connections at {}",
+        (*refuses_at)?
+    );
     let remedy = "remove `bind-address` from the configuration of every server, then run `k3s-server restart`";
     Some(Finding::new(Kind::AddressUnusable, sentence, remedy))
 }
@@ -253,7 +276,7 @@ fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> 
 fn backup(BoardFacts { name, backup_trouble, .. }: &BoardFacts) -> Option<Finding> {
     let sentence = format!("The last backup on {name} failed: {}", backup_trouble.as_ref()?);
     let remedy =
-        "remove the cause that is named; `k3s-server etcd-snapshot save` tries again at once";
+        "fix the reported cause, then run `k3s-server etcd-snapshot save` to retry immediately";
     Some(Finding::new(Kind::BackupFailed, sentence, remedy))
 }
 
@@ -264,8 +287,9 @@ mod tests {
 
     type Change = fn(&mut BoardFacts);
 
-    /// Looks at a healthy board after each change, `seconds` apart. What each look found.
-    fn looks(seconds: u64, changes: &[Change]) -> Vec<String> {
+    /// Applies each change to a healthy server and runs the checks, `seconds` apart. Returns the
+    /// conditions after each run.
+    fn run_checks(seconds: u64, changes: &[Change]) -> Vec<String> {
         let (mut tracker, mut now) = (Tracker::default(), Instant::now());
         let vitals =
             BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
@@ -283,8 +307,8 @@ mod tests {
     }
 
     #[test]
-    fn values_around_a_limit_are_one_condition() {
-        let room: [Change; 5] = [
+    fn value_hovering_around_a_threshold_is_one_condition() {
+        let free_space: [Change; 5] = [
             |facts| facts.vitals.free_bytes = Some(3 << 30),
             |facts| facts.vitals.free_bytes = Some((3 << 30) - 1),
             |facts| facts.vitals.free_bytes = Some(3_500 << 20),
@@ -292,7 +316,7 @@ mod tests {
             |facts| (facts.is_full, facts.vitals.free_bytes) = (false, Some(4 << 30)),
         ];
         let full = "warning card-full";
-        assert_eq!(looks(1, &room), ["", full, full, "critical card-full", ""]);
+        assert_eq!(run_checks(1, &free_space), ["", full, full, "critical card-full", ""]);
 
         let heat: [Change; 4] = [
             |facts| facts.vitals.celsius = Some(79),
@@ -300,12 +324,12 @@ mod tests {
             |facts| facts.vitals.celsius = Some(75),
             |facts| facts.vitals.celsius = Some(74),
         ];
-        assert_eq!(looks(1, &heat), ["", "warning too-hot", "warning too-hot", ""]);
+        assert_eq!(run_checks(1, &heat), ["", "warning too-hot", "warning too-hot", ""]);
     }
 
     #[test]
-    fn a_pause_now_and_then_is_no_slow_card() {
-        let pace: [Change; 8] = [
+    fn occasional_stall_does_not_make_a_card_slow() {
+        let latency: [Change; 8] = [
             |facts| facts.minutes = vec![minute_with(600, 5_000_000); 2],
             |facts| facts.minutes = vec![minute_with(600, 5_000_000); 3],
             |facts| facts.minutes.truncate(1),
@@ -313,26 +337,26 @@ mod tests {
             |facts| facts.minutes = vec![minute_with(1, 1_000_000); 9],
             |facts| facts.minutes = vec![minute_with(1, 1_000_000); 10],
             |facts| facts.minutes.clear(),
-            |facts| facts.stalled = HANGS,
+            |facts| facts.stalled = STUCK_FSYNC,
         ];
         let slow = "warning card-slow";
-        assert_eq!(looks(1, &pace), ["", slow, slow, "", "", slow, "", slow]);
+        assert_eq!(run_checks(1, &latency), ["", slow, slow, "", "", slow, "", slow]);
     }
 
     #[test]
-    fn k3s_has_time_to_start_and_a_warning_stays_one_until_it_is_ready() {
+    fn k3s_has_a_startup_grace_period_and_its_warning_lasts_until_it_is_ready() {
         let down: Change = |facts| facts.k3s = Some(K3sState::Down);
         let starting: Change = |facts| facts.k3s = Some(K3sState::Starting);
         let ready: Change = |facts| facts.k3s = Some(K3sState::Ready);
         let absent: Change = |facts| facts.k3s = Some(K3sState::Absent);
         let (notice, warning) = ("notice k3s-not-ready", "warning k3s-not-ready");
-        assert_eq!(looks(100, &[absent, down, starting, ready]), ["", notice, notice, ""]);
-        assert_eq!(looks(150, &[starting; 3]), [notice, notice, warning]);
-        assert_eq!(looks(30, &[down, down, starting, ready]), [notice, warning, warning, ""]);
+        assert_eq!(run_checks(100, &[absent, down, starting, ready]), ["", notice, notice, ""]);
+        assert_eq!(run_checks(150, &[starting; 3]), [notice, notice, warning]);
+        assert_eq!(run_checks(30, &[down, down, starting, ready]), [notice, warning, warning, ""]);
     }
 
     #[test]
-    fn the_clock_that_is_wrong_is_the_one_that_is_named() {
+    fn only_the_server_with_the_wrong_clock_is_reported() {
         const OFF: i64 = WALL + 3_600;
         let cases: [(Change, bool); 6] = [
             (|facts| facts.is_clock_unset = true, true),
@@ -347,7 +371,7 @@ mod tests {
         ];
         for (at, (change, is_wrong)) in cases.into_iter().enumerate() {
             let expected = if is_wrong { "warning clock-wrong" } else { "" };
-            assert_eq!(looks(30, &[change; 2])[1], expected, "case {at}");
+            assert_eq!(run_checks(30, &[change; 2])[1], expected, "case {at}");
         }
     }
 
@@ -365,14 +389,14 @@ mod tests {
             (|facts| facts.link = Some(("pi-1 to pi-2".to_owned(), "")), "warning link-broken"),
         ];
         for (change, expected) in cases {
-            assert_eq!(looks(1, &[change]), [expected]);
+            assert_eq!(run_checks(1, &[change]), [expected]);
         }
     }
 
     #[test]
-    fn every_lasting_error_of_the_journal_is_a_condition() {
+    fn every_persistent_error_event_has_a_condition() {
         use EventId as E;
-        // These have a condition that is found from the state itself.
+        // The conditions for these events are derived from the server's state, not from the log.
         let by_state = [
             (E::DiskFull, Kind::CardFull),
             (E::StateDamaged, Kind::CardDamaged),

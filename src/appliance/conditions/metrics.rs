@@ -1,5 +1,5 @@
-//! Puts the overview on the metrics page. Every server shows all boards, so that one target is
-//! enough. A name is there also without a value.
+//! Exports the cluster overview as Prometheus metrics. Every server exports all servers, so one
+//! scrape target is enough. A metric's name is exported even if it has no samples.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ impl Collector for Monitor {
 }
 
 fn conditions(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
-    let holding = overview.conditions.iter().map(|condition| {
+    let active = overview.conditions.iter().map(|condition| {
         let labels = vec![
             ("id", condition.id.clone()),
             ("board", condition.board.clone().unwrap_or_default()),
@@ -36,25 +36,26 @@ fn conditions(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
     });
     page.gauges_by(
         "k3s_server_condition",
-        "1 for each condition that holds; the board is empty for the whole cluster",
-        &holding.collect::<Vec<_>>(),
+        "1 for each active condition; the board label is empty for cluster-wide conditions",
+        &active.collect::<Vec<_>>(),
     )?;
     let count = |severity: Severity| {
-        let holding = overview.conditions.iter().filter(|one| one.severity == severity);
-        (severity.word(), holding.count() as u64)
+        let active = overview.conditions.iter().filter(|one| one.severity == severity);
+        (severity.word(), active.count() as u64)
     };
     page.labelled(
-        ("k3s_server_conditions", "Conditions that hold", "severity"),
+        ("k3s_server_conditions", "Number of active conditions", "severity"),
         &Severity::ALL.map(count),
     )?;
     page.gauges(&[(
         "k3s_server_boards_may_fail",
-        "Servers that may fail before writes wait",
+        "Number of server failures that the cluster can tolerate without losing quorum",
         overview.may_fail as u64,
     )])
 }
 
-/// One row for each name. Two members share one while a server replaces its former self.
+/// Returns one sample per server name, with the greatest value. Two members share a name while a
+/// reinstalled server replaces its previous member.
 fn rows<V: Ord>(values: impl Iterator<Item = (String, V)>) -> Vec<Labelled<V>> {
     let mut sorted: Vec<_> = values.collect();
     sorted.sort();
@@ -65,19 +66,23 @@ fn rows<V: Ord>(values: impl Iterator<Item = (String, V)>) -> Vec<Labelled<V>> {
 fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
     type Value = fn(&BoardOverview) -> Option<i64>;
     let gauges: [(&str, &str, Value); 4] = [
-        ("k3s_server_board_up", "Whether the server answers. 1 is yes, 0 is no", |board| {
+        ("k3s_server_board_up", "Whether the server is responding. 1 is yes, 0 is no", |board| {
             Some(board.answers().into())
         }),
-        ("k3s_server_board_temperature_celsius", "Temperature of the processor", |board| {
+        ("k3s_server_board_temperature_celsius", "CPU temperature", |board| {
             board.vitals.as_ref()?.celsius.map(i64::from)
         }),
-        ("k3s_server_board_free_bytes", "Free room of the datastore's file system", |board| {
+        ("k3s_server_board_free_bytes", "Free space on the datastore's file system", |board| {
             board.vitals.as_ref()?.free_bytes?.try_into().ok()
         }),
-        ("k3s_server_board_k3s_ready", "Whether K3s is ready, on boards that have it", |board| {
-            let state = board.k3s?.state;
-            (state != K3sState::Absent).then_some((state == K3sState::Ready).into())
-        }),
+        (
+            "k3s_server_board_k3s_ready",
+            "Whether K3s is ready, on servers where it is installed",
+            |board| {
+                let state = board.k3s?.state;
+                (state != K3sState::Absent).then_some((state == K3sState::Ready).into())
+            },
+        ),
     ];
     for (name, help, value) in gauges {
         let known = overview.boards.iter().filter_map(|one| Some((one.name.clone(), value(one)?)));
@@ -89,19 +94,19 @@ fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
 fn shared(page: &mut Page<'_>, Overview { boards, shared, .. }: &Overview) -> fmt::Result {
     page.gauges_by(
         "k3s_server_board_certificates_end_timestamp_seconds",
-        "When K3s' first certificate on the server or worker expires, in seconds since 1970",
+        "Earliest expiry of a K3s certificate on the server or worker, in seconds since 1970",
         &rows(shared.certificates.clone().into_iter()),
     )?;
     let holds = |board: &BoardOverview| u64::from(shared.holder() == Some(&board.name));
     let servers = boards.iter().filter(|_| shared.address.is_some());
     page.gauges_by(
         "k3s_server_board_holds_address",
-        "Whether the server holds the cluster's address, if there is one. 1 is yes, 0 is no",
+        "Whether the server holds the cluster address, if one is configured. 1 is yes, 0 is no",
         &rows(servers.map(|board| (board.name.clone(), holds(board)))),
     )?;
     let is_now = |state| (state, u64::from(state == shared.rollout_state()));
     page.labelled(
-        ("k3s_server_rollout", "1 for the state that rollouts are in", "state"),
+        ("k3s_server_rollout", "1 for the current rollout state", "state"),
         &["idle", "running", "stopped"].map(is_now),
     )
 }

@@ -1,20 +1,22 @@
-//! The one list of what is wrong with the cluster, and the state of its boards. `status`, the
-//! status page, metrics, D-Bus and messages all show this list.
+//! Computes the list of conditions (current problems) and the state of each server. `status`, the
+//! status page, metrics, D-Bus and notifications all show this same list.
 //!
 //! # Shape
 //!
-//! Once a second [`run`] reads this board (`sensors`, `io_checks`), judges it (`local_checks`) and the cluster
-//! (`cluster_checks`, `cluster_feature_checks`, `kubernetes`, `resets`), gives each finding its start (`tracker`), and
-//! publishes the result in this server's report (`sections`). [`Overview::of`] puts the reports of
-//! all boards together, in the server and in a command alike. The [`Monitor`] keeps the latest
-//! overview, 24 hours of each card (`history`) and the recent events (`recent`).
+//! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it
+//! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
+//! `resets`), assigns each finding its start time (`tracker`), and publishes the result in this
+//! server's report (`sections`). [`Overview::of`] combines the reports of all servers; both the
+//! server and the commands use it. The [`Monitor`] keeps the latest overview, 24 hours of
+//! statistics for each card (`history`) and the recent events (`recent`).
 //!
 //! # Invariants
 //!
-//! - What is not known is a condition: silence is never well.
-//! - A board judges itself, so every server shows the same sentence and start for it.
+//! - Missing information is itself a condition: a server that sends no report never counts as
+//!   healthy.
+//! - Each server checks itself, so all servers show the same description and start time for it.
 //! - Nothing here needs a quorum, and nothing is written to a card.
-//! - No sentence holds a secret: the page has no login.
+//! - No description contains a secret, because the status page has no authentication.
 
 mod cluster_checks;
 mod cluster_feature_checks;
@@ -54,15 +56,16 @@ pub use task_checks::watch_duties;
 
 use crate::boards::ReportedBoard;
 
-/// What is wrong in the cluster of these boards, the most urgent first.
+/// Returns the active conditions according to these reports, most urgent first.
 pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
     Overview::of(boards).conditions
 }
 
-/// What a server tells that has no data, and hears no leader.
+/// Returns the condition of a joining server that has no data and no contact with a leader.
 pub(crate) fn not_taken_in(name: &str, wall: std::time::SystemTime) -> Condition {
-    let sentence = format!("{name} has no data yet, and no leader takes it in");
-    let remedy = "start the other servers; if they are lost for good, restore a backup with `k3s-server restore`";
+    let sentence = format!("{name} has no data yet and cannot reach a leader to get it from");
+    let remedy = "start the other servers; if they are permanently lost, restore a backup with \
+         `k3s-server restore`";
     tracker::Finding::new(Kind::NoQuorum, sentence, remedy)
         .with(Severity::Critical)
         .at(formatting::unix(wall))

@@ -1,4 +1,4 @@
-//! Keeps what is shown of the cluster for as long as the process runs, in memory.
+//! Keeps the data for the status page and the metrics in memory, for the lifetime of the process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,58 +20,59 @@ use crate::boards::ReportedBoard;
 use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
 
-/// Events that are kept.
+/// The number of recent events that are kept.
 const EVENTS_MAX: usize = 20;
 
-/// An overview that is older is not shown: its task hangs.
-const FRESH: Duration = Duration::from_secs(15);
+/// The maximum age of an overview that is shown. An older one means that the condition task is
+/// stuck.
+const MAX_OVERVIEW_AGE: Duration = Duration::from_secs(15);
 
-/// What a server that cannot start knows.
+/// The information available to a server whose startup is blocked.
 #[derive(Debug)]
 pub struct Wait<'a> {
-    /// Those with a vote, and this server.
+    /// The voters, and the local server.
     pub members: &'a [Member],
-    /// This server.
+    /// The local server's id.
     pub own: NodeId,
-    /// Whom it waits for, unless it waits for room.
+    /// The servers that startup is waiting for. Ignored if `lack` is set.
     pub outage: &'a Outage,
-    /// Its card is too full to join.
+    /// The shortage of disk space, if the card is too full to join.
     pub lack: Option<LackOfSpace>,
-    /// Servers that go on without it.
+    /// The other partitions of a split brain, which run without this server.
     pub splits: &'a [Split],
 }
 
-/// The latest overview, the cards' histories and the recent events. Clones share everything.
+/// A shared handle to the latest overview, the cards' histories and the recent events.
 #[derive(Clone)]
 pub struct Monitor {
     clock: Arc<dyn Clock>,
     started: Instant,
-    kept: Arc<Mutex<Kept>>,
+    state: Arc<Mutex<MonitorState>>,
 }
 
 #[derive(Default)]
-struct Kept {
-    /// The latest, also when it no longer holds.
+struct MonitorState {
+    /// The latest overview, even if it is no longer valid.
     overview: Arc<Overview>,
-    /// When it was made, if it holds.
+    /// The time at which `overview` was computed, or `None` if it is no longer valid.
     shown: Option<Instant>,
     histories: BTreeMap<NodeId, History>,
-    /// The newest first.
+    /// The recent events, newest first.
     events: VecDeque<Event>,
 }
 
-/// All that the monitor has at one moment.
+/// A copy of the monitor's data at one point in time.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// `None` while this server knows nothing of its cluster.
+    /// The cluster overview, or `None` while this server has no information about its cluster.
     pub overview: Option<Arc<Overview>>,
-    /// Of each board's card.
+    /// The I/O history of each server's card.
     pub graphs: BTreeMap<NodeId, Graph>,
-    /// The newest first.
+    /// The recent events, newest first.
     pub events: Vec<Event>,
-    /// The moment.
+    /// The time at which the snapshot was taken.
     pub now: Instant,
-    /// The same in seconds since 1970.
+    /// The time at which the snapshot was taken, in Unix seconds.
     pub wall: i64,
 }
 
@@ -82,48 +83,53 @@ impl std::fmt::Debug for Monitor {
 }
 
 impl Monitor {
-    /// Of the server with this name, which starts now.
+    /// Creates the monitor of the server `name`, and records the server's start as the first event.
     pub fn new(name: &str, clock: Arc<dyn Clock>) -> Self {
         let started = clock.now();
         let sentence = format!("k3s-server {} has started on {name}", env!("CARGO_PKG_VERSION"));
         let events = [Event { at: started, severity: None, sentence }].into();
-        Self { clock, started, kept: Arc::new(Mutex::new(Kept { events, ..Kept::default() })) }
+        Self {
+            clock,
+            started,
+            state: Arc::new(Mutex::new(MonitorState { events, ..MonitorState::default() })),
+        }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, MonitorState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn minute(&self) -> u64 {
         self.clock.now().saturating_duration_since(self.started).as_secs() / 60
     }
 
-    /// Usually a second old. `None` while this server knows nothing of its cluster.
+    /// Returns the latest overview, which is usually about a second old. Returns `None` while this
+    /// server has no current information about its cluster.
     pub fn overview(&self) -> Option<Arc<Overview>> {
-        let kept = self.kept();
-        let is_fresh = kept.shown.is_some_and(|at| self.clock.now() < at + FRESH);
-        is_fresh.then(|| Arc::clone(&kept.overview))
+        let state = self.state();
+        let is_fresh = state.shown.is_some_and(|at| self.clock.now() < at + MAX_OVERVIEW_AGE);
+        is_fresh.then(|| Arc::clone(&state.overview))
     }
 
-    /// For the status page.
+    /// Returns a copy of everything that the status page shows.
     pub fn snapshot(&self) -> Snapshot {
         let (overview, minute) = (self.overview(), self.minute());
-        let kept = self.kept();
+        let state = self.state();
         Snapshot {
             overview,
-            graphs: kept.histories.iter().map(|(id, one)| (*id, one.graph(minute))).collect(),
-            events: kept.events.iter().cloned().collect(),
+            graphs: state.histories.iter().map(|(id, one)| (*id, one.graph(minute))).collect(),
+            events: state.events.iter().cloned().collect(),
             now: self.clock.now(),
             wall: unix(self.clock.wall()),
         }
     }
 
-    /// The node has ended: nothing is known until the next one runs.
+    /// Invalidates the overview when the node stops. It stays unavailable until the next node runs.
     pub fn clear(&self) {
-        self.kept().shown = None;
+        self.state().shown = None;
     }
 
-    /// This server cannot start yet.
+    /// Publishes an overview that explains why this server cannot start yet.
     pub fn waits(&self, &Wait { members, own, outage, lack, splits }: &Wait<'_>) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
@@ -145,7 +151,8 @@ impl Monitor {
         found.extend(lacking.map(|(own, lack)| resets::no_room(&own.name, lack)));
         found.extend(resets::split(splits));
         let mut cluster = Tracker::default().update(found, now, wall);
-        // Reckoned anew, a start may differ by a second, and D-Bus would announce that.
+        // Keep the previous start time. A recomputed one may differ by a second, which would emit a
+        // D-Bus change signal.
         if let Some(before) = self.overview() {
             for condition in &mut cluster {
                 let known = before.conditions.iter().find(|one| one.key() == condition.key());
@@ -158,32 +165,32 @@ impl Monitor {
         self.show(Overview::of(&boards));
     }
 
-    /// This holds now.
+    /// Publishes a new overview, and updates the events and card histories from it.
     pub(crate) fn show(&self, overview: Overview) {
         let (now, minute) = (self.clock.now(), self.minute());
-        let mut kept = self.kept();
-        // A server that is being filled has no list of members yet.
-        kept.shown = (!overview.boards.is_empty()).then_some(now);
-        if kept.shown.is_none() {
+        let mut state = self.state();
+        // A server that is still receiving its initial data has no member list yet.
+        state.shown = (!overview.boards.is_empty()).then_some(now);
+        if state.shown.is_none() {
             return;
         }
-        for event in recent::between(&kept.overview, &overview, now) {
-            kept.events.push_front(event);
+        for event in recent::between(&state.overview, &overview, now) {
+            state.events.push_front(event);
         }
-        kept.events.truncate(EVENTS_MAX);
-        kept.histories.retain(|id, _| overview.boards.iter().any(|board| board.id == *id));
+        state.events.truncate(EVENTS_MAX);
+        state.histories.retain(|id, _| overview.boards.iter().any(|board| board.id == *id));
         for board in &overview.boards {
             if let Some(vitals) = &board.vitals {
-                kept.histories.entry(board.id).or_default().record(minute, &vitals.counters);
+                state.histories.entry(board.id).or_default().record(minute, &vitals.counters);
             }
         }
-        kept.overview = Arc::new(overview);
+        state.overview = Arc::new(overview);
     }
 
-    /// The last minutes of a board's card.
+    /// Returns the statistics of a server's card for the last `count` minutes, newest first.
     pub(super) fn minutes(&self, id: NodeId, count: u64) -> Vec<Usage> {
-        let (minute, kept) = (self.minute(), self.kept());
-        let last = kept.histories.get(&id).into_iter().flat_map(|one| one.last(minute, count));
+        let (minute, state) = (self.minute(), self.state());
+        let last = state.histories.get(&id).into_iter().flat_map(|one| one.last(minute, count));
         last.map(|(_, usage)| *usage).collect()
     }
 }

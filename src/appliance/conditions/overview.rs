@@ -1,4 +1,4 @@
-//! Puts the reports of all boards together into one picture of the cluster.
+//! Combines the reports of all servers into one overview of the cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,14 +8,14 @@ use super::condition::{Condition, Kind, Severity};
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, Verdict};
 use super::servers::{self, BoardOverview};
-use super::task_checks::Ailing;
+use super::task_checks::TaskConditions;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
 
-/// What a board's turn in a rollout explains.
-const EXPECTED_IN_A_TURN: [Kind; 7] = [
+/// The conditions that are expected on the node that a rollout is currently working on.
+const EXPECTED_DURING_ROLLOUT: [Kind; 7] = [
     Kind::ServerAway,
     Kind::WorkerAway,
     Kind::K3sNotReady,
@@ -25,27 +25,27 @@ const EXPECTED_IN_A_TURN: [Kind; 7] = [
     Kind::Unknown,
 ];
 
-/// The cluster as one server sees it.
+/// The state of the cluster, as seen by one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overview {
-    /// The servers, by name.
+    /// The servers, sorted by name.
     pub boards: Vec<BoardOverview>,
-    /// What is wrong, the most urgent first.
+    /// The active conditions, most urgent first.
     pub conditions: Vec<Condition>,
-    /// How many more servers may fail before writes wait.
+    /// The number of further server failures that the cluster can tolerate without losing quorum.
     pub may_fail: usize,
-    /// The newest backup that a server knows.
+    /// The newest backup that any server knows of.
     pub backup: Option<BackupSummary>,
-    /// Whether that is in S3.
+    /// Whether the newest backup has been uploaded to S3.
     pub is_backup_in_s3: bool,
-    /// The address, the rollout and the certificates.
+    /// The state of the cluster address, the rollout and the certificates.
     pub shared: ClusterOverview,
-    /// The servers that a reset has left behind, and that are still missed.
+    /// The servers that have not rejoined since a reset and are still reported as missing.
     pub left_behind: Vec<MissingServers>,
 }
 
 impl Overview {
-    /// Of these reports.
+    /// Builds the overview from the servers' reports.
     pub fn of(reports: &[ReportedBoard]) -> Self {
         let verdicts: Vec<Verdict> =
             reports.iter().map(|board| board.section().unwrap_or_default()).collect();
@@ -53,25 +53,26 @@ impl Overview {
         let own = own.map(|(_, verdict)| verdict.clone()).unwrap_or_default();
         let boards: Vec<BoardOverview> =
             reports.iter().map(|board| BoardOverview::of(board, own.leader)).collect();
-        let heard = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
-        let heard: Vec<&Verdict> = heard.map(|(_, verdict)| verdict).collect();
+        let reachable = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
+        let reachable: Vec<&Verdict> = reachable.map(|(_, verdict)| verdict).collect();
         let shared = ClusterOverview::of(reports);
         let own_vitals =
             boards.iter().find(|board| board.is_own).and_then(|own| own.vitals.as_ref());
         let wall = own_vitals.map_or(0, |vitals| vitals.clock);
         let mut found = own.cluster;
-        // The verdict may be a second old, or its task may hang.
+        // Check reachability again: the local findings may be a second old, or their task may be
+        // stuck.
         let fresh = servers::by_silence(&boards).into_iter().map(|one| one.at(wall));
         let fresh: Vec<_> =
             fresh.filter(|one| found.iter().all(|known| known.key() != one.key())).collect();
         found.extend(fresh);
         for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.answers()) {
-            found.extend(report.section::<Ailing>().unwrap_or_default().0);
+            found.extend(report.section::<TaskConditions>().unwrap_or_default().0);
             found.extend(
-                report.section::<Verdict>().is_none().then(|| unheard(&board.name).at(wall)),
+                report.section::<Verdict>().is_none().then(|| not_reported(&board.name).at(wall)),
             );
         }
-        let conditions = merged(found, &heard, shared.turn(), wall);
+        let conditions = merged(found, &reachable, shared.turn(), wall);
 
         let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
         let backups = vitals().filter_map(|vitals| vitals.backup.as_ref());
@@ -90,80 +91,85 @@ impl Overview {
         }
     }
 
-    /// That of the most urgent condition that is an alarm.
+    /// Returns the highest severity among the conditions, ignoring notices.
     pub fn severity(&self) -> Option<Severity> {
         self.conditions.first().filter(|first| first.is_alarm()).map(|first| first.severity)
     }
 
-    /// Whether the owner has nothing to do.
+    /// Returns whether the cluster is healthy, meaning that there is no warning or critical
+    /// condition.
     pub fn is_well(&self) -> bool {
         self.severity().is_none()
     }
 
-    /// Whether writes have their quorum.
     pub fn has_quorum(&self) -> bool {
         !self.conditions.iter().any(|condition| condition.is(Kind::NoQuorum))
     }
 
-    /// Answers "is it well, and how many boards may fail?".
+    /// Returns the summary line: whether the cluster is healthy, and how many server failures it
+    /// can tolerate.
     pub fn headline(&self) -> String {
         if !self.has_quorum() {
-            return "There is no quorum. The cluster accepts no changes.".to_owned();
+            return "There is no quorum. The cluster cannot accept writes.".to_owned();
         }
         let state = match self.severity() {
             None | Some(Severity::Notice) => "All is well.",
-            Some(Severity::Warning) => "The cluster works, and needs attention.",
+            Some(Severity::Warning) => "The cluster needs attention.",
             Some(Severity::Critical) => "The cluster needs attention now.",
         };
         match self.may_fail {
-            0 => format!("{state} No board may fail."),
-            1 => format!("{state} 1 board may fail."),
-            boards => format!("{state} {boards} boards may fail."),
+            0 => format!("{state} No redundancy: a server failure stops writes."),
+            1 => format!("{state} The cluster can tolerate 1 server failure."),
+            boards => format!("{state} The cluster can tolerate {boards} server failures."),
         }
     }
 }
 
-fn unheard(name: &str) -> Finding {
-    let sentence = format!("{name} has not said yet how it is");
-    let remedy = "wait for its start; if this lasts, upgrade that server, whose release may be too old to say";
+fn not_reported(name: &str) -> Finding {
+    let sentence = format!("{name} has not reported its health yet");
+    let remedy = "wait for that server to finish starting; if this persists, upgrade it, because its \
+         release may be too old to report its health";
     Finding::new(Kind::Unknown, sentence, remedy).on(name)
 }
 
-/// What this server finds of the cluster, and what each server that answers finds of its board.
+/// Merges this server's cluster-wide conditions with the local conditions that each reachable
+/// server reports.
 fn merged(
     mut all: Vec<Condition>,
-    heard: &[&Verdict],
+    reachable: &[&Verdict],
     turn: Option<&str>,
     wall: i64,
 ) -> Vec<Condition> {
-    // A server that has restarted learns from the others when a condition began.
+    // Use the earliest start time that any server reports, so that it survives a server's restart.
     let has_right_clock =
         |verdict: &&&Verdict| !verdict.own.iter().any(|one| one.is(Kind::ClockWrong));
     for condition in &mut all {
-        let others = heard.iter().filter(has_right_clock).flat_map(|verdict| &verdict.cluster);
+        let others = reachable.iter().filter(has_right_clock).flat_map(|verdict| &verdict.cluster);
         let starts = others.filter(|other| other.key() == condition.key()).map(|other| other.since);
         condition.since = starts.min().unwrap_or(condition.since);
     }
-    all.extend(heard.iter().flat_map(|verdict| verdict.own.iter().cloned()));
+    all.extend(reachable.iter().flat_map(|verdict| verdict.own.iter().cloned()));
     for condition in &mut all {
-        let is_expected = EXPECTED_IN_A_TURN.iter().any(|kind| condition.is(*kind));
-        // Whatever the record says.
+        let is_expected = EXPECTED_DURING_ROLLOUT.iter().any(|kind| condition.is(*kind));
+        // Warn once the step timeout has passed, even if the rollout record still names this node.
         let is_late = Timings::of_process().turn_patience.as_secs().cast_signed()
             < wall.saturating_sub(condition.since);
         if is_expected && !is_late && turn.is_some() && condition.board.as_deref() == turn {
             condition.severity = Severity::Notice;
-            condition.sentence.push_str("; it has its turn in a rollout");
+            condition.sentence.push_str(" (expected: a rollout is working on this node)");
         }
     }
     let place = |condition: &Condition| Kind::ALL.iter().position(|kind| condition.is(*kind));
     all.sort_by_key(|one| (Reverse(one.severity), place(one).unwrap_or(usize::MAX)));
-    // Two members have one name while a server replaces its former self.
+    // Remove duplicates: two members share a name while a reinstalled server replaces its previous
+    // member.
     let mut keys = BTreeSet::new();
     all.retain(|one| keys.insert((one.id.clone(), one.board.clone())));
     all
 }
 
-/// A server whose card is full answers, and takes no writes.
+/// Returns how many more voters can fail without losing quorum. A server with a full card counts as
+/// failed, because it responds but cannot store writes.
 fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
     let is_out = |board: &BoardOverview| {
         conditions.iter().any(|one| {
@@ -182,13 +188,13 @@ mod tests {
     use crate::boards::silence::AWAY;
     use crate::conditions::examples::{board, condition};
 
-    fn said(overview: &Overview) -> Vec<String> {
+    fn condition_lines(overview: &Overview) -> Vec<String> {
         let line = |one: &Condition| format!("{} {:?} {}", one.id, one.board, one.since);
         overview.conditions.iter().map(line).collect()
     }
 
     #[test]
-    fn boards_that_may_fail_are_the_working_voters_beyond_a_quorum() {
+    fn failure_tolerance_is_the_number_of_working_voters_beyond_the_quorum() {
         for (voters, away, full, expected) in
             [(1, 0, 0, 0), (2, 0, 0, 0), (3, 0, 0, 1), (3, 1, 0, 0), (4, 0, 0, 1), (5, 0, 0, 2)]
                 .into_iter()
@@ -204,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_has_the_earliest_start_and_nothing_that_an_absent_board_said() {
+    fn uses_the_earliest_start_time_and_ignores_reports_of_unreachable_servers() {
         let warning = |kind, board, since| condition(kind, Some(board), Severity::Warning, since);
         let verdict = |own, since| {
             let cluster = vec![warning(Kind::ServerAway, "pi-4", since)];
@@ -222,7 +228,7 @@ mod tests {
         boards[3].silent_for = AWAY;
         let overview = Overview::of(&boards);
         assert_eq!(
-            said(&overview),
+            condition_lines(&overview),
             [
                 r#"card-full Some("pi-2") 7"#,
                 r#"server-away Some("pi-4") 100"#,
@@ -230,12 +236,15 @@ mod tests {
                 r#"later Some("pi-2") 5"#,
             ]
         );
-        assert_eq!(overview.headline(), "The cluster needs attention now. No board may fail.");
+        assert_eq!(
+            overview.headline(),
+            "The cluster needs attention now. No redundancy: a server failure stops writes."
+        );
         assert_eq!((overview.boards[3].role(), &overview.boards[3].vitals), ("away", &None));
     }
 
     #[test]
-    fn a_turn_excuses_the_absence_of_its_own_board_and_nothing_else() {
+    fn rollout_step_downgrades_only_expected_conditions_of_its_own_node() {
         let warning = |kind, board| condition(kind, Some(board), Severity::Warning, 0);
         let all = vec![
             warning(Kind::ServerAway, "pi-2"),
@@ -249,15 +258,16 @@ mod tests {
     }
 
     #[test]
-    fn well_is_said_only_of_servers_that_answer_and_have_judged_themselves() {
-        let with_second = |second| said(&Overview::of(&[board(1), second, board(3)]));
+    fn healthy_requires_every_server_to_respond_and_report_its_health() {
+        let with_second = |second| condition_lines(&Overview::of(&[board(1), second, board(3)]));
         assert_eq!(with_second(board(2)), [""; 0]);
         let mute = ReportedBoard::new(board(2).member, false);
         assert_eq!(with_second(mute), [r#"unknown Some("pi-2") 1800000000"#]);
         let mut silent = board(2);
         silent.silent_for = AWAY;
         assert_eq!(with_second(silent), [r#"server-away Some("pi-2") 1799999995"#]);
-        let hangs = Ailing(vec![condition(Kind::DutyFailing, Some("pi-2"), Severity::Warning, 3)]);
+        let hangs =
+            TaskConditions(vec![condition(Kind::DutyFailing, Some("pi-2"), Severity::Warning, 3)]);
         assert_eq!(with_second(board(2).with(&hangs)), [r#"duty-failing Some("pi-2") 3"#]);
     }
 }

@@ -1,35 +1,36 @@
-//! What a server tells the others of its board. Fields may be added; a missing one is its default.
+//! The report sections in which a server sends its measurements and conditions to the other
+//! servers. Fields may be added; a missing field takes its default value.
 
 use serde::{Deserialize, Serialize};
 
 use super::condition::Condition;
 use crate::boards::ReportSection;
 
-/// What a server has measured on its board, renewed a few times a minute.
+/// A server's measurements of its own hardware, refreshed a few times a minute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BoardMeasurements {
-    /// The release of k3s-server.
+    /// The version of k3s-server.
     pub release: String,
-    /// Such as "Raspberry Pi 4 Model B Rev 1.4".
+    /// The hardware model, such as "Raspberry Pi 4 Model B Rev 1.4".
     pub model: Option<String>,
-    /// Its clock at the measurement, in seconds since 1970.
+    /// The server's wall-clock time at the measurement, in Unix seconds.
     pub clock: i64,
-    /// Whether that follows a time server.
+    /// Whether the clock is synchronized with a time server.
     pub is_synchronized: bool,
-    /// The processor's temperature.
+    /// The CPU temperature.
     pub celsius: Option<i32>,
-    /// What the datastore lives on, such as "SD card SC32G".
+    /// The storage device that holds the datastore, such as "SD card SC32G".
     pub card: Option<String>,
-    /// Free room of the datastore's file system.
+    /// The free space on the datastore's file system.
     pub free_bytes: Option<u64>,
-    /// Size of that file system.
+    /// The size of the datastore's file system.
     pub total_bytes: Option<u64>,
-    /// What the card has done.
+    /// The card's I/O counters.
     pub counters: Counters,
     /// The cluster's newest backup, as far as this server knows.
     pub backup: Option<BackupSummary>,
-    /// The newest backup that this server has brought to S3.
+    /// The name of the newest backup that this server has uploaded to S3.
     pub in_s3: Option<String>,
 }
 
@@ -37,59 +38,58 @@ impl ReportSection for BoardMeasurements {
     const NAME: &str = "vitals";
 }
 
-/// Sums that only grow while `run` stays the same.
+/// Cumulative I/O counters, which only increase while `run` stays the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counters {
-    /// Differs after each start of the node.
+    /// A random id that changes at every start of the node.
     pub run: u64,
-    /// Since that start.
+    /// The time since the node started.
     pub millis: u64,
-    /// The log's fsyncs in the buckets of [`k3s_server_base::metrics::MICROS`].
+    /// The number of WAL fsyncs in each latency bucket of [`k3s_server_base::metrics::MICROS`].
     pub fsyncs: Vec<u64>,
-    /// Their time.
+    /// The total time spent in WAL fsyncs.
     pub fsync_micros: u64,
-    /// Written by the server.
+    /// The bytes written by k3s-server.
     pub datastore_bytes: u64,
-    /// Written to the whole card, if the kernel tells.
+    /// The bytes written to the whole card, if the kernel reports them.
     pub card_bytes: Option<u64>,
 }
 
-/// A backup.
+/// The name, age, size and locations of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupSummary {
-    /// Its file's name.
+    /// The file name.
     pub name: String,
-    /// When it was made, in seconds since 1970.
+    /// The creation time, in Unix seconds.
     pub made: i64,
-    /// Its length.
+    /// The file size.
     pub bytes: u64,
-    /// The servers that have it.
+    /// The servers that have a copy.
     pub servers: Vec<String>,
 }
 
-/// A server that has not joined again since a reset.
+/// A server that has not rejoined since a reset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MissingServers {
-    /// The id that it had.
+    /// The server's node id before the reset.
     pub id: u64,
-    /// Its name.
     pub name: String,
 }
 
-/// What a server finds wrong.
+/// The conditions that one server has detected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Verdict {
-    /// The id of the leader that it follows.
+    /// The id of the leader that the server follows.
     pub(super) leader: Option<u64>,
-    /// With its own board. The other servers take these over.
+    /// The conditions of the server itself. The other servers display them unchanged.
     pub(super) own: Vec<Condition>,
-    /// With the cluster, as it is seen from here.
+    /// The cluster-wide conditions, as seen from this server.
     pub(super) cluster: Vec<Condition>,
-    /// The servers that a reset has left behind, and that are still missed.
+    /// The servers that have not rejoined since a reset and are still reported as missing.
     pub(super) left_behind: Vec<MissingServers>,
 }
 

@@ -1,4 +1,5 @@
-//! Measures this board: only what the kernel has in memory, so a card that hangs holds nothing up.
+//! Measures the local hardware. It reads only values that the kernel has in memory, so a stalled
+//! card cannot block it.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -15,10 +16,10 @@ use super::sections::{BackupSummary, BoardMeasurements, Counters};
 use k3s_server_base::run_dir;
 use k3s_server_host::undervoltage::PowerSupply;
 
-/// The kernel counts in sectors of this size, whatever the device has.
+/// The kernel's block statistics use this sector size, regardless of the device.
 const SECTOR_BYTES: u64 = 512;
 
-/// Reads temperature, supply and card of this board.
+/// A reader for the local temperature, power supply and card statistics.
 pub(super) struct Sensors {
     directory: PathBuf,
     runtime_dir: PathBuf,
@@ -29,7 +30,7 @@ pub(super) struct Sensors {
 }
 
 impl Sensors {
-    /// For a node with its data in `directory`.
+    /// Detects the hardware of a node whose data is in `directory`.
     pub(super) fn find(node: &Node, directory: PathBuf) -> Self {
         let hardware::BoardHardware { model, card, .. } =
             blocking(|| hardware::look(Path::new("/"), &directory));
@@ -38,7 +39,7 @@ impl Sensors {
         Self { directory, runtime_dir, model, card, run, started }
     }
 
-    /// What the card says of the end of its life.
+    /// Returns the card's end-of-life warning, if it reports one.
     pub(super) fn worn(&self) -> Option<String> {
         self.card.as_ref()?.warning().as_deref().map(one_line)
     }
@@ -49,10 +50,10 @@ impl Sensors {
 
     pub(super) fn vitals(&self, node: &Node) -> BoardMeasurements {
         let clock = &node.env().clock;
-        let room = statvfs(&self.directory).ok();
+        let file_system = statvfs(&self.directory).ok();
         let (fsyncs, seen) = (node.wal().stats().barrier_micros, backups::seen());
         let running = clock.now().saturating_duration_since(self.started);
-        #[allow(clippy::cast_possible_truncation, reason = "made of an i32 of thousandths")]
+        #[allow(clippy::cast_possible_truncation, reason = "converted from an i32 of millidegrees")]
         let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);
         BoardMeasurements {
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -63,8 +64,10 @@ impl Sensors {
             card: self.card.as_ref().map(|card| {
                 one_line(&format!("{} {}", card.medium.words(), card.name.as_deref().unwrap_or("")))
             }),
-            free_bytes: room.map(|room| room.blocks_available() * room.fragment_size()),
-            total_bytes: room.map(|room| room.blocks() * room.fragment_size()),
+            free_bytes: file_system
+                .map(|file_system| file_system.blocks_available() * file_system.fragment_size()),
+            total_bytes: file_system
+                .map(|file_system| file_system.blocks() * file_system.fragment_size()),
             counters: Counters {
                 run: self.run,
                 millis: running.as_millis().try_into().unwrap_or(u64::MAX),
@@ -89,7 +92,8 @@ impl Sensors {
     }
 }
 
-/// Of a block device's `stat`, whose seventh number is the sectors written.
+/// Parses the bytes written from a block device's `stat` file, whose seventh field counts written
+/// sectors.
 fn written_bytes(stat: &str) -> Option<u64> {
     stat.split_whitespace().nth(6)?.parse::<u64>().ok()?.checked_mul(SECTOR_BYTES)
 }

@@ -1,4 +1,4 @@
-//! One server's board as the reports show it, and what is wrong if it is silent.
+//! Summarizes one server from its report, and reports servers that are not responding.
 
 use std::time::Duration;
 
@@ -12,29 +12,29 @@ use super::tracker::Finding;
 use crate::boards::silence::AWAY;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 
-pub(super) const RESET_REMEDY: &str = "if the others are lost for good, stop k3s-server here, remove `server` from the \
-    configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again";
+pub(super) const RESET_REMEDY: &str = "if the other servers are permanently lost, stop k3s-server here, remove `server` from the \
+     configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and \
+     start k3s-server again";
 
-/// One server's board.
+/// The state of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BoardOverview {
     /// The member's id.
     pub id: NodeId,
-    /// Its name, or its id if it has never started.
+    /// The server's name, or its id if it has never started.
     pub name: String,
-    /// Its address, without a port.
+    /// The server's address, without a port.
     pub host: String,
-    /// It is the server that was asked.
+    /// Whether this is the server that produced the overview.
     pub is_own: bool,
-    /// It has a vote.
     pub is_voter: bool,
-    /// It leads, and answers.
+    /// Whether the server is the leader and is responding.
     pub is_leader: bool,
-    /// How long it has been silent, if it is away.
+    /// The time since the server's last report, if it counts as unreachable.
     pub away_for: Option<Duration>,
-    /// `None` while it is away, and from an older release.
+    /// The health of K3s. `None` if the server is unreachable or runs an older release.
     pub k3s: Option<K3sHealth>,
-    /// `None` while it is away, and from an older release.
+    /// The hardware measurements. `None` if the server is unreachable or runs an older release.
     pub vitals: Option<BoardMeasurements>,
 }
 
@@ -42,14 +42,15 @@ impl BoardOverview {
     pub(super) fn of(board: &ReportedBoard, leader: Option<u64>) -> Self {
         let member = &board.member;
         let away_for = Some(board.silent_for).filter(|silent| AWAY <= *silent);
-        let place = member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
+        let authority =
+            member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
         Self {
             id: member.id,
             name: match one_line(&member.name) {
                 name if name.is_empty() => member.id.to_string(),
                 name => name,
             },
-            host: one_line(place.rsplit_once(':').map_or(place, |(host, _port)| host)),
+            host: one_line(authority.rsplit_once(':').map_or(authority, |(host, _port)| host)),
             is_own: board.is_own,
             is_voter: !member.learner,
             is_leader: away_for.is_none() && leader == Some(member.id.get()),
@@ -59,12 +60,12 @@ impl BoardOverview {
         }
     }
 
-    /// Whether it is not away.
+    /// Returns whether the server is responding.
     pub const fn answers(&self) -> bool {
         self.away_for.is_none()
     }
 
-    /// One word.
+    /// Returns `away`, `leader`, `follower` or `learner`.
     pub const fn role(&self) -> &'static str {
         match (self.answers(), self.is_leader, self.is_voter) {
             (false, ..) => "away",
@@ -74,7 +75,7 @@ impl BoardOverview {
         }
     }
 
-    /// What its K3s does, in one word.
+    /// Returns the state of K3s on this server as one word.
     pub fn k3s_word(&self) -> Option<&'static str> {
         self.k3s.map(|k3s| match k3s.state {
             K3sState::Absent => "absent",
@@ -85,10 +86,10 @@ impl BoardOverview {
     }
 }
 
-/// What the silence of these servers alone shows.
+/// Returns the findings that follow from reachability alone: unreachable servers and a lost quorum.
 pub(super) fn by_silence(boards: &[BoardOverview]) -> Vec<Finding> {
     let has_quorum = has_quorum(boards);
-    let sentence = "There is no quorum: too few servers answer".to_owned();
+    let sentence = "There is no quorum: too few servers are responding".to_owned();
     let lost = Finding::new(Kind::NoQuorum, sentence, RESET_REMEDY).with(Severity::Critical);
     let away = boards.iter().filter_map(|board| away(board, has_quorum));
     away.chain((!has_quorum).then_some(lost)).collect()
@@ -100,15 +101,18 @@ pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {
     answering == voters().count() || majority(voters().count()) <= answering
 }
 
-/// No member can be removed without a quorum.
+/// Reports a server that is not responding. The fix suggests removing it only if there is a quorum,
+/// because removal needs one.
 pub(super) fn away(board: &BoardOverview, has_quorum: bool) -> Option<Finding> {
     let BoardOverview { name, host, .. } = board;
-    let removal = format!("; if it is gone for good, run `k3s-server member remove {name}`");
+    let removal = format!("; if it is permanently gone, run `k3s-server member remove {name}`");
     let removal = if has_quorum { &removal } else { "" };
-    let remedy =
-        format!("check the power and the cable of {name}, then `k3s-server status` there{removal}");
+    let remedy = format!(
+        "check the power supply and network cable of {name}, then run `k3s-server status` \
+             there{removal}"
+    );
     let finding =
-        Finding::new(Kind::ServerAway, format!("{name} ({host}) does not answer"), &remedy);
+        Finding::new(Kind::ServerAway, format!("{name} ({host}) is not responding"), &remedy);
     let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
     Some(Finding { board: Some(name.clone()), lasted: board.away_for?, ..finding.with(severity) })
 }

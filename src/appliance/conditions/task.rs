@@ -1,4 +1,5 @@
-//! The loop that looks at this board and the cluster once a second, and publishes what it finds.
+//! The task that checks the local server and the cluster once a second, and publishes the
+//! conditions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use k3s_server_cluster::status::{self, Outage};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::keys::KEYS;
 
-use super::cluster_checks::{self, Copies};
+use super::cluster_checks::{self, CopySettings};
 use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::Monitor;
@@ -26,28 +27,28 @@ use crate::rollout::RolloutView;
 use k3s_server_base::events::trouble;
 use k3s_server_base::task_health;
 
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two measurements of the board.
-const MEASURE: Duration = Duration::from_secs(10);
+/// The interval between hardware measurements.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A backup is copied within so many of the schedule's pauses.
-const COPY_PAUSES: u32 = 6;
+/// The number of backup scheduler intervals within which a new backup is normally copied.
+const COPY_INTERVALS: u32 = 6;
 
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
-pub async fn run(watched: IoCheckInputs, monitor: Monitor) {
-    let node = watched.node.clone();
-    let sensors = Sensors::find(&node, watched.path.clone());
-    watched.boards.publish(&sensors.vitals(&node));
-    hear_all(&watched).await;
-    let name = watched.config.node_name.clone();
-    let mut looker = Looker {
+pub async fn run(inputs: IoCheckInputs, monitor: Monitor) {
+    let node = inputs.node.clone();
+    let sensors = Sensors::find(&node, inputs.path.clone());
+    inputs.boards.publish(&sensors.vitals(&node));
+    wait_for_first_reports(&inputs).await;
+    let name = inputs.config.node_name.clone();
+    let mut checker = Checker {
         facts: local_checks::BoardFacts {
             name,
             worn: sensors.worn(),
             ..local_checks::BoardFacts::default()
         },
-        watched,
+        inputs,
         monitor,
         sensors,
         measured: None,
@@ -57,15 +58,16 @@ pub async fn run(watched: IoCheckInputs, monitor: Monitor) {
         cluster: Tracker::default(),
     };
     loop {
-        let slow = looker.watched.slowly.0.borrow().clone();
-        looker.look(&slow.unwrap_or_default());
-        task_health::rest(&*node.env().clock, LOOK).await;
+        let slow = checker.inputs.slowly.0.borrow().clone();
+        checker.check(&slow.unwrap_or_default());
+        task_health::rest(&*node.env().clock, CHECK_INTERVAL).await;
     }
 }
 
-/// Waits until each server has answered or counts as away: before that, all would look well.
-/// Not for long for the card, which may be what hangs.
-async fn hear_all(IoCheckInputs { node, boards, slowly, .. }: &IoCheckInputs) {
+/// Waits until every server has either reported or timed out; before that, the cluster would
+/// wrongly look healthy. The wait for the first I/O check is bounded, because the card may be
+/// stuck.
+async fn wait_for_first_reports(IoCheckInputs { node, boards, slowly, .. }: &IoCheckInputs) {
     let is_known =
         |board: &ReportedBoard| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
     let mut slow = slowly.0.subscribe();
@@ -77,12 +79,12 @@ async fn hear_all(IoCheckInputs { node, boards, slowly, .. }: &IoCheckInputs) {
     while !boards.all().iter().all(is_known) {
         tokio::select! {
             () = changes.changed() => {}
-            () = node.env().clock.sleep(LOOK) => {}
+            () = node.env().clock.sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
-/// When systemd has restarted K3s lately.
+/// The times at which systemd recently restarted K3s.
 #[derive(Debug, Default)]
 struct Restarts {
     counted: Option<u32>,
@@ -90,8 +92,9 @@ struct Restarts {
 }
 
 impl Restarts {
-    /// How many, given systemd's count now. What it had counted before the first look has no time.
-    fn lately(&mut self, count: Option<u32>, now: Instant) -> usize {
+    /// Records systemd's current restart count and returns the number of recent restarts. Restarts
+    /// before the first call are ignored, because their times are unknown.
+    fn count_recent(&mut self, count: Option<u32>, now: Instant) -> usize {
         if let (Some(before), Some(count)) = (self.counted, count) {
             self.times.extend((before..count).map(|_| now));
         }
@@ -101,15 +104,17 @@ impl Restarts {
     }
 }
 
-/// An error's text without the secrets of this configuration: a storage may repeat a key.
+/// Removes the configured secrets from an error message. An S3 service may echo a key in its
+/// errors.
 fn without_secrets(text: &str, config: &Config) -> String {
     let secrets = KEYS.iter().filter(|key| key.is_secret()).flat_map(|key| config.texts(key.name));
     let secrets = secrets.filter(|secret| !secret.is_empty());
     one_line(&secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)")))
 }
 
-/// A server's own time, which its K3s goes by; else what most clocks say. One wrong clock must not
-/// make every certificate expire.
+/// Returns the time to compare certificates against: the clock of the server `board`, which its K3s
+/// uses, or else the median of all clocks. One wrong clock must not make every certificate look
+/// expired.
 fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
     let clocks =
         || overview.boards.iter().filter_map(|one| Some((&*one.name, one.vitals.as_ref()?.clock)));
@@ -119,47 +124,48 @@ fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
     clocks().find(|(name, _)| Some(*name) == board).map_or(middle, |(_, clock)| clock)
 }
 
-struct Looker {
-    watched: IoCheckInputs,
+struct Checker {
+    inputs: IoCheckInputs,
     monitor: Monitor,
     sensors: Sensors,
     measured: Option<Instant>,
     facts: local_checks::BoardFacts,
     restarts: Restarts,
-    /// The last that each board has said of their end.
+    /// The last certificate expiry that each node reported.
     certificates: BTreeMap<String, i64>,
     own: Tracker,
     cluster: Tracker,
 }
 
-impl Drop for Looker {
+impl Drop for Checker {
     fn drop(&mut self) {
         self.monitor.clear();
     }
 }
 
-impl Looker {
-    fn look(&mut self, slow: &SlowFacts) {
-        let now = self.watched.node.env().clock.now();
-        let pause = Timings::of_process().pause(MEASURE);
+impl Checker {
+    fn check(&mut self, slow: &SlowFacts) {
+        let now = self.inputs.node.env().clock.now();
+        let pause = Timings::of_process().pause(MEASURE_INTERVAL);
         if self.measured.is_none_or(|at| pause <= now.saturating_duration_since(at)) {
             self.measured = Some(now);
             self.measure();
         }
-        let reports = self.watched.boards.all();
+        let reports = self.inputs.boards.all();
         let overview = Overview::of(&reports);
         self.gather(&overview, now);
         self.facts.refuses_at = slow.refuses_at;
 
-        let IoCheckInputs { node, boards, config, .. } = &self.watched;
+        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
         let facts = cluster_checks::ClusterFacts {
             outage: Outage::of(node),
             alarms: slow.alarms.clone(),
             backup_overdue: backups::seen().overdue,
-            copies: Copies {
-                are_taken: config.backups.schedule.is_some() && 0 < config.backups.copies_room,
-                go_elsewhere: config.backups.dir.is_some(),
-                patience: Timings::of_process().backup_settle * COPY_PAUSES,
+            copies: CopySettings {
+                between_servers: config.backups.schedule.is_some()
+                    && 0 < config.backups.copies_room,
+                has_custom_directory: config.backups.dir.is_some(),
+                grace_period: Timings::of_process().backup_settle * COPY_INTERVALS,
             },
         };
         let (mut found, wall) = (local_checks::judge(&self.facts, &self.own, now), self.facts.wall);
@@ -171,9 +177,9 @@ impl Looker {
         let view = RolloutView::of(&reports);
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
-        let mut splits = self.watched.book.splits.all(now);
-        // This server is about to follow.
-        splits.retain(|split| !split.is_call || self.watched.book.serves());
+        let mut splits = self.inputs.book.splits.all(now);
+        // Ignore a restore that this server is about to resync from.
+        splits.retain(|split| !split.is_call || self.inputs.book.serves());
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
         let is_silent = |one: &&MissingServers| {
@@ -196,7 +202,7 @@ impl Looker {
     }
 
     fn measure(&mut self) {
-        let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.watched, &mut self.facts);
+        let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.inputs, &mut self.facts);
         facts.vitals = self.sensors.vitals(node);
         boards.publish(&facts.vitals);
         let supply = self.sensors.supply();
@@ -206,9 +212,9 @@ impl Looker {
         facts.backup_trouble = backups::seen().trouble.map(|text| without_secrets(&text, config));
     }
 
-    /// What costs nothing to look at.
+    /// Updates the inputs that are cheap enough to read at every check.
     fn gather(&mut self, overview: &Overview, now: Instant) {
-        let (IoCheckInputs { node, boards, scrub, .. }, facts) = (&self.watched, &mut self.facts);
+        let (IoCheckInputs { node, boards, scrub, .. }, facts) = (&self.inputs, &mut self.facts);
         let (wall, status) = (node.env().clock.wall(), node.status());
         (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
         let others = overview.boards.iter().filter(|board| !board.is_own);
@@ -219,7 +225,7 @@ impl Looker {
         facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
         let k3s = boards.own::<K3sHealth>();
         facts.k3s = k3s.map(|k3s| k3s.state);
-        facts.k3s_restarts = self.restarts.lately(k3s.map(|k3s| k3s.restarts), now);
+        facts.k3s_restarts = self.restarts.count_recent(k3s.map(|k3s| k3s.restarts), now);
         let Overview { boards: servers, shared, .. } = overview;
         self.certificates.retain(|name, _| {
             let has_k3s = |board: &BoardOverview| board.k3s_word() != Some("absent");
@@ -237,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarts_count_from_the_first_look_and_for_a_while() {
+    fn counts_restarts_since_the_first_check_within_the_window() {
         let (mut restarts, start) = (Restarts::default(), Instant::now());
         for (minute, count, expected) in [
             (0, None, 0),
@@ -249,7 +255,7 @@ mod tests {
             (19, Some(1), 0),
         ] {
             let now = start + Duration::from_mins(minute);
-            assert_eq!(restarts.lately(count, now), expected, "minute {minute}");
+            assert_eq!(restarts.count_recent(count, now), expected, "minute {minute}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Makes conditions of the duties that fail or hang. One of them lists the other conditions, so
-//! these have a section of their own.
+//! Reports background tasks that are stuck or keep failing. The task that computes all other
+//! conditions may itself be stuck, so these conditions have their own report section.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,35 +13,38 @@ use crate::boards::{Boards, ReportSection};
 use k3s_server_base::task_health::{TaskFailure, TaskHealth};
 use k3s_server_base::timings::Timings;
 
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a server says of its duties.
+/// The report section with a server's background task conditions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Ailing(pub(super) Vec<Condition>);
+pub(super) struct TaskConditions(pub(super) Vec<Condition>);
 
-impl ReportSection for Ailing {
+impl ReportSection for TaskConditions {
     const NAME: &str = "duties";
 }
 
-/// Publishes them for the server with this name.
+/// Publishes the background task conditions of the server `name`, for as long as the process runs.
 pub async fn watch_duties(duties: &TaskHealth, boards: &Boards, name: &str) -> Infallible {
     let (mut tracker, clock) = (Tracker::default(), boards.clock());
     loop {
         let found = finding(name, &duties.ailing()).into_iter().collect();
-        boards.publish(&Ailing(tracker.update(found, clock.now(), unix(clock.wall()))));
-        clock.sleep(Timings::of_process().pause(LOOK)).await;
+        boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
+        clock.sleep(Timings::of_process().pause(CHECK_INTERVAL)).await;
     }
 }
 
 fn finding(name: &str, ailing: &[TaskFailure]) -> Option<Finding> {
     let words = |TaskFailure { duty, why }: &TaskFailure| match why {
-        Some(why) => format!("\"{duty}\" fails: {why}"),
-        None => format!("\"{duty}\" hangs"),
+        Some(why) => format!("\"{duty}\" keeps failing: {why}"),
+        None => format!("\"{duty}\" is stuck"),
     };
     let all = ailing.iter().map(words).reduce(|all, one| format!("{all}; {one}"))?;
-    let remedy =
-        "remove a cause that is named; else run `systemctl restart k3s-server` on that board";
-    let finding =
-        Finding::new(Kind::DutyFailing, one_line(&format!("On {name} the task {all}")), remedy);
+    let remedy = "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
+         on that server";
+    let finding = Finding::new(
+        Kind::DutyFailing,
+        one_line(&format!("On {name}, the background task {all}")),
+        remedy,
+    );
     Some(Finding { board: Some(name.to_owned()), ..finding })
 }

@@ -1,14 +1,14 @@
-//! Makes conditions of findings: remembers since when each has been found without a break.
+//! Turns findings into conditions by tracking how long each has been present without interruption.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::condition::{Condition, Kind, Severity};
 
-/// A start is told anew when the wall clock was set by more than this, in seconds.
-const STEP: u64 = 5;
+/// The change of the wall clock, in seconds, above which a condition's start time is recomputed.
+const CLOCK_STEP_SECONDS: u64 = 5;
 
-/// What one look finds wrong.
+/// A problem detected by one run of the checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) kind: Kind,
@@ -16,16 +16,16 @@ pub(super) struct Finding {
     pub(super) severity: Severity,
     pub(super) sentence: String,
     pub(super) remedy: String,
-    /// How long it had been so before it could be found.
+    /// The time for which the problem already existed when it was detected.
     pub(super) lasted: Duration,
-    /// It is no condition until it has lasted so long.
-    pub(super) patience: Duration,
-    /// It is a notice until it has lasted so long.
-    pub(super) excused: Duration,
+    /// The time for which the problem must persist before it becomes a condition.
+    pub(super) grace_period: Duration,
+    /// The time for which the condition is only a notice.
+    pub(super) warning_after: Duration,
 }
 
 impl Finding {
-    /// A warning about the whole cluster that counts at once.
+    /// Creates a cluster-wide warning without a grace period.
     pub(super) fn new(kind: Kind, sentence: String, remedy: &str) -> Self {
         Self {
             kind,
@@ -34,8 +34,8 @@ impl Finding {
             sentence,
             remedy: remedy.to_owned(),
             lasted: Duration::ZERO,
-            patience: Duration::ZERO,
-            excused: Duration::ZERO,
+            grace_period: Duration::ZERO,
+            warning_after: Duration::ZERO,
         }
     }
 
@@ -43,7 +43,8 @@ impl Finding {
         Self { board: Some(board.to_owned()), ..self }
     }
 
-    /// As it is at this moment, without a tracker.
+    /// Converts the finding directly into a condition, without tracking it. `wall` is the current
+    /// time.
     pub(super) fn at(self, wall: i64) -> Condition {
         let Self { kind, board, severity, sentence, remedy, lasted, .. } = self;
         let since = wall.saturating_sub_unsigned(lasted.as_secs());
@@ -55,7 +56,7 @@ impl Finding {
     }
 }
 
-/// A finding that lasts.
+/// The tracked state of a finding that is still present.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Open {
     pub(super) began: Instant,
@@ -63,17 +64,18 @@ pub(super) struct Open {
     since: i64,
 }
 
-/// The findings that last, each with its start.
+/// The findings that are still present, each with its start time.
 #[derive(Debug, Default)]
 pub(super) struct Tracker(BTreeMap<(Kind, Option<String>), Open>);
 
 impl Tracker {
-    /// What the last look found of this kind.
+    /// Returns the first finding of this kind from the previous update.
     pub(super) fn open(&self, kind: Kind) -> Option<Open> {
         self.0.iter().find(|((known, _), _)| *known == kind).map(|(_, open)| *open)
     }
 
-    /// The conditions after this look. Of two findings with one key the first counts.
+    /// Records the current findings and returns the active conditions. If two findings have the
+    /// same kind and node, the first is used.
     pub(super) fn update(
         &mut self,
         found: Vec<Finding>,
@@ -82,7 +84,16 @@ impl Tracker {
     ) -> Vec<Condition> {
         let before = std::mem::take(&mut self.0);
         let mut conditions = Vec::new();
-        for Finding { kind, board, severity, sentence, remedy, lasted, patience, excused } in found
+        for Finding {
+            kind,
+            board,
+            severity,
+            sentence,
+            remedy,
+            lasted,
+            grace_period,
+            warning_after,
+        } in found
         {
             let key = (kind, board.clone());
             if self.0.contains_key(&key) {
@@ -91,12 +102,14 @@ impl Tracker {
             let known = before.get(&key);
             let began = known.map_or(now.checked_sub(lasted).unwrap_or(now), |open| open.began);
             let age = now.saturating_duration_since(began);
-            let severity = if age < excused { Severity::Notice } else { severity };
-            let reckoned = wall.saturating_sub_unsigned(age.as_secs());
-            let told = known.map(|open| open.since);
-            let since = told.filter(|told| told.abs_diff(reckoned) <= STEP).unwrap_or(reckoned);
+            let severity = if age < warning_after { Severity::Notice } else { severity };
+            let computed = wall.saturating_sub_unsigned(age.as_secs());
+            let previous = known.map(|open| open.since);
+            let since = previous
+                .filter(|previous| previous.abs_diff(computed) <= CLOCK_STEP_SECONDS)
+                .unwrap_or(computed);
             self.0.insert(key, Open { began, severity, since });
-            if patience <= age {
+            if grace_period <= age {
                 let id = kind.id().to_owned();
                 conditions.push(Condition { id, board, severity, since, sentence, remedy });
             }
@@ -110,10 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn start_stays_follows_a_clock_that_is_set_and_is_new_after_a_break() {
+    fn start_time_is_stable_follows_clock_steps_and_resets_after_a_gap() {
         let (mut tracker, start) = (Tracker::default(), Instant::now());
         let finding = Finding {
-            patience: Duration::from_secs(10),
+            grace_period: Duration::from_secs(10),
             ..Finding::new(Kind::TooHot, "hot".to_owned(), "cool")
         };
         for (second, wall, count, since) in [

@@ -1,7 +1,8 @@
-//! Decides which message is due. Pure: time is an argument.
+//! Decides which notification is due. It does no I/O, and takes the time as an argument.
 //!
-//! It compares what holds with what was told, and keeps no queue. So a receiver that was down for a
-//! day gets what matters then, and any server can go on where another one has stopped.
+//! There is no queue: the active conditions are compared with the notifications already sent. A
+//! receiver that was down for a day therefore gets only what is still relevant, and any server can
+//! continue where another one stopped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,100 +11,117 @@ use serde::{Deserialize, Serialize};
 
 use crate::conditions::{Condition, Kind};
 
-/// The wait before an end is told doubles with each return of a condition, this often at most.
+/// The maximum number of times that the delay before a "resolved" notification is doubled. It
+/// doubles each time the condition recurs.
 const DOUBLINGS_MAX: u32 = 9;
 
-/// What a server that has restarted needs minutes to find again, with doublings that outlast it.
+/// The conditions that a restarted server needs minutes to detect again, each with the minimum
+/// number of delay doublings that covers this time.
 const SLOW_TO_FIND: [(Kind, u32); 3] =
     [(Kind::BackupOld, 6), (Kind::BackupFailed, 6), (Kind::WorkerAway, 3)];
 
-/// A condition that returns after so many delays does not flap: six hours.
+/// The absence, in multiples of the delay, after which a recurring condition no longer counts as
+/// flapping: six hours.
 const CALM_DELAYS: u32 = 720;
 
-/// The last message about one condition.
+/// The last notification sent about one condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Told {
-    /// Counts the messages about it, so that two servers know whose entry is newer.
+pub(super) struct SentNotification {
+    /// The number of notifications about the condition. Servers compare it to find the newer entry.
     count: u64,
-    /// How often it has returned soon after its end.
+    /// The number of times that the condition recurred soon after it was resolved.
     flaps: u32,
     pub(super) is_over: bool,
     pub(super) condition: Condition,
 }
 
-/// What the cluster has told, by id and board.
+/// The last notification that any server sent about each condition, keyed by id and node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ledger(BTreeMap<String, Told>);
+pub(super) struct DeliveryState(BTreeMap<String, SentNotification>);
 
-/// What this server has seen of one condition.
+/// This server's observations of one condition.
 #[derive(Debug)]
-struct Sighting {
-    /// The last look that did not show it to be absent.
+struct Observation {
+    /// The last time at which the condition was not known to be absent.
     at: Instant,
-    /// For how long it has been an alarm. Absences shorter than the delay do not reset this.
+    /// The time for which the condition has needed attention. Gaps shorter than the delay do not
+    /// reset it.
     alarm_for: Duration,
-    /// It was absent for a long time before that.
+    /// Whether the condition was absent for at least [`CALM_DELAYS`] before it began.
     was_calm: bool,
-    /// As of the last look, if it was an alarm then.
+    /// The condition at the last update, if it was one to notify about.
     alarm: Option<Condition>,
 }
 
-impl Sighting {
+impl Observation {
     const fn new(at: Instant) -> Self {
         Self { at, alarm_for: Duration::ZERO, was_calm: false, alarm: None }
     }
 }
 
-/// Compares the conditions with the messages that were sent.
+/// The state machine that compares the active conditions with the notifications already sent.
 #[derive(Debug)]
-pub(super) struct Teller {
+pub(super) struct Notifier {
     delay: Duration,
-    seen: BTreeMap<String, Sighting>,
-    pub(super) ledger: Ledger,
+    seen: BTreeMap<String, Observation>,
+    pub(super) ledger: DeliveryState,
 }
 
 fn key(condition: &Condition) -> String {
-    // Each restore is news of its own.
+    // Key one-time events by their text, so that each restore gets its own notification.
     let about =
         if condition.is_news() { Some(&condition.sentence) } else { condition.board.as_ref() };
     format!("{}/{}", condition.id, about.map_or("", String::as_str))
 }
 
-impl Teller {
-    /// A condition is told when it has lasted for `delay`, and so is its end.
+impl Notifier {
+    /// Creates a notifier that reports a condition once it has lasted for `delay`, and reports it
+    /// as resolved once it has been absent for `delay`.
     pub(super) fn new(delay: Duration) -> Self {
-        Self { delay, seen: BTreeMap::new(), ledger: Ledger::default() }
+        Self { delay, seen: BTreeMap::new(), ledger: DeliveryState::default() }
     }
 
-    /// Takes over what another server knows better.
-    pub(super) fn merge(&mut self, theirs: Ledger) {
-        // The two sides of a partition may count alike. An end that is told twice does no harm.
-        let rank = |told: &Told| (told.count, !told.is_over, told.condition.severity);
-        for (key, told) in theirs.0 {
-            let own = self.ledger.0.entry(key).or_insert_with(|| told.clone());
-            if rank(&told) <= rank(own) {
+    /// Merges another server's delivery state, keeping the newer entry for each condition.
+    pub(super) fn merge(&mut self, theirs: DeliveryState) {
+        // Both sides of a partition may have the same count. Prefer the unresolved entry: a
+        // duplicate "resolved" notification is harmless.
+        let rank = |sent_notification: &SentNotification| {
+            (
+                sent_notification.count,
+                !sent_notification.is_over,
+                sent_notification.condition.severity,
+            )
+        };
+        for (key, sent_notification) in theirs.0 {
+            let own = self.ledger.0.entry(key).or_insert_with(|| sent_notification.clone());
+            if rank(&sent_notification) <= rank(own) {
                 continue;
             }
-            // A server that started alone has counted from the beginning, and its end is still due.
-            if !own.is_over && told.is_over && told.condition.since < own.condition.since {
-                own.count = told.count + 1;
+            // A server that started in isolation counted from zero. Its condition is newer, and
+            // still needs a "resolved" notification.
+            if !own.is_over
+                && sent_notification.is_over
+                && sent_notification.condition.since < own.condition.since
+            {
+                own.count = sent_notification.count + 1;
             } else {
-                *own = told;
+                *own = sent_notification;
             }
         }
     }
 
-    /// Takes the list of conditions as it is now.
-    pub(super) fn look(&mut self, now: Instant, conditions: &[Condition]) {
+    /// Updates the observations with the currently active conditions.
+    pub(super) fn observe(&mut self, now: Instant, conditions: &[Condition]) {
         let holding: BTreeMap<String, &Condition> =
             conditions.iter().map(|condition| (key(condition), condition)).collect();
         for key in holding.keys().chain(self.ledger.0.keys()) {
-            self.seen.entry(key.clone()).or_insert_with(|| Sighting::new(now));
+            self.seen.entry(key.clone()).or_insert_with(|| Observation::new(now));
         }
-        let is_unknown = |told: &Told| {
-            let away =
-                |one: &Condition| one.is(Kind::ServerAway) && one.board == told.condition.board;
-            !told.is_over && conditions.iter().any(away)
+        let is_unknown = |sent_notification: &SentNotification| {
+            let away = |one: &Condition| {
+                one.is(Kind::ServerAway) && one.board == sent_notification.condition.board
+            };
+            !sent_notification.is_over && conditions.iter().any(away)
         };
         for (key, seen) in &mut self.seen {
             let (gap, was_alarm) = (now.duration_since(seen.at), seen.alarm.take().is_some());
@@ -117,55 +135,81 @@ impl Teller {
                     }
                     (seen.at, seen.alarm) = (now, Some((*condition).clone()));
                 }
-                // Expected for now, as in a rollout: neither begun nor over.
+                // A notice, such as during a rollout, neither starts nor resolves anything.
                 Some(_) => (seen.at, seen.alarm_for) = (now, Duration::ZERO),
-                // A board that is away says nothing of its card.
+                // An unreachable server cannot report its local conditions, so they are not
+                // resolved.
                 None if self.ledger.0.get(key).is_some_and(is_unknown) => seen.at = now,
                 None => {}
             }
         }
     }
 
-    /// The list is not known now, so the time since the last look is no absence.
-    pub(super) fn cannot_look(&mut self, now: Instant) {
+    /// Records that the conditions are currently unknown, so that this time does not count as their
+    /// absence.
+    pub(super) fn skip_observation(&mut self, now: Instant) {
         self.seen.values_mut().for_each(|seen| seen.at = now);
     }
 
-    /// The next message: the most urgent begin, else an end.
-    pub(super) fn due(&self, now: Instant) -> Option<Told> {
+    /// Returns the next notification to send: the most urgent new condition, or else a resolved
+    /// one.
+    pub(super) fn due(&self, now: Instant) -> Option<SentNotification> {
         let due = self.seen.iter().filter_map(|(key, seen)| {
-            let told = self.ledger.0.get(key);
+            let sent_notification = self.ledger.0.get(key);
             match &seen.alarm {
-                Some(alarm) => self.begin(seen, alarm, told),
-                None => self.end(now.duration_since(seen.at), told?),
+                Some(alarm) => self.begin(seen, alarm, sent_notification),
+                None => self.end(now.duration_since(seen.at), sent_notification?),
             }
         });
-        due.rev().max_by_key(|told| (!told.is_over, told.condition.severity))
+        due.rev().max_by_key(|sent_notification| {
+            (!sent_notification.is_over, sent_notification.condition.severity)
+        })
     }
 
-    fn begin(&self, seen: &Sighting, alarm: &Condition, told: Option<&Told>) -> Option<Told> {
-        let (count, flaps) = match told {
+    fn begin(
+        &self,
+        seen: &Observation,
+        alarm: &Condition,
+        sent_notification: Option<&SentNotification>,
+    ) -> Option<SentNotification> {
+        let (count, flaps) = match sent_notification {
             _ if seen.alarm_for < self.delay => return None,
             None => (0, 0),
-            Some(told) if told.is_over && seen.was_calm => (told.count, 0),
-            Some(told) if told.is_over => (told.count, told.flaps.saturating_add(1)),
-            Some(told) if told.condition.severity < alarm.severity => (told.count, told.flaps),
+            Some(sent_notification) if sent_notification.is_over && seen.was_calm => {
+                (sent_notification.count, 0)
+            }
+            Some(sent_notification) if sent_notification.is_over => {
+                (sent_notification.count, sent_notification.flaps.saturating_add(1))
+            }
+            Some(sent_notification) if sent_notification.condition.severity < alarm.severity => {
+                (sent_notification.count, sent_notification.flaps)
+            }
             Some(_) => return None,
         };
-        Some(Told { count: count + 1, flaps, is_over: false, condition: alarm.clone() })
+        Some(SentNotification { count: count + 1, flaps, is_over: false, condition: alarm.clone() })
     }
 
-    fn end(&self, absent_for: Duration, told: &Told) -> Option<Told> {
-        let slow = SLOW_TO_FIND.iter().find(|(kind, _)| told.condition.is(*kind));
+    fn end(
+        &self,
+        absent_for: Duration,
+        sent_notification: &SentNotification,
+    ) -> Option<SentNotification> {
+        let slow = SLOW_TO_FIND.iter().find(|(kind, _)| sent_notification.condition.is(*kind));
         let least = slow.map_or(0, |(_, doublings)| *doublings);
-        let wait = self.delay * (1 << told.flaps.clamp(least, DOUBLINGS_MAX));
-        let is_due = !told.is_over && !told.condition.is_news() && wait <= absent_for;
-        is_due.then(|| Told { count: told.count + 1, is_over: true, ..told.clone() })
+        let wait = self.delay * (1 << sent_notification.flaps.clamp(least, DOUBLINGS_MAX));
+        let is_due = !sent_notification.is_over
+            && !sent_notification.condition.is_news()
+            && wait <= absent_for;
+        is_due.then(|| SentNotification {
+            count: sent_notification.count + 1,
+            is_over: true,
+            ..sent_notification.clone()
+        })
     }
 
-    /// The receiver has this message.
-    pub(super) fn delivered(&mut self, told: Told) {
-        self.merge(Ledger([(key(&told.condition), told)].into()));
+    /// Records that the receiver accepted a notification.
+    pub(super) fn delivered(&mut self, sent_notification: SentNotification) {
+        self.merge(DeliveryState([(key(&sent_notification.condition), sent_notification)].into()));
     }
 }
 
@@ -181,33 +225,37 @@ mod tests {
         Condition { id, board, severity, since: 0, sentence: String::new(), remedy: String::new() }
     }
 
-    /// A teller whose receiver takes everything.
-    struct Run(Teller, Instant);
+    /// A notifier whose receiver accepts every notification.
+    struct Run(Notifier, Instant);
 
     impl Run {
         fn new() -> Self {
-            Self(Teller::new(Duration::from_secs(DELAY)), Instant::now())
+            Self(Notifier::new(Duration::from_secs(DELAY)), Instant::now())
         }
 
         fn lasts(&mut self, seconds: u64, conditions: &[Condition]) -> Vec<String> {
-            let mut said = Vec::new();
+            let mut sent = Vec::new();
             for _ in 0..seconds {
                 self.1 += Duration::from_secs(1);
-                self.0.look(self.1, conditions);
-                while let Some(told) = self.0.due(self.1) {
-                    let state = if told.is_over { "end" } else { told.condition.severity.word() };
-                    said.push(format!("{state} {}", told.condition.id));
-                    self.0.delivered(told);
+                self.0.observe(self.1, conditions);
+                while let Some(sent_notification) = self.0.due(self.1) {
+                    let state = if sent_notification.is_over {
+                        "end"
+                    } else {
+                        sent_notification.condition.severity.word()
+                    };
+                    sent.push(format!("{state} {}", sent_notification.condition.id));
+                    self.0.delivered(sent_notification);
                 }
             }
-            said
+            sent
         }
     }
 
     const NOTHING: [&str; 0] = [];
 
     #[test]
-    fn begin_worsening_and_end_are_told_once_and_a_short_one_never() {
+    fn start_escalation_and_end_are_notified_once_and_brief_conditions_never() {
         let (mut run, full) = (Run::new(), |severity| [condition(Kind::CardFull, severity)]);
         assert_eq!(run.lasts(DELAY - 1, &full(Warning)), NOTHING);
         assert_eq!(run.lasts(DELAY + 1, &[]), NOTHING);
@@ -219,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn board_in_its_turn_is_no_alarm_and_what_it_had_before_does_not_end() {
+    fn node_in_a_rollout_is_not_notified_and_its_earlier_conditions_stay_open() {
         let mut run = Run::new();
         let (hot, away) = (condition(Kind::TooHot, Warning), Kind::ServerAway);
         assert_eq!(run.lasts(60, &[hot]), ["warning too-hot"]);
@@ -229,23 +277,23 @@ mod tests {
     }
 
     #[test]
-    fn flapping_at_any_pace_is_told_but_is_no_flood() {
+    fn flapping_at_any_rate_causes_a_bounded_number_of_notifications() {
         for (on, off) in [(2, 2), (20, 20), (40, 40), (60, 300), (120, 1_800), (60, 3_600)] {
-            let (mut run, mut said) = (Run::new(), Vec::new());
+            let (mut run, mut sent) = (Run::new(), Vec::new());
             for _ in 0..86_400 / (on + off) {
-                said.extend(run.lasts(on, &[condition(Kind::UnderVoltage, Warning)]));
-                said.extend(run.lasts(off, &[]));
+                sent.extend(run.lasts(on, &[condition(Kind::UnderVoltage, Warning)]));
+                sent.extend(run.lasts(off, &[]));
             }
-            assert!((1..=16).contains(&said.len()), "{on} s in {off} s: {} a day", said.len());
+            assert!((1..=16).contains(&sent.len()), "{on} s in {off} s: {} a day", sent.len());
 
             run.lasts(86_400, &[]);
             run.lasts(60, &[condition(Kind::UnderVoltage, Warning)]);
-            assert_eq!(run.lasts(DELAY, &[]), ["end under-voltage"], "calm again");
+            assert_eq!(run.lasts(DELAY, &[]), ["end under-voltage"], "no longer flapping");
         }
     }
 
     #[test]
-    fn what_a_server_told_while_it_was_alone_ends_although_the_others_have_counted_further() {
+    fn condition_notified_in_isolation_is_resolved_despite_a_higher_count_elsewhere() {
         let (mut others, mut alone) = (Run::new(), Run::new());
         let outage = |since| [Condition { since, ..condition(Kind::NoQuorum, Critical) }];
         others.lasts(60, &outage(1));
@@ -258,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn another_server_goes_on_from_the_ledger() {
+    fn another_server_continues_from_the_shared_delivery_state() {
         let (mut first, mut second) = (Run::new(), Run::new());
         let slow = [condition(Kind::CardSlow, Warning)];
         assert_eq!(first.lasts(60, &slow), ["warning card-slow"]);
@@ -272,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_with_backups_that_a_restart_forgets_is_not_over() {
+    fn backup_condition_is_not_resolved_while_a_restarted_server_detects_it_again() {
         let (mut run, late) = (Run::new(), [condition(Kind::BackupOld, Warning)]);
         assert_eq!(run.lasts(60, &late), ["warning backup-old"]);
         assert!(run.lasts(25 * 60, &[]).is_empty() && run.lasts(60, &late).is_empty());

@@ -1,18 +1,19 @@
-//! Writes a message in the form that its receiver reads.
+//! Formats a notification for its receiver: ntfy, Discord, Slack, Telegram or generic JSON.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::delivery_state::Told;
+use super::delivery_state::SentNotification;
 use crate::conditions::{Condition, Severity};
 use k3s_server_settings::config::MessageFormat;
 
-/// ntfy makes an attachment of a text above 4,096 bytes, and Telegram refuses it with its title.
+/// The maximum length of the text. Above 4,096 bytes, ntfy turns a message into an attachment and
+/// Telegram rejects it; for Telegram that includes the title.
 const TEXT_BYTES_MAX: usize = 3_700;
 
-/// Discord refuses a longer `content`.
+/// The maximum length of `content` that Discord accepts.
 const DISCORD_CHARACTERS_MAX: usize = 2_000;
 
 #[derive(Clone, Debug)]
@@ -22,37 +23,38 @@ enum About {
     Test,
 }
 
-/// One message to the owner.
+/// One notification to the operator.
 #[derive(Clone, Debug)]
 pub struct Notification {
     about: About,
-    /// The server that sends it.
+    /// The name of the sending server.
     server: String,
 }
 
-/// A request without its URL.
+/// The headers and body of a notification request.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(super) struct FormattedRequest {
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: String,
 }
 
 impl Notification {
-    /// That of `k3s-server notify test`.
+    /// Creates the notification that `k3s-server notify test` sends.
     pub fn test(server: &str) -> Self {
         Self { about: About::Test, server: server.to_owned() }
     }
 
-    pub(super) fn of(told: &Told, server: &str) -> Self {
-        let about = if told.is_over { About::End } else { About::Begin };
-        Self { about: about(told.condition.clone()), server: server.to_owned() }
+    pub(super) fn of(sent_notification: &SentNotification, server: &str) -> Self {
+        let about = if sent_notification.is_over { About::End } else { About::Begin };
+        Self { about: about(sent_notification.condition.clone()), server: server.to_owned() }
     }
 
     pub(super) fn title(&self) -> String {
-        let place = |one: &Condition| one.board.clone().unwrap_or_else(|| "the cluster".to_owned());
+        let subject =
+            |one: &Condition| one.board.clone().unwrap_or_else(|| "the cluster".to_owned());
         match &self.about {
-            About::Begin(one) => format!("K3s {}: {}", one.severity.word(), place(one)),
-            About::End(one) => format!("K3s resolved: {}", place(one)),
+            About::Begin(one) => format!("K3s {}: {}", one.severity.word(), subject(one)),
+            About::End(one) => format!("K3s resolved: {}", subject(one)),
             About::Test => format!("K3s test: {}", self.server),
         }
     }
@@ -60,15 +62,16 @@ impl Notification {
     fn text(&self) -> String {
         let mut text = match &self.about {
             About::Begin(one) => format!("{}.\nFix: {}", one.sentence, one.remedy),
-            About::End(one) => format!("This is over: {}.", one.sentence),
-            About::Test => format!("Messages from {} arrive here.", self.server),
+            About::End(one) => format!("Resolved: {}.", one.sentence),
+            About::Test => format!("This is a test notification from {}.", self.server),
         };
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         text
     }
 
-    pub(super) fn written(&self, format: MessageFormat, url: &str) -> Written {
-        // ntfy's priority and the tag that it shows as a picture, then Gotify's priority.
+    pub(super) fn formatted(&self, format: MessageFormat, url: &str) -> FormattedRequest {
+        // The tuple holds ntfy's priority, the tag that ntfy shows as an emoji, and Gotify's
+        // priority.
         let (state, condition, (ntfy, tag, gotify)) = match &self.about {
             About::Begin(one) if one.severity == Severity::Critical => {
                 ("begin", Some(one), (5, "rotating_light", 8))
@@ -80,13 +83,13 @@ impl Notification {
             About::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
             About::Test => ("test", None, (3, "wave", 4)),
         };
-        let chat = |body: Value| Written {
+        let chat = |body: Value| FormattedRequest {
             headers: vec![("Content-Type", "application/json".to_owned())],
             body: body.to_string(),
         };
         let whole = format!("{}\n{}", self.title(), self.text());
         match format {
-            // A name in a message must mention no member of a chat, and make no link.
+            // A name in the text must not become a mention of a chat member, or a link.
             MessageFormat::Discord => {
                 let content: String = whole.chars().take(DISCORD_CHARACTERS_MAX).collect();
                 chat(json!({ "content": content, "allowed_mentions": { "parse": [] } }))
@@ -100,7 +103,7 @@ impl Notification {
                 let id = percent_decode_str(id.unwrap_or_default()).decode_utf8_lossy();
                 chat(json!({ "chat_id": id, "text": whole }))
             }
-            MessageFormat::Ntfy => Written {
+            MessageFormat::Ntfy => FormattedRequest {
                 headers: vec![
                     ("Content-Type", "text/plain; charset=utf-8".to_owned()),
                     ("Title", in_header(&self.title())),
@@ -109,8 +112,8 @@ impl Notification {
                 ],
                 body: self.text(),
             },
-            // No field is called `id`: Gotify would refuse one that is no number.
-            MessageFormat::Json => Written {
+            // No field is named `id`, because Gotify rejects an `id` that is not a number.
+            MessageFormat::Json => FormattedRequest {
                 headers: vec![("Content-Type", "application/json".to_owned())],
                 body: json!({
                     "title": self.title(),
@@ -129,7 +132,8 @@ impl Notification {
     }
 }
 
-/// Anything but plain ASCII as an encoded word of RFC 2047, which ntfy reads.
+/// Encodes a header value. Anything other than plain ASCII becomes an RFC 2047 encoded word, which
+/// ntfy decodes.
 fn in_header(text: &str) -> String {
     if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
         return text.to_owned();
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_stays_text_in_a_header_and_in_json_and_a_long_text_is_cut() {
+    fn escapes_names_in_headers_and_json_and_truncates_long_text() {
         let name = "pi\r\nActions: \"ü\"";
         let condition = Condition {
             id: "too-hot".to_owned(),
@@ -154,17 +158,17 @@ mod tests {
         };
         let message = Notification { about: About::Begin(condition), server: "pi-1".to_owned() };
 
-        let Written { headers, body } = message.written(MessageFormat::Ntfy, "");
+        let FormattedRequest { headers, body } = message.formatted(MessageFormat::Ntfy, "");
         let title = headers[1].1.strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();
         assert_eq!(STANDARD.decode(title).unwrap(), format!("K3s warning: {name}").as_bytes());
         assert_eq!(body.len(), TEXT_BYTES_MAX - 1);
 
-        let body = message.written(MessageFormat::Json, "").body;
+        let body = message.formatted(MessageFormat::Json, "").body;
         let json: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!((&json["board"], &json["severity"]), (&json!(name), &json!("warning")));
 
         let chat = |format, url| -> Value {
-            serde_json::from_str(&message.written(format, url).body).unwrap()
+            serde_json::from_str(&message.formatted(format, url).body).unwrap()
         };
         let discord = chat(MessageFormat::Discord, "");
         assert_eq!(discord["content"].as_str().unwrap().chars().count(), DISCORD_CHARACTERS_MAX);

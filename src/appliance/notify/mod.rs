@@ -1,17 +1,18 @@
-//! Tells the owner when a condition begins and ends, and calls a heartbeat while all is well.
+//! Notifies the operator when a condition starts or is resolved, and calls a heartbeat URL while
+//! the cluster is healthy.
 //!
 //! # Shape
 //!
-//! `delivery_state` decides what is due, `message` writes it, and `post` delivers it. `service` joins them:
-//! every server with a `notify-url` watches the conditions, the first of them by name sends, and
-//! all keep a copy of what was told in their reports.
+//! `delivery_state` decides which notification is due, `message` formats it, and `post` delivers
+//! it. `service` connects them: every server with a `notify-url` watches the conditions, the first
+//! of them by name sends, and all of them share the delivery state in their reports.
 //!
 //! # Invariants
 //!
-//! - Nothing here needs a quorum or a card, and no task of the datastore waits for a receiver.
-//! - No text that leaves this module holds a URL.
-//! - A message is delivered at least once. It comes twice if the receiver's answer is lost, and
-//!   again from a server that starts without the others, because the ledger is in memory.
+//! - Nothing here needs a quorum or a card, and no datastore task waits for a receiver.
+//! - No text that leaves this module contains a URL, because the URLs are secrets.
+//! - A notification is delivered at least once. It is repeated if the receiver's response is lost,
+//!   or if a server starts without the others, because the delivery state is kept only in memory.
 
 mod delivery_state;
 mod message;

@@ -1,5 +1,5 @@
-//! Delivers one request. Neither the URL nor the receiver's text, which may repeat it, gets into an
-//! error.
+//! Sends one HTTP request to a receiver. Errors include neither the URL nor the response body,
+//! which may repeat the URL.
 
 use std::time::Duration;
 
@@ -13,88 +13,96 @@ use super::message::Notification;
 use k3s_server_host::http_client::{self, Trust};
 use k3s_server_settings::config::{Receiver, Secret};
 
-/// For one request as a whole.
+/// The timeout for a whole request.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-const ANSWER_BYTES_MAX: u64 = 16 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
-/// What a receiver has taken.
+/// The result of a request that the receiver accepted.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivered {
-    /// The answer is ntfy's.
+    /// Whether the response came from an ntfy server.
     pub by_ntfy: bool,
 }
 
-/// Why a receiver does not have a request, or has not said so.
+/// The reason why the receiver did not confirm a request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Undelivered {
-    /// It asks for a pause, perhaps of a given length.
-    #[error("the receiver answers 429 Too Many Requests")]
+    /// The receiver is rate limiting requests, and may have said how long to wait.
+    #[error("the receiver responded with 429 Too Many Requests")]
     TooMany(Option<Duration>),
-    /// It refuses, or sends us elsewhere.
-    #[error("the receiver answers {0}")]
+    /// The receiver returned an error status or a redirect.
+    #[error("the receiver responded with {0}")]
     Refused(StatusCode),
-    /// Healthchecks answers with 200 for a check that it does not have, which never alerts.
-    #[error("the receiver answers \"OK (not found)\": it does not know this check")]
+    /// The check does not exist. Healthchecks returns status 200 in that case, but would never
+    /// alert.
+    #[error("the receiver responded with \"OK (not found)\": it has no check with this URL")]
     UnknownCheck,
-    /// There is no answer.
-    #[error("the receiver is not reached: {0}")]
+    /// No HTTP response was received.
+    #[error("cannot reach the receiver: {0}")]
     Unreached(String),
 }
 
 impl From<ureq::Error> for Undelivered {
-    #[allow(clippy::wildcard_enum_match_arm, reason = "the texts of the others may hold the URL")]
+    #[allow(
+        clippy::wildcard_enum_match_arm,
+        reason = "the messages of the other errors may contain the URL"
+    )]
     fn from(error: ureq::Error) -> Self {
         Self::Unreached(match error {
-            ureq::Error::Timeout(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
-            ureq::Error::HostNotFound => "its name is not known".to_owned(),
+            ureq::Error::Timeout(_) => format!("no response within {} s", TIMEOUT.as_secs()),
+            ureq::Error::HostNotFound => "its host name cannot be resolved".to_owned(),
             ureq::Error::Io(error) => match error.get_ref().and_then(|why| why.downcast_ref()) {
-                Some(tls) => of_tls(tls),
+                Some(tls) => describe_tls_error(tls),
                 None => error.to_string(),
             },
-            ureq::Error::Rustls(error) => of_tls(&error),
-            _ => "no connection, or an answer that is not HTTP".to_owned(),
+            ureq::Error::Rustls(error) => describe_tls_error(&error),
+            _ => "the connection failed, or the response is not HTTP".to_owned(),
         })
     }
 }
 
-fn of_tls(error: &rustls::Error) -> String {
+fn describe_tls_error(error: &rustls::Error) -> String {
     if let rustls::Error::General(no_authorities) = error {
         return no_authorities.clone();
     }
     let is_certificate = matches!(error, rustls::Error::InvalidCertificate(_));
-    let why = "its certificate is not valid for its name, by this board's CAs and clock";
-    if is_certificate { why } else { "it does not speak TLS" }.to_owned()
+    let why =
+        "its TLS certificate is not valid for its name, according to this host's CAs and clock";
+    if is_certificate { why } else { "the TLS handshake failed" }.to_owned()
 }
 
-/// Blocks for up to 15 s. Each call reads the board's CAs again: the owner may have added one.
+/// Builds a blocking HTTP client with a timeout of 15 s. Each call reloads the system's CAs,
+/// because the operator may have added one.
 fn client(url: &Secret) -> Agent {
     let settings = http_client::settings(url.expose())
         .http_status_as_error(false)
-        // A redirected POST becomes a GET, which a receiver answers without taking anything.
+        // A redirect turns a POST into a GET, which a receiver would accept without delivering
+        // anything.
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_global(Some(TIMEOUT));
     http_client::client(settings, Trust::Board)
 }
 
-/// Sends a message.
+/// Sends a notification. Blocks for up to 15 s.
 pub fn send(receiver: &Receiver, message: &Notification) -> Result<Delivered, Undelivered> {
-    let written = message.written(receiver.format, receiver.url.expose());
-    let mut request = signed_in(client(&receiver.url).post(receiver.url.expose()));
-    for (name, value) in written.headers {
+    let formatted = message.formatted(receiver.format, receiver.url.expose());
+    let mut request = with_credentials(client(&receiver.url).post(receiver.url.expose()));
+    for (name, value) in formatted.headers {
         request = request.header(name, value);
     }
-    judge(request.send(written.body)?)
+    check_response(request.send(formatted.body)?)
 }
 
-/// Calls the heartbeat. Uptime Kuma before 2.0 takes only GET, and all others take it, too.
+/// Calls the heartbeat URL with GET, which all services accept and Uptime Kuma before 2.0 requires.
 pub fn beat(url: &Secret) -> Result<Delivered, Undelivered> {
-    judge(signed_in(client(url).get(url.expose())).call()?)
+    check_response(with_credentials(client(url).get(url.expose())).call()?)
 }
 
-/// ureq would send a password as the URL has it, with `%23` for `#`.
-fn signed_in<B>(request: RequestBuilder<B>) -> RequestBuilder<B> {
+/// Adds the URL's credentials as a Basic authorization header. ureq would send the password still
+/// percent-encoded, for example with `%23` for `#`.
+fn with_credentials<B>(request: RequestBuilder<B>) -> RequestBuilder<B> {
     let authority = request.uri_ref().and_then(|url| url.authority());
     let Some((account, _)) = authority.and_then(|all| all.as_str().rsplit_once('@')) else {
         return request;
@@ -104,17 +112,18 @@ fn signed_in<B>(request: RequestBuilder<B>) -> RequestBuilder<B> {
     request.header(http::header::AUTHORIZATION, format!("Basic {}", BASE64_STANDARD.encode(plain)))
 }
 
-fn judge(mut answer: Response<Body>) -> Result<Delivered, Undelivered> {
-    let status = answer.status();
+fn check_response(mut response: Response<Body>) -> Result<Delivered, Undelivered> {
+    let status = response.status();
     if status == StatusCode::TOO_MANY_REQUESTS {
-        let pause = answer.headers().get(http::header::RETRY_AFTER);
-        let seconds = pause.and_then(|pause| pause.to_str().ok()?.trim().parse().ok());
+        let retry_after = response.headers().get(http::header::RETRY_AFTER);
+        let seconds =
+            retry_after.and_then(|retry_after| retry_after.to_str().ok()?.trim().parse().ok());
         return Err(Undelivered::TooMany(seconds.map(Duration::from_secs)));
     }
     if !status.is_success() {
         return Err(Undelivered::Refused(status));
     }
-    let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
+    let text = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
     let text = text.unwrap_or_default();
     match text.trim_ascii() {
         b"OK (not found)" => return Err(Undelivered::UnknownCheck),
@@ -130,9 +139,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_is_sent_without_the_escapes_of_its_url() {
+    fn password_is_percent_decoded() {
         let sent = |url| {
-            let request = signed_in(Agent::new_with_defaults().get(url));
+            let request = with_credentials(Agent::new_with_defaults().get(url));
             let value = request.headers_ref()?.get("authorization")?.to_str().ok()?;
             String::from_utf8(BASE64_STANDARD.decode(value.strip_prefix("Basic ")?).ok()?).ok()
         };

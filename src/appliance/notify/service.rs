@@ -1,4 +1,5 @@
-//! The tasks that send messages and the heartbeat, and the choice of the server that does it.
+//! The tasks that send notifications and the heartbeat, and the choice of the server that sends
+//! them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::delivery_state::{Ledger, Teller};
+use super::delivery_state::{DeliveryState, Notifier};
 use super::message::Notification;
 use super::post::{self, Delivered, Undelivered};
 use crate::boards::{Boards, K3sHealth, ReportSection, ReportedBoard};
@@ -18,41 +19,46 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::{Config, Receiver, Secret};
 
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longer than an election or a restart of the service.
+/// The time for which a condition must last before it is notified. It is longer than an election or
+/// a restart of the service.
 const DELAY: Duration = Duration::from_secs(30);
 
 const HEARTBEAT: Duration = Duration::from_secs(60);
 
-/// Another server sends in the place of one that has been silent for so long.
+/// The time without a report after which another server takes over sending.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// For so long a server that joins may hear no leader: others may be filled before it.
-const UNLED_MAX: Duration = Duration::from_mins(5);
+/// The time for which a joining server may have no leader before that is notified. Other servers
+/// may be receiving their data first.
+const LEADERLESS_MAX: Duration = Duration::from_mins(5);
 
-/// Pauses after a failure: doubled from the first to the second. A receiver may ask for the third.
+/// The first retry delay after a failure. It doubles up to [`RETRY_MAX`]; a receiver can request up
+/// to [`RETRY_AFTER_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(300);
-const RETRY_ASKED_MAX: Duration = Duration::from_secs(3_600);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
-/// After so many failures the next server tries: the fault may be this one's DNS, or its URL.
-const FAILURES_IN_A_TURN: u32 = 2;
+/// The number of failures after which the next server tries, since the cause may be this server's
+/// DNS or its URL.
+const FAILURES_BEFORE_FAILOVER: u32 = 2;
 
-/// Where a server learns the conditions from.
+/// The source from which a server currently gets the conditions.
 #[derive(Clone, Debug, Default)]
 pub enum ConditionView {
-    /// It is starting or stopping, and knows nothing.
+    /// The server is starting or stopping, and has no information.
     #[default]
     Unknown,
-    /// It cannot start, and knows only why.
+    /// The server cannot start, and knows only the conditions that block it.
     Waiting(Vec<Condition>),
-    /// It takes part.
+    /// The server is running as a member, and has all servers' reports.
     Boards(Boards),
 }
 
 impl ConditionView {
-    /// Of a server that waits at its start. Which of the others are away it cannot know for sure.
+    /// Builds the view of a server whose startup is blocked. It omits `server-away`, because such a
+    /// server cannot reliably tell which peers are down.
     pub fn waiting(monitor: &Monitor) -> Self {
         let mut all =
             monitor.overview().map(|overview| overview.conditions.clone()).unwrap_or_default();
@@ -61,23 +67,23 @@ impl ConditionView {
     }
 }
 
-/// The [`ConditionView`] of a process, which outlasts the instances of its node.
+/// The [`ConditionView`] of the process, which outlives restarts of the node within it.
 #[derive(Clone, Debug, Default)]
 pub struct SharedConditionView(watch::Sender<ConditionView>);
 
-/// The view is unknown again when this is dropped.
+/// A guard that resets the view to [`ConditionView::Unknown`] when dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct PublishedView(SharedConditionView);
 
 impl SharedConditionView {
-    /// Takes a view.
+    /// Publishes `view` until the returned guard is dropped.
     pub fn show(&self, view: ConditionView) -> PublishedView {
         self.0.send_replace(view);
         PublishedView(self.clone())
     }
 
-    /// Takes the view of a node that takes part, until it is dropped.
+    /// Publishes the reports of a running node until this future is dropped.
     pub async fn follow(self, boards: Boards) {
         let _shown = self.show(ConditionView::Boards(boards));
         std::future::pending::<()>().await;
@@ -89,7 +95,7 @@ impl SharedConditionView {
 }
 
 impl PublishedView {
-    /// Takes a newer view.
+    /// Replaces the published view.
     pub fn set(&self, view: ConditionView) {
         self.0.0.send_replace(view);
     }
@@ -101,32 +107,33 @@ impl Drop for PublishedView {
     }
 }
 
-/// The section of a server that has a `notify-url`.
+/// The report section of a server that has a `notify-url`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SenderSection {
-    /// Since its last delivery.
+    /// The number of failures since the server's last successful delivery.
     failures: u32,
-    ledger: Ledger,
+    ledger: DeliveryState,
 }
 
 impl ReportSection for SenderSection {
     const NAME: &'static str = "notify";
 }
 
-/// The section of a server that has a `heartbeat-url`.
+/// The report section of a server that has a `heartbeat-url`.
 #[derive(Serialize, Deserialize)]
-struct Beats {
-    /// Since its last delivery.
+struct HeartbeatSection {
+    /// The number of failures since the server's last successful heartbeat.
     failures: u32,
 }
 
-impl ReportSection for Beats {
+impl ReportSection for HeartbeatSection {
     const NAME: &'static str = "heartbeat";
 }
 
-/// Whether this server is the one to act: of those that answer and have a rank, the lowest.
-fn is_own_turn(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>) -> bool {
+/// Returns whether this server should send, which is the case if it has the lowest rank among the
+/// reachable servers.
+fn is_sender(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>) -> bool {
     let present = all.iter().filter(|board| board.silent_for < SILENT_MAX);
     let ranked = present.filter_map(|board| Some((rank(board)?, board)));
     ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
@@ -140,133 +147,147 @@ pub fn without_receiver(all: &[ReportedBoard]) -> Vec<&str> {
     lacking.map(|board| board.member.name.as_str()).collect()
 }
 
-/// Sends for one process.
+/// The sender of notifications and heartbeats for one process.
 #[derive(Clone)]
 pub struct NotifyService {
     name: String,
     clock: Arc<dyn Clock>,
-    outlook: SharedConditionView,
+    conditions_view: SharedConditionView,
     timings: Timings,
 }
 
 impl NotifyService {
-    /// For the server with this configuration.
-    pub fn new(config: &Config, clock: Arc<dyn Clock>, outlook: SharedConditionView) -> Self {
-        Self { name: config.node_name.clone(), clock, outlook, timings: Timings::of_process() }
+    pub fn new(
+        config: &Config,
+        clock: Arc<dyn Clock>,
+        conditions_view: SharedConditionView,
+    ) -> Self {
+        Self {
+            name: config.node_name.clone(),
+            clock,
+            conditions_view,
+            timings: Timings::of_process(),
+        }
     }
 
-    /// Sends what is due, for as long as the process runs.
+    /// Sends notifications as they become due, for as long as the process runs.
     pub async fn send_messages(self, receiver: Receiver) {
-        let mut teller = Teller::new(self.timings.pause(DELAY));
+        let mut notifier = Notifier::new(self.timings.pause(DELAY));
         let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
-        let (mut uneven, mut unled) = (Uneven::default(), None);
+        let (mut missing_url, mut leaderless_since) = (MissingUrlWarning::default(), None);
         loop {
-            let is_own_turn = self.look(&mut teller, failures, &mut uneven, &mut unled);
+            let is_sender =
+                self.observe(&mut notifier, failures, &mut missing_url, &mut leaderless_since);
             let now = self.clock.now();
-            let due = teller.due(now);
+            let due = notifier.due(now);
             if due.is_none() {
-                // Another server has delivered it. Old failures must not keep this one from a turn.
+                // Another server has delivered it. Reset the failures so that this server can be
+                // chosen again.
                 not_before = if 0 < failures { now } else { not_before };
                 (failures, retries) = (0, 0);
             }
-            let Some(told) = due.filter(|_| is_own_turn && not_before <= now) else {
-                task_health::rest(&*self.clock, LOOK).await;
+            let Some(sent_notification) = due.filter(|_| is_sender && not_before <= now) else {
+                task_health::rest(&*self.clock, CHECK_INTERVAL).await;
                 continue;
             };
             let receiver = receiver.clone();
-            let message = Notification::of(&told, &self.name);
-            let what = format!("\"{}\" ({})", message.title(), told.condition.id);
+            let message = Notification::of(&sent_notification, &self.name);
+            let what = format!("\"{}\" ({})", message.title(), sent_notification.condition.id);
             match apart(move || post::send(&receiver, &message)).await {
                 Ok(_) => {
-                    tracing::info!("told the owner {what}");
-                    teller.delivered(told);
+                    tracing::info!("sent the notification {what}");
+                    notifier.delivered(sent_notification);
                     (failures, retries) = (0, 0);
                 }
                 Err(why) => {
                     if retries == 0 {
                         announce!(
                             EventId::MessageUndelivered,
-                            "{what} is not delivered yet: {why}"
+                            "the notification {what} has not been delivered yet: {why}"
                         );
                     }
-                    not_before = self.clock.now() + self.pause_after(&why, retries);
+                    not_before = self.clock.now() + self.backoff(&why, retries);
                     retries = retries.saturating_add(1);
-                    // A pause that the receiver asks for is for all servers.
+                    // A rate limit applies to all servers, so it is no reason to let another server
+                    // try.
                     failures += u32::from(!matches!(why, Undelivered::TooMany(_)));
                 }
             }
         }
     }
 
-    /// Shows the teller what holds and what was told. Returns whether this server sends.
-    fn look(
+    /// Updates the notifier with the active conditions and with the notifications that other
+    /// servers have sent. Returns whether this server should send.
+    fn observe(
         &self,
-        teller: &mut Teller,
+        notifier: &mut Notifier,
         failures: u32,
-        uneven: &mut Uneven,
-        unled: &mut Option<Instant>,
+        missing_url: &mut MissingUrlWarning,
+        leaderless_since: &mut Option<Instant>,
     ) -> bool {
         let now = self.clock.now();
-        let boards = match self.outlook.view() {
+        let boards = match self.conditions_view.view() {
             ConditionView::Unknown => {
-                teller.cannot_look(now);
+                notifier.skip_observation(now);
                 return false;
             }
             ConditionView::Waiting(conditions) => {
-                teller.look(now, &conditions);
-                // What else was told before is not known to be over.
-                teller.cannot_look(now);
+                notifier.observe(now, &conditions);
+                // Other conditions that were notified earlier are unknown here, not resolved.
+                notifier.skip_observation(now);
                 return true;
             }
             ConditionView::Boards(boards) => boards,
         };
         if boards.all().is_empty() {
-            // It is being filled, and a leader that does that tells the owner what there is to
-            // tell.
-            let since = *unled.insert(unled.filter(|_| !boards.has_leader()).unwrap_or(now));
-            let is_stranded = since + self.timings.pause(UNLED_MAX) <= now;
-            teller.look(
+            // This server is still receiving its initial data. As long as there is a leader, the
+            // existing members send the notifications.
+            let since = *leaderless_since
+                .insert(leaderless_since.filter(|_| !boards.has_leader()).unwrap_or(now));
+            let is_stranded = since + self.timings.pause(LEADERLESS_MAX) <= now;
+            notifier.observe(
                 now,
                 is_stranded
                     .then(|| conditions::not_taken_in(&self.name, self.clock.wall()))
                     .as_slice(),
             );
-            teller.cannot_look(now);
+            notifier.skip_observation(now);
             return is_stranded;
         }
-        *unled = None;
+        *leaderless_since = None;
         boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>).for_each(
             |sender| {
-                teller.merge(sender.ledger);
+                notifier.merge(sender.ledger);
             },
         );
-        boards.publish(&SenderSection { failures, ledger: teller.ledger.clone() });
+        boards.publish(&SenderSection { failures, ledger: notifier.ledger.clone() });
         let all = boards.all();
-        teller.look(now, &conditions::list(&all));
-        uneven.look(now, self.timings.pause(DELAY), &without_receiver(&all));
-        is_own_turn(&all, |board| {
-            Some(board.section::<SenderSection>()?.failures / FAILURES_IN_A_TURN)
+        notifier.observe(now, &conditions::list(&all));
+        missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&all));
+        is_sender(&all, |board| {
+            Some(board.section::<SenderSection>()?.failures / FAILURES_BEFORE_FAILOVER)
         })
     }
 
-    fn pause_after(&self, why: &Undelivered, retries: u32) -> Duration {
+    fn backoff(&self, why: &Undelivered, retries: u32) -> Duration {
         let doubled = self.timings.pause((RETRY_MIN * (1 << retries.min(8))).min(RETRY_MAX));
-        let asked = if let Undelivered::TooMany(asked) = why { *asked } else { None };
-        doubled.max(asked.unwrap_or_default().min(RETRY_ASKED_MAX))
+        let retry_after =
+            if let Undelivered::TooMany(retry_after) = why { *retry_after } else { None };
+        doubled.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
     }
 
-    /// Calls the heartbeat while all is well, for as long as the process runs.
+    /// Calls the heartbeat URL while the cluster is healthy, for as long as the process runs.
     pub async fn call_heartbeat(self, url: Secret) {
         let (mut failures, mut not_before) = (0, self.clock.now());
         loop {
-            task_health::rest(&*self.clock, LOOK).await;
-            let ConditionView::Boards(boards) = self.outlook.view() else { continue };
-            boards.publish(&Beats { failures });
+            task_health::rest(&*self.clock, CHECK_INTERVAL).await;
+            let ConditionView::Boards(boards) = self.conditions_view.view() else { continue };
+            boards.publish(&HeartbeatSection { failures });
             let all = boards.all();
             let rank = |board: &ReportedBoard| {
-                Some(board.section::<Beats>()?.failures / FAILURES_IN_A_TURN)
+                Some(board.section::<HeartbeatSection>()?.failures / FAILURES_BEFORE_FAILOVER)
             };
-            let is_due = is_own_turn(&all, rank) && not_before <= self.clock.now();
+            let is_due = is_sender(&all, rank) && not_before <= self.clock.now();
             if !is_due || conditions::list(&all).iter().any(Condition::is_alarm) {
                 continue;
             }
@@ -275,8 +296,11 @@ impl NotifyService {
             match apart(move || post::beat(&url)).await {
                 Ok(_) => failures = 0,
                 Err(why) if failures == 0 => {
-                    announce!(EventId::MessageUndelivered, "the heartbeat is not delivered: {why}");
-                    (failures, not_before) = (1, self.clock.now() + self.pause_after(&why, 0));
+                    announce!(
+                        EventId::MessageUndelivered,
+                        "the heartbeat was not delivered: {why}"
+                    );
+                    (failures, not_before) = (1, self.clock.now() + self.backoff(&why, 0));
                 }
                 Err(_) => failures += 1,
             }
@@ -284,23 +308,25 @@ impl NotifyService {
     }
 }
 
-/// Warns once of servers that lack a `notify-url` for longer than their start takes.
+/// Logs one warning when some servers have had no `notify-url` for longer than a start takes.
 #[derive(Default)]
-struct Uneven {
+struct MissingUrlWarning {
     since: Option<Instant>,
-    was_said: bool,
+    was_logged: bool,
 }
 
-impl Uneven {
-    fn look(&mut self, now: Instant, patience: Duration, lacking: &[&str]) {
+impl MissingUrlWarning {
+    fn observe(&mut self, now: Instant, grace_period: Duration, lacking: &[&str]) {
         if lacking.is_empty() {
             *self = Self::default();
-        } else if patience <= now.duration_since(*self.since.get_or_insert(now)) && !self.was_said {
-            self.was_said = true;
+        } else if grace_period <= now.duration_since(*self.since.get_or_insert(now))
+            && !self.was_logged
+        {
+            self.was_logged = true;
             let names = lacking.join(", ");
             announce!(
                 EventId::MessagesUneven,
-                "no notify-url on {names}: no message comes from there"
+                "notify-url is not set on {names}: no notifications can be sent from there"
             );
         }
     }

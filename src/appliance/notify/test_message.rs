@@ -1,5 +1,5 @@
-//! Sends a test message and one heartbeat: in the running server, with its proxy and its sandbox,
-//! or else in the command.
+//! Sends a test notification and one heartbeat. The running server sends them if possible, so that
+//! its proxy and sandbox are tested too; otherwise the command does.
 
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
@@ -9,14 +9,15 @@ use sha2::{Digest as _, Sha256};
 use super::message::Notification;
 use super::post;
 
-/// Names the URLs of a configuration, which are secrets.
+/// Builds the request for a test. It identifies the configured URLs by a hash, because they are
+/// secrets.
 pub fn request(config: &Config) -> TestMessagesRequest {
     let texts =
         ["notify-url", "notify-format", "heartbeat-url"].map(|key| config.texts(key).join("\n"));
     TestMessagesRequest { settings: Sha256::digest(texts.join("\0")).to_vec().into() }
 }
 
-/// Tries both URLs, whatever becomes of the first. Blocks.
+/// Sends the test notification and calls the heartbeat URL, even if the first fails. Blocks.
 pub fn send(config: &Config) -> TestMessagesReply {
     let sent = config
         .receiver()
@@ -30,7 +31,8 @@ pub fn send(config: &Config) -> TestMessagesReply {
     TestMessagesReply { tried: true, message_error, heartbeat_error, by_ntfy }
 }
 
-/// The server's part. It tries nothing if the command has read other settings than it runs with.
+/// Handles a test request in the server. Sends nothing if the command read different settings from
+/// those that the server runs with.
 pub async fn answer(config: Config, asked: TestMessagesRequest) -> TestMessagesReply {
     if asked != request(&config) {
         return TestMessagesReply::default();

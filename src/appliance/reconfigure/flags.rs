@@ -18,17 +18,18 @@ use k3s_server_settings::critical_flags::{
     Changeability, ClusterFlags, CriticalFlags, Flag, FlagValue,
 };
 
-/// The stage and the hash with which K3s has last finished writing its file of keys.
+/// The file in which K3s records the last completed encryption stage and the hash of its key file.
 pub(super) const STATE: &str = "cred/encryption-state.json";
 
-/// The daemon writes down what it has learnt within seconds.
+/// The number of attempts in [`until`]. The daemon normally persists a change within seconds.
 const POLLS: u32 = 120;
 const POLL: Duration = Duration::from_millis(500);
 
-/// The work of [`crate::rollout::Action::ApplyFlags`].
+/// The handler of [`crate::rollout::Action::ApplyFlags`].
 pub struct ApplyFlagsHandler;
 
-/// The cluster's record as a quorum has it, and the flags with which this server's daemon runs.
+/// Returns the cluster's flags, read from a quorum, and the flags that the local daemon is running
+/// with.
 pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), String> {
     let reply = call(async {
         let mut client = AdminClient::new(ClientTarget::of(config).open().await?);
@@ -38,14 +39,14 @@ pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), Strin
     Ok((decode(&reply.record)?, decode(&reply.own)?))
 }
 
-/// Waits for the datastore's answer.
+/// Blocks on a request to the datastore, and converts any error to text.
 pub(super) fn call<T>(
     asked: impl Future<Output = Result<T, TokenStoreError>>,
 ) -> Result<T, String> {
     client::block_on(asked).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Waits a minute at most until something is so; else the last reason.
+/// Retries `look` for up to a minute. Returns its first success, or its last error.
 pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     for _ in 0..POLLS {
         if let Ok(found) = look() {
@@ -56,7 +57,8 @@ pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T,
     look()
 }
 
-/// A K3s with a configuration of its own would come back as it was.
+/// Returns the follow-up of a configuration change. K3s is restarted only if k3s-server manages its
+/// configuration; otherwise a restart would change nothing.
 pub(super) fn then() -> FollowUp {
     if K3sPaths::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
 }
@@ -66,14 +68,15 @@ impl ActionHandler for ApplyFlagsHandler {
         let config = context.config;
         let (record, running) = until(|| ask(config))?;
         if encrypts(&record) && !encrypts(&running) {
-            // K3s would take the hash of a former time with encryption for that of its keys.
+            // K3s would mistake the hash from an earlier period of encryption for that of its
+            // current keys.
             drop(fs::remove_file(server_file(&config.data_dir, STATE)));
         }
         let differing = CriticalFlags::of(config).matches(&record).err();
         for one in differing.iter().flat_map(|all| all.iter()) {
             write(context, one.flag, one.cluster.value())?;
         }
-        // The handover reads the flags from the daemon's file.
+        // Wait for the daemon's file, because K3s' configuration is generated from it.
         until(|| {
             let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
             let seen =
@@ -82,10 +85,10 @@ impl ActionHandler for ApplyFlagsHandler {
             let has_it = seen.is_some_and(|seen| seen == record);
             has_it
                 .then_some(())
-                .ok_or_else(|| "the datastore has not noted the new flags".to_owned())
+                .ok_or_else(|| "the datastore has not saved the new flags".to_owned())
         })?;
         if record.agrees_with(&running).is_err() {
-            (context.progress)("restarts its datastore");
+            (context.progress)("is restarting its datastore");
             systemctl::run(&["restart", systemctl::DATASTORE])
                 .map_err(|error| error.to_string())?;
         }
@@ -96,14 +99,17 @@ impl ActionHandler for ApplyFlagsHandler {
         let (record, running) = until(|| ask(context.config))?;
         record.agrees_with(&running).map(drop).map_err(|differing| {
             let names: Vec<_> = differing.into_iter().map(Flag::name).collect();
-            format!("the command line of k3s-server.service overrules {}", names.join(", "))
+            format!("the command line of k3s-server.service overrides {}", names.join(", "))
         })
     }
 }
 
 fn write(context: &JobContext<'_>, flag: Flag, value: &FlagValue) -> Result<(), String> {
     if let Changeability::Never(_) = flag.change() {
-        return Err(format!("{flag} in this board's configuration is not the cluster's {value}"));
+        return Err(format!(
+            "{flag} in this node's configuration differs from the cluster's value {value}, and \
+             cannot be changed"
+        ));
     }
     let values = match value {
         FlagValue::Set(words) => words.iter().cloned().collect(),
@@ -115,7 +121,7 @@ fn write(context: &JobContext<'_>, flag: Flag, value: &FlagValue) -> Result<(), 
         }
     };
     let path = owner_file::set(context.config, flag.name(), &values)
-        .map_err(|error| format!("{flag} cannot be written into the configuration: {error}"))?;
-    (context.progress)(&format!("has {flag}: {value} in {}", path.display()));
+        .map_err(|error| format!("cannot write {flag} to the configuration: {error}"))?;
+    (context.progress)(&format!("has written {flag}: {value} to {}", path.display()));
     Ok(())
 }

@@ -1,17 +1,17 @@
-//! Carries a changed flag or token to every board: into its configuration, and into its K3s.
+//! Applies a changed flag or token to every node's configuration and K3s.
 //!
 //! # Shape
 //!
-//! [`plans`] says which passes a rollout makes for a change. In a board's turn root does the work:
-//! [`ApplyFlagsHandler`] and [`ApplyTokenHandler`] rewrite the configuration, [`SecretsEncryptHandler`] takes the steps that
-//! `secrets-encryption` needs around the flag.
+//! [`plans`] determines the passes of the rollout for a change. In each node's step, the root unit
+//! does the work: [`ApplyFlagsHandler`] and [`ApplyTokenHandler`] rewrite the configuration, and
+//! [`SecretsEncryptHandler`] performs the additional steps that `secrets-encryption` needs.
 //!
 //! # Invariants
 //!
-//! - Each step looks at what is there and does what is missing, so it may be repeated.
+//! - Each step inspects the current state and does only what is missing, so it can be repeated.
 //! - The cluster has `secrets-encryption: true` from before the first Secret is encrypted until
-//!   after the last one is plain again, and only while K3s has a shared file of keys: a K3s may
-//!   restart at any moment, and takes the cluster's value.
+//!   after the last one is decrypted, and only while K3s has a shared key file. Any K3s may restart
+//!   at any moment, and then uses the cluster's value.
 
 mod flags;
 mod method;

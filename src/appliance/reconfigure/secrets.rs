@@ -1,8 +1,9 @@
-//! The steps around `secrets-encryption`, in K3s' own order, on one server.
+//! Performs the steps that changing `secrets-encryption` needs, on one server and in the order that
+//! K3s requires.
 //!
-//! With the flag alone each K3s makes a key of its own, and cannot read what the others write.
-//! `secrets-encrypt enable` first puts one file without a key into the bootstrap data, which every
-//! K3s takes at its start; `rotate-keys` adds the key.
+//! If only the flag were set, each K3s would generate its own key and could not read what the
+//! others write. `secrets-encrypt enable` first stores one shared file without a key in the
+//! bootstrap data, which every K3s loads when it starts; `rotate-keys` then adds the key.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -29,32 +30,35 @@ use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 /// The provider that encrypts nothing.
 const IDENTITY: &str = "identity";
 
-/// K3s' file of keys.
+/// K3s' encryption key file.
 const KEYS: &str = "cred/encryption-config.json";
 
-/// For how long K3s may go on with a rotation after its command has given up.
+/// The number of minutes for which K3s may continue a rotation after its command has timed out.
 const ROTATION_MINUTES: u32 = 10;
 
-/// A Secret that changes while all are written again needs another round.
+/// The maximum number of passes over all Secrets. A Secret that changes during a pass needs another
+/// one.
 const ROUNDS: u32 = 3;
 
-/// The work of [`crate::rollout::Action::SecretsEncrypt`].
+/// The handler of [`crate::rollout::Action::SecretsEncrypt`].
 pub struct SecretsEncryptHandler(pub EncryptStep);
 
 impl ActionHandler for SecretsEncryptHandler {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         if !K3sPaths::default().is_handed_over() {
-            return Err("K3s on this board has a configuration of its own".to_owned());
+            return Err(
+                "the configuration of K3s on this node is not managed by k3s-server".to_owned()
+            );
         }
         let config = context.config;
         let (record, _) = until(|| ask(config))?;
         let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
         let (is_on, before) = (encrypts(&record), providers(config));
         let writes = before.first();
-        // The command gives up before K3s does, which goes on to write all Secrets again.
+        // The command may time out while K3s continues to rewrite the Secrets.
         let has_begun = |error| if providers(config) == before { Err(error) } else { Ok(()) };
         match self.0 {
-            // K3s takes no `rotate-keys` after `disable`, and no `enable` before it has a key.
+            // K3s rejects `rotate-keys` after `disable`, and rejects `enable` until it has a key.
             EncryptStep::Enable if is_on && before.last().is_some_and(|last| last == IDENTITY) => {}
             EncryptStep::Enable => {
                 enable(config)?;
@@ -66,10 +70,14 @@ impl ActionHandler for SecretsEncryptHandler {
             EncryptStep::RotateKeys => {
                 if let Err(error) = k3s(config, "rotate-keys") {
                     has_begun(error.clone())?;
-                    // The other servers need the new key soon. A later step writes what is left.
+                    // The other servers need the new key soon. A later step rewrites the remaining
+                    // Secrets.
                     let is_timeout = error.to_lowercase().contains("timeout");
                     if !(is_timeout && has_rotated(context)) {
-                        tracing::warn!("the new key is there, so the rollout goes on: {error}");
+                        tracing::warn!(
+                            "key rotation reported an error, but the new key exists, so the \
+                             rollout continues: {error}"
+                        );
                     }
                 }
             }
@@ -79,11 +87,12 @@ impl ActionHandler for SecretsEncryptHandler {
                 Some(name) if Some(name) == wanted.as_ref() => {
                     k3s(config, "disable").or_else(has_begun)?;
                 }
-                // K3s would keep the keys of its flag's cipher, and delete those in use.
+                // K3s would keep the keys for the cipher in its flag, and delete the keys that are
+                // in use.
                 Some(name) => {
                     return Err(format!(
-                        "Secrets are encrypted with {name}, so secrets-encryption-provider has to \
-                         be {name} first"
+                        "Secrets are encrypted with {name}, so secrets-encryption-provider must \
+                         be set to {name} first"
                     ));
                 }
             },
@@ -98,7 +107,7 @@ impl ActionHandler for SecretsEncryptHandler {
     }
 }
 
-/// The providers in this K3s' file. It writes Secrets with the first.
+/// Returns the providers in the local K3s' key file. K3s writes Secrets with the first one.
 fn providers(config: &Config) -> Vec<String> {
     let bytes = fs::read(server_file(&config.data_dir, KEYS)).unwrap_or_default();
     let file: Json = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -106,9 +115,10 @@ fn providers(config: &Config) -> Vec<String> {
     all.filter_map(|one| one.as_object()?.keys().next().cloned()).collect()
 }
 
-/// Waits for the end of a rotation: a K3s that restarts before it refuses every later one.
+/// Waits for a key rotation to finish, and returns whether it did. A K3s that restarts during a
+/// rotation rejects all later ones.
 fn has_rotated(context: &JobContext<'_>) -> bool {
-    (context.progress)("waits for K3s, which writes all Secrets again");
+    (context.progress)("is waiting for K3s to rewrite all Secrets");
     let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
     let is_over = || {
         let hash = String::from(Checksum::from(Sha256::new_with_prefix(read(KEYS))));
@@ -122,17 +132,18 @@ fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
     let server = format!("https://127.0.0.1:{}", config.text("https-listen-port"));
     let mut command = Command::new(program::path());
     command.args(["secrets-encrypt", subcommand, "--server", &server, "--data-dir"]);
-    // The unit's variables may have a former token; K3s' own file has the right one.
+    // The unit's environment may hold a previous token; K3s' own token file is current.
     command.arg(&config.data_dir).env_remove("K3S_TOKEN").stdin(Stdio::null());
     let output = command.output().map_err(|error| format!("k3s: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("k3s secrets-encrypt {subcommand}: {}", said.trim()))
+    let detail = String::from_utf8_lossy(&output.stderr);
+    Err(format!("k3s secrets-encrypt {subcommand}: {}", detail.trim()))
 }
 
-/// One process of K3s takes `enable` only once, also where this step was cut off after it.
+/// Runs `k3s secrets-encrypt enable`. A K3s process accepts it only once, so if this step was
+/// interrupted after it, K3s is restarted first.
 fn enable(config: &Config) -> Result<(), String> {
     k3s(config, "enable").or_else(|error| {
         providers(config).first().ok_or(error)?;
@@ -150,7 +161,8 @@ fn record_flag(config: &Config, on: bool) -> Result<(), String> {
     })
 }
 
-/// Whether a stored Secret is encrypted by this provider, or else plain.
+/// Returns whether a stored Secret is encrypted with `provider`, or is unencrypted if `provider` is
+/// `None`.
 fn has_form(value: &[u8], provider: Option<&str>) -> bool {
     match provider {
         Some(name) => value.starts_with(format!("k8s:enc:{name}:").as_bytes()),
@@ -158,17 +170,17 @@ fn has_form(value: &[u8], provider: Option<&str>) -> bool {
     }
 }
 
-/// How the Secrets are stored that do not have the wanted form.
+/// The counts of Secrets that are not yet stored in the configured form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingSecrets {
-    /// They are not encrypted.
+    /// The number of Secrets that should be encrypted but are not.
     pub plain: usize,
-    /// They are, with a cipher that is not wanted.
+    /// The number of Secrets that are encrypted, but not as configured.
     pub encrypted: usize,
 }
 
 impl RemainingSecrets {
-    /// By what this record says of Secrets.
+    /// Counts the Secrets whose stored form does not match the flags in `record`.
     pub async fn of(
         connection: &ClientTarget,
         record: &ClusterFlags,
@@ -192,25 +204,25 @@ impl RemainingSecrets {
     }
 }
 
-/// Has the API server write all Secrets again, until the datastore shows each in the wanted form.
+/// Rewrites all Secrets through the API server, until the datastore holds each in the wanted form.
 fn rewrite(context: &JobContext<'_>, provider: Option<&str>) -> Result<(), String> {
     let (connection, kubectl) = (ClientTarget::of(context.config), Kubectl::of(context.config));
     let count = || {
         call(RemainingSecrets::but(&connection, provider)).map(|left| left.plain + left.encrypted)
     };
-    let mut said = String::new();
+    let mut detail = String::new();
     for _ in 0..ROUNDS {
         let left = until(count)?;
         if left == 0 {
             return Ok(());
         }
-        (context.progress)(&format!("writes {left} Secrets again"));
+        (context.progress)(&format!("is rewriting {left} Secrets"));
         let all = kubectl.run(&["get", "secrets", "--all-namespaces", "-o=json"]);
         let done = all.and_then(|all| kubectl.run_with(&["replace", "--filename=-"], &all));
-        said = done.err().map(|error| format!(": {error}")).unwrap_or_default();
+        detail = done.err().map(|error| format!(": {error}")).unwrap_or_default();
     }
     match until(count)? {
         0 => Ok(()),
-        left => Err(format!("{left} Secrets are still stored as before{said}")),
+        left => Err(format!("{left} Secrets could not be rewritten{detail}")),
     }
 }

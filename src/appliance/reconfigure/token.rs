@@ -1,4 +1,4 @@
-//! Writes the cluster's token where a board's configuration has the old one.
+//! Replaces the old token in a node's configuration with the cluster's current token.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,11 +16,11 @@ use k3s_server_k3s::owner_file;
 use k3s_server_k3s::token::take;
 use k3s_server_settings::config::{Config, TokenSource};
 
-/// Where the units' `LoadCredential=` and `LoadCredentialEncrypted=` find it.
+/// The paths from which the units' `LoadCredential=` and `LoadCredentialEncrypted=` load the token.
 const PLAIN: &str = "/etc/credstore/k3s-server.token";
 const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
 
-/// The work of [`crate::rollout::Action::ApplyToken`].
+/// The handler of [`crate::rollout::Action::ApplyToken`].
 pub struct ApplyTokenHandler;
 
 impl ActionHandler for ApplyTokenHandler {
@@ -30,12 +30,13 @@ impl ActionHandler for ApplyTokenHandler {
             None => until(|| of_server(context.config))?,
         };
         let written = write(context, &password);
-        written.map_err(|error| format!("the token cannot be written: {error}"))?;
+        written.map_err(|error| format!("cannot write the token: {error}"))?;
         Ok(then())
     }
 }
 
-/// The password in the daemon's file, once that is the one of the last rotation.
+/// Returns the token's password from the daemon's file. Fails until that file reflects the latest
+/// rotation.
 fn of_server(config: &Config) -> Result<String, String> {
     let taken = take::take(&config.db_dir).map_err(|error| error.to_string())?;
     let sealed = call(async {
@@ -45,14 +46,15 @@ fn of_server(config: &Config) -> Result<String, String> {
     })?;
     match sealed.and_then(|sealed| rotation::open(&taken.key, taken.hash, &sealed.value)) {
         Some(newest) if !newest.equals(&taken.password) => {
-            Err("the datastore has not noted the new token".to_owned())
+            Err("the datastore has not saved the new token".to_owned())
         }
         Some(_) | None => Ok(taken.password.text()),
     }
 }
 
-/// A token of the same form with another password: the hash in a worker's may be of K3s' own CA.
-fn like(old: &str, password: &str) -> String {
+/// Returns `old` with its password replaced. The CA hash is kept, because in a worker's token it
+/// may be the hash of K3s' own CA.
+fn with_password(old: &str, password: &str) -> String {
     match old.trim().split_once("::server:").filter(|(hash, _)| hash.starts_with("K10")) {
         Some((hash, _)) => format!("{hash}::server:{password}"),
         None => password.to_owned(),
@@ -61,13 +63,13 @@ fn like(old: &str, password: &str) -> String {
 
 fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
     let config = context.config;
-    let renewed = |old: &str| Some(like(old, password)).filter(|new| new != old.trim());
+    let renewed = |old: &str| Some(with_password(old, password)).filter(|new| new != old.trim());
     let path = match &config.token {
         Some(TokenSource::Inline(old)) => {
             let Some(new) = renewed(old.expose()) else { return Ok(()) };
             owner_file::set(config, "token", &[new])?
         }
-        // The daemon keeps that one itself.
+        // The daemon updates that file itself.
         Some(TokenSource::File(path)) if path.starts_with(&config.db_dir) => return Ok(()),
         Some(TokenSource::File(path)) => {
             let Some(new) = renewed(&fs::read_to_string(path)?) else { return Ok(()) };
@@ -76,20 +78,20 @@ fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
         }
         Some(TokenSource::Credential(_)) | None => {
             let (path, bytes) = match fs::read_to_string(PLAIN) {
-                Ok(old) => (PLAIN, format!("{}\n", like(&old, password)).into_bytes()),
+                Ok(old) => (PLAIN, format!("{}\n", with_password(&old, password)).into_bytes()),
                 Err(_) if Path::new(SEALED).exists() => (SEALED, seal(password)?),
-                // A first server may have none.
+                // The first server may have no configured token.
                 Err(_) => return Ok(()),
             };
             client::block_on(small_file::replace(context.env, Path::new(path), &bytes))??;
             path.into()
         }
     };
-    (context.progress)(&format!("has the new token in {}", path.display()));
+    (context.progress)(&format!("has written the new token to {}", path.display()));
     Ok(())
 }
 
-/// As only this machine can read it.
+/// Encrypts the password with `systemd-creds`, so that only this machine can read it.
 fn seal(password: &str) -> io::Result<Vec<u8>> {
     let mut command = Command::new("systemd-creds");
     command.args(["encrypt", "--name=token-sealed", "-", "-"]);
@@ -107,8 +109,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_keeps_its_form() {
-        assert_eq!(like("K10ab::server:old::server:\n", "new"), "K10ab::server:new");
-        assert_eq!(like("old::server:old", "new"), "new");
+    fn replacing_the_password_keeps_the_token_format() {
+        assert_eq!(with_password("K10ab::server:old::server:\n", "new"), "K10ab::server:new");
+        assert_eq!(with_password("old::server:old", "new"), "new");
     }
 }

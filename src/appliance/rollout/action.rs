@@ -1,9 +1,11 @@
-//! The fixed actions that a board can be asked for, and what root implements for each.
+//! The fixed set of actions that a rollout can run on a node, and the trait that the root unit
+//! implements for each.
 //!
 //! # Invariants
 //!
-//! - An action holds no command, path or URL. Its parameters are types that parse only from valid
-//!   text, because the daemon's user writes what root reads. Only root's signature permits more.
+//! - An action contains no command, path or URL. Its parameters are types that parse only from
+//!   valid text, because the unprivileged daemon writes what root reads. Anything beyond that
+//!   requires root's signature.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,75 +16,78 @@ use super::upgrade::Upgrade;
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::Config;
 
-/// What a board does in its turn.
+/// The operation that a node performs in its rollout step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
     /// Restart K3s. Pods keep running.
     RestartK3s,
-    /// Drain the node and reboot the board.
+    /// Drain the node and reboot it.
     Reboot,
-    /// Restart K3s if its certificates are due, and check the new dates.
+    /// Restart K3s if its certificates are due for renewal, and check the new expiry dates.
     RenewCertificates,
-    /// Write the cluster's critical flags into the board's configuration, and restart K3s.
+    /// Write the cluster's critical flags to the node's configuration, and restart K3s.
     ApplyFlags,
-    /// The same for the cluster's token.
+    /// Write the cluster's token to the node's configuration, and restart K3s.
     ApplyToken,
-    /// One step of `k3s secrets-encrypt`.
+    /// Run one step of enabling or disabling the encryption of Secrets.
     SecretsEncrypt(EncryptStep),
-    /// Install packages or another K3s.
+    /// Install packages or a new K3s version.
     Upgrade(Upgrade),
 }
 
-/// A step around `secrets-encryption`; most are subcommands of `k3s secrets-encrypt`.
+/// One step of changing `secrets-encryption`. Most are subcommands of `k3s secrets-encrypt`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EncryptStep {
-    /// `enable`
+    /// Run `k3s secrets-encrypt enable`.
     Enable,
-    /// `disable`
+    /// Run `k3s secrets-encrypt disable`.
     Disable,
-    /// `rotate-keys`
+    /// Run `k3s secrets-encrypt rotate-keys`.
     RotateKeys,
-    /// No subcommand: encrypts the Secrets that `rotate-keys` has left as they were.
+    /// Encrypt any Secrets that `rotate-keys` did not rewrite.
     Encrypt,
-    /// No subcommand: stores all Secrets plain, and then turns the cluster's flag off.
+    /// Rewrite all Secrets unencrypted, and then turn the cluster's flag off.
     Decrypt,
 }
 
 impl Action {
-    /// Whether a worker needs the cluster's token of now for it.
+    /// Returns whether a worker needs the cluster's current token to perform this action.
     pub const fn needs_token(&self) -> bool {
         matches!(self, Self::ApplyToken)
     }
 }
 
 impl fmt::Display for Action {
-    /// To follow a board's name: "restarts K3s".
+    /// Formats the action as a phrase that follows a node's name, such as "is restarting K3s".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Upgrade(what) => return write!(f, "installs {what}"),
-            Self::RestartK3s => "restarts K3s",
-            Self::Reboot => "reboots",
-            Self::RenewCertificates => "renews K3s' certificates",
-            Self::ApplyFlags => "takes the cluster's flags",
-            Self::ApplyToken => "takes the cluster's token",
-            Self::SecretsEncrypt(EncryptStep::Enable) => "enables the encryption of Secrets",
-            Self::SecretsEncrypt(EncryptStep::Disable) => "disables the encryption of Secrets",
-            Self::SecretsEncrypt(EncryptStep::RotateKeys) => "encrypts the Secrets with a new key",
-            Self::SecretsEncrypt(EncryptStep::Encrypt) => "checks that all Secrets are encrypted",
-            Self::SecretsEncrypt(EncryptStep::Decrypt) => "decrypts all Secrets",
+            Self::Upgrade(what) => return write!(f, "is installing {what}"),
+            Self::RestartK3s => "is restarting K3s",
+            Self::Reboot => "is rebooting",
+            Self::RenewCertificates => "is renewing K3s' certificates",
+            Self::ApplyFlags => "is applying the cluster's flags",
+            Self::ApplyToken => "is applying the cluster's token",
+            Self::SecretsEncrypt(EncryptStep::Enable) => "is enabling the encryption of Secrets",
+            Self::SecretsEncrypt(EncryptStep::Disable) => "is disabling the encryption of Secrets",
+            Self::SecretsEncrypt(EncryptStep::RotateKeys) => {
+                "is encrypting the Secrets with a new key"
+            }
+            Self::SecretsEncrypt(EncryptStep::Encrypt) => {
+                "is checking that all Secrets are encrypted"
+            }
+            Self::SecretsEncrypt(EncryptStep::Decrypt) => "is decrypting all Secrets",
         })
     }
 }
 
-/// The name of a Node of Kubernetes. It cannot be taken for an option.
+/// A validated Kubernetes Node name, which cannot be mistaken for a command-line option.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct NodeName(String);
 
 impl NodeName {
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -97,7 +102,7 @@ impl TryFrom<String> for NodeName {
         if name.starts_with(is_edge) && name.chars().all(is_inner) && name.len() <= 253 {
             return Ok(Self(name));
         }
-        Err(format!("found {name:?}, expected a node's name: a to z, digits, `.` and `-`"))
+        Err(format!("found {name:?}, expected a node name made of a to z, digits, `.` and `-`"))
     }
 }
 
@@ -115,45 +120,47 @@ impl fmt::Display for NodeName {
     }
 }
 
-/// What has to follow the work of an action.
+/// The step that is needed after an action for it to take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FollowUp {
-    /// Nothing.
     Nothing,
     /// A restart of K3s.
     RestartK3s,
-    /// A drain and a reboot, once the board has proved well.
+    /// A drain and a reboot, once the node is healthy.
     Reboot,
 }
 
-/// What root knows while it works.
+/// The inputs of an action that runs in the root unit.
 pub struct JobContext<'a> {
-    /// The board's configuration, with K3s' data directory as K3s has it.
+    /// The node's configuration, with the data directory that K3s actually uses.
     pub config: &'a Config,
-    /// For durable files, waiting and randomness.
+    /// Access to the disk, the clock and randomness.
     pub env: &'a Env,
-    /// Whether this board is a worker.
     pub is_worker: bool,
-    /// On a worker, for an action that [`Action::needs_token`]: the password of the token.
+    /// The password of the cluster's token. Set only on a worker, for an action that
+    /// [`Action::needs_token`].
     pub token: Option<&'a str>,
-    /// Shows a few words in `rollout status`.
+    /// A callback that shows a short progress message in `rollout status`. The message follows the
+    /// node's name.
     pub progress: &'a dyn Fn(&str),
 }
 
-/// Root's side of an action. Each method may block for long, and is called again after a power cut
-/// or `rollout resume`, perhaps by the next release. The operator reads the text of an error.
+/// The implementation of an action in the root unit.
+///
+/// Each method may block for a long time, and may be called again after a power cut or `rollout
+/// resume`, possibly by the next release. Error text is shown to the operator.
 pub trait ActionHandler {
     /// Performs the action, and returns what must follow.
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String>;
 
-    /// Whether it has had its effect. Called when the datastore and K3s are ready again.
+    /// Verifies that the action took effect. Called once the datastore and K3s are ready again.
     fn check(&self, _context: &JobContext<'_>) -> Result<(), String> {
         Ok(())
     }
 
-    /// Takes it back, after the board did not become ready or [`Self::check`] failed. The
-    /// rollout stops all the same.
+    /// Reverts the action after the node failed to become ready or [`Self::check`] failed. The
+    /// rollout stops regardless.
     fn undo(&self, _context: &JobContext<'_>) -> Result<FollowUp, String> {
         Ok(FollowUp::Nothing)
     }

@@ -1,5 +1,5 @@
-//! The daemon's part on its own board, which servers and workers have in common: it knows the
-//! board's state, and passes jobs to root.
+//! The part of rollouts that runs in the daemon of both servers and workers: it tracks the local
+//! node's state and passes jobs to the root unit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,55 +21,67 @@ use k3s_server_k3s::inventory::Inventory;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
-/// Between two looks at the certificates, and between two attempts to renew them.
+/// The interval between certificate checks, and between attempts to renew the certificates.
 pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What a rollout gets to renew certificates that are about to end. Each board adds up to as much
-/// again, by its name, so that they do not restart together.
+/// The time that a rollout is given to renew certificates that are about to expire, before the node
+/// renews them on its own. Each node adds up to the same time again, derived from its name, so that
+/// they do not restart together.
 const ALONE_AFTER_SECONDS: u32 = 60 * 60;
 
-/// Between two looks at the units and files of the package.
+/// The interval between checks that the package's units and files exist.
 const INVENTORY: Duration = Duration::from_secs(20);
 
-/// Knows this board's state, and passes its jobs to root.
+/// The daemon's agent that tracks the local node's state and passes jobs to the root unit.
 pub struct BoardAgent {
     env: Env,
     mailbox: Arc<dyn Mailbox>,
     renews: bool,
-    /// When root was last asked for its facts, and whether K3s was ready since.
-    looked: Option<(Instant, bool)>,
-    /// When K3s is restarted without a turn, unless its certificates are renewed before.
+    /// The time at which the root unit was last asked for its facts, and whether K3s has been ready
+    /// since.
+    facts_requested: Option<(Instant, bool)>,
+    /// The time at which K3s will be restarted outside a rollout, unless its certificates are
+    /// renewed first.
     renews_alone: Option<Instant>,
     inventory: Option<Inventory>,
-    /// What the last look at it has missed, and when.
+    /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
 }
 
 impl BoardAgent {
-    /// `renews`: whether the owner lets K3s' certificates be renewed.
+    /// Creates an agent. `renews` is whether automatic renewal of K3s' certificates is enabled.
     pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
-        let (looked, renews_alone, inventory, missing) = Default::default();
-        Self { env: env.clone(), mailbox, renews, looked, renews_alone, inventory, missing }
+        let (facts_requested, renews_alone, inventory, missing) = Default::default();
+        Self {
+            env: env.clone(),
+            mailbox,
+            renews,
+            facts_requested,
+            renews_alone,
+            inventory,
+            missing,
+        }
     }
 
-    /// For the daemon of this host.
+    /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
         let (mailbox, renews) = (Files::of_daemon(), config.boolean("renew-certificates"));
         Self { inventory: Inventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
-    /// The board's state now. Root is asked for new facts when K3s has started.
+    /// Returns the node's current state. Asks the root unit to refresh its facts daily and whenever
+    /// K3s has become ready.
     pub(super) fn state(&mut self, k3s: K3sState) -> BoardState {
         let (now, is_ready) = (self.env.clock.now(), k3s == K3sState::Ready);
-        let known = self.looked.filter(|(at, was_ready)| {
+        let known = self.facts_requested.filter(|(at, was_ready)| {
             now.saturating_duration_since(*at) < DAILY && (*was_ready || !is_ready)
         });
         if known.is_none()
             && let Err(error) = self.mailbox.ask_facts()
         {
-            tracing::debug!(%error, "root's unit was not asked for its facts");
+            tracing::debug!(%error, "could not ask the root unit to refresh its facts");
         }
-        self.looked = Some((known.map_or(now, |(at, _)| at), is_ready));
+        self.facts_requested = Some((known.map_or(now, |(at, _)| at), is_ready));
         let root = self.mailbox.state();
         let lacks_root = root.is_none();
         let RootState { facts, job } = root.unwrap_or_default();
@@ -81,7 +93,8 @@ impl BoardAgent {
         BoardState { trouble: None, lacks_root, missing, k3s, facts, job, wants_renewal, goes_down }
     }
 
-    /// Nothing while K3s does not serve: that has a condition of its own.
+    /// Returns the missing units and files. Returns none while K3s is not ready, which has its own
+    /// condition.
     fn missing(&mut self, is_ready: bool, now: Instant) -> Vec<String> {
         let Some(inventory) = &mut self.inventory else { return Vec::new() };
         if !is_ready {
@@ -93,22 +106,23 @@ impl BoardAgent {
         self.missing.get_or_insert_with(|| (now, blocking(|| inventory.missing()))).1.clone()
     }
 
-    /// Hands a job to root. One that does not arrive is still due the next time.
+    /// Passes a job to the root unit. If that fails, the job is still due at the next iteration.
     pub(super) fn order(&self, order: &JobOrder) {
         match self.mailbox.order(order) {
-            Ok(()) => announce!(EventId::RolloutStep, "this board {}", order.task),
-            Err(error) => tracing::warn!(%error, "a job of a rollout was not passed to root"),
+            Ok(()) => announce!(EventId::RolloutStep, "this node {}", order.task),
+            Err(error) => tracing::warn!(%error, "could not pass a rollout job to the root unit"),
         }
     }
 
-    /// Has root end a drain. One that does not arrive is asked for again.
+    /// Asks the root unit to abort a drain. If that fails, the next iteration asks again.
     pub(super) fn abort(&self, id: u64) {
         if let Err(error) = self.mailbox.abort(id) {
-            task_health::failed(format_args!("a drain was not ended: {error}"));
+            task_health::failed(format_args!("could not abort a drain: {error}"));
         }
     }
 
-    /// Restarts K3s without a turn, in the last days of its certificates. The datastore stays up.
+    /// Restarts K3s outside a rollout if its certificates expire within days. The datastore keeps
+    /// running.
     pub(super) fn renew_if_urgent(&mut self, name: &str, state: &BoardState) {
         let (now, today) = (self.env.clock.now(), certificate_time(self.env.clock.wall()));
         if !state.facts.certificates_end.is_some_and(|end| certificates::is_urgent(end, today)) {
@@ -136,10 +150,10 @@ mod tests {
     use k3s_server_base::testkit::ManualClock;
     use k3s_server_cluster::pki::validity::RELEASED;
 
-    /// Its certificates end in a week. Counts the orders.
-    struct Ending(AtomicU32);
+    /// A fake root unit whose certificates expire in a week. It counts the jobs that it receives.
+    struct ExpiringCertificates(AtomicU32);
 
-    impl Mailbox for Ending {
+    impl Mailbox for ExpiringCertificates {
         fn state(&self) -> Option<RootState> {
             let certificates_end = Some(RELEASED + 7 * 86_400);
             Some(RootState {
@@ -159,15 +173,17 @@ mod tests {
     }
 
     #[test]
-    fn board_without_a_turn_renews_alone_after_an_hour_or_two_and_then_daily() {
+    fn node_renews_outside_a_rollout_after_one_to_two_hours_and_then_daily() {
         for (renews, is_set, expected) in
             [(true, true, [0, 1, 1, 2]), (false, true, [0; 4]), (true, false, [0; 4])]
         {
-            let (clock, root) = (Arc::new(ManualClock::new()), Arc::new(Ending(0.into())));
+            let (clock, root) =
+                (Arc::new(ManualClock::new()), Arc::new(ExpiringCertificates(0.into())));
             let wall = if is_set { RELEASED.unsigned_abs() + 1 } else { 0 };
             clock.set_wall(SystemTime::UNIX_EPOCH + Duration::from_secs(wall));
             let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..host::env() };
-            let mut local = BoardAgent::new(&env, Arc::<Ending>::clone(&root), renews);
+            let mut local =
+                BoardAgent::new(&env, Arc::<ExpiringCertificates>::clone(&root), renews);
             let orders = [0, 2, 12, 12].map(|hours| {
                 clock.advance(Duration::from_secs(hours * 3_600));
                 let state = local.state(K3sState::Ready);

@@ -1,7 +1,8 @@
-//! Reads the dates of K3s' certificates, and decides when a restart has to renew them.
+//! Reads the expiry dates of K3s' certificates, and decides when K3s must be restarted to renew
+//! them.
 //!
-//! They last 365 days. K3s renews them only when it starts, and only those with less than 120 days
-//! left.
+//! The certificates are valid for 365 days. K3s renews them only when it starts, and only if they
+//! have less than 120 days left.
 
 use std::fs;
 use std::path::Path;
@@ -14,8 +15,9 @@ use k3s_server_settings::config::Config;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// By name: older releases of K3s leave files behind that no start renews.
-const OF_A_SERVER: &[&str] = &[
+/// The server certificates to check. They are listed by name because older K3s releases leave files
+/// behind that are never renewed.
+const SERVER_CERTIFICATES: &[&str] = &[
     "client-admin",
     "client-auth-proxy",
     "client-controller",
@@ -24,38 +26,39 @@ const OF_A_SERVER: &[&str] = &[
     "client-supervisor",
     "serving-kube-apiserver",
 ];
-const OF_A_KUBELET: &[&str] =
+const KUBELET_CERTIFICATES: &[&str] =
     &["client-k3s-controller", "client-kube-proxy", "client-kubelet", "serving-kubelet"];
 const AUTHORITIES: &[&str] = &["client-ca", "request-header-ca", "server-ca"];
 
-/// `now` is a [`certificate_time`], which stands still while the clock is unset.
+/// Returns whether `end` is less than `seconds` away. `now` is a [`certificate_time`], and the
+/// result is `false` while the clock is unset.
 const fn ends_within(end: i64, now: i64, seconds: i64) -> bool {
     RELEASED < now && end.saturating_sub(now) < seconds
 }
 
-/// Whether certificates that end then are to be renewed in a rollout.
+/// Returns whether certificates that expire at `end` should be renewed by a rollout.
 pub const fn is_due(end: i64, now: i64) -> bool {
     ends_within(end, now, 90 * DAY)
 }
 
-/// Whether that should have happened long ago, so that the owner has to know.
+/// Returns whether renewal is so late that the operator should be warned.
 pub const fn is_overdue(end: i64, now: i64) -> bool {
     ends_within(end, now, 80 * DAY)
 }
 
-/// Whether the board restarts K3s without a turn if it gets none: a neighbour that stays off, or a
-/// rollout that stays stopped, must not end the cluster.
+/// Returns whether the node should restart K3s even without a rollout. A node that stays down, or a
+/// rollout that stays stopped, must not let the certificates expire.
 pub(super) const fn is_urgent(end: i64, now: i64) -> bool {
     ends_within(end, now, 14 * DAY)
 }
 
-/// A day as people read it.
+/// Formats Unix seconds as a date.
 pub fn day(seconds: i64) -> String {
     let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
     time.strftime("%Y-%m-%d").to_string()
 }
 
-/// The first certificate of a file is its own; its CA may follow.
+/// Returns the expiry of the first certificate in a PEM file, which is the leaf; its CA may follow.
 fn end_of(path: &Path) -> Option<i64> {
     let bytes = fs::read(path).ok()?;
     let (_, pem) = parse_x509_pem(&bytes).ok()?;
@@ -66,21 +69,24 @@ fn first_end(dir: &Path, names: &[&str]) -> Option<i64> {
     names.iter().filter_map(|name| end_of(&dir.join(format!("{name}.crt")))).min()
 }
 
-/// When the first of the certificates ends that this board's K3s uses. Needs root.
+/// Returns the earliest expiry among the certificates that the local K3s uses. Needs root.
 pub(super) fn end(config: &Config) -> Option<i64> {
     let of = |dir: &str, names, unless: &str| {
         first_end(&config.data_dir.join(dir), names).filter(|_| !config.boolean(unless))
     };
-    let ends = [of("server/tls", OF_A_SERVER, "agent"), of("agent", OF_A_KUBELET, "disable-agent")];
+    let ends = [
+        of("server/tls", SERVER_CERTIFICATES, "agent"),
+        of("agent", KUBELET_CERTIFICATES, "disable-agent"),
+    ];
     ends.into_iter().flatten().min()
 }
 
-/// The same for K3s' CAs.
+/// Returns the earliest expiry among K3s' CA certificates, or `None` on a worker.
 pub(super) fn authority_end(config: &Config) -> Option<i64> {
     first_end(&config.data_dir.join("server/tls"), AUTHORITIES).filter(|_| !config.boolean("agent"))
 }
 
-/// Root's side of [`Action::RenewCertificates`](super::Action::RenewCertificates).
+/// The handler of [`Action::RenewCertificates`](super::Action::RenewCertificates).
 #[derive(Clone, Copy, Debug)]
 pub struct Renewal;
 
@@ -95,7 +101,7 @@ impl ActionHandler for Renewal {
 
     fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
         let Some(end) = due_end(context) else { return Ok(()) };
-        Err(format!("K3s has restarted, and its certificates still expire on {}", day(end)))
+        Err(format!("K3s was restarted, but its certificates still expire on {}", day(end)))
     }
 }
 
@@ -121,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn earliest_end_counts_among_the_files_that_k3s_renews() {
+    fn uses_the_earliest_expiry_among_the_certificates_that_k3s_renews() {
         let dir = tempfile::tempdir().unwrap();
         let pem = |year| {
             let mut params = rcgen::CertificateParams::default();
@@ -137,7 +143,10 @@ mod tests {
             fs::write(dir.path().join(format!("{name}.crt")), text).unwrap();
         }
 
-        assert_eq!(first_end(dir.path(), OF_A_SERVER).map(day).as_deref(), Some("2030-03-04"));
-        assert_eq!(first_end(dir.path(), OF_A_KUBELET), None);
+        assert_eq!(
+            first_end(dir.path(), SERVER_CERTIFICATES).map(day).as_deref(),
+            Some("2030-03-04")
+        );
+        assert_eq!(first_end(dir.path(), KUBELET_CERTIFICATES), None);
     }
 }

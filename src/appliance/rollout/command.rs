@@ -1,4 +1,4 @@
-//! Begins, changes and follows a rollout from a command, through any server.
+//! Starts, controls and follows a rollout from a command, through any server.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use k3s_server_cluster::client::ClientTarget;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// All boards, as the server knows them.
+/// Returns the state of all nodes, as known to the server behind `connection`.
 pub async fn view(connection: &ClientTarget) -> Result<RolloutView, RolloutError> {
     Ok(RolloutView::of(&boards::ask(connection).await?))
 }
 
-/// The last rollout and all boards. Needs no quorum.
+/// Returns the latest rollout and the state of all nodes. Needs no quorum.
 pub async fn look(
     connection: &ClientTarget,
 ) -> Result<(Option<Rollout>, RolloutView), RolloutError> {
     Ok((record::get_local_through(connection).await?.value, view(connection).await?))
 }
 
-/// Whether a rollout could begin now: to be asked before a change that needs one.
+/// Checks that a rollout could start now. Call it before a change that needs one.
 pub async fn admits(connection: &ClientTarget) -> Result<(), RolloutError> {
     let before = record::get_through::<Rollout>(connection).await?;
     sequencing::admits(before.value.as_ref(), &view(connection).await?).map(drop)
 }
 
-/// Begins a rollout. It waits by itself for boards that are not well.
+/// Starts a rollout. The rollout itself waits for unhealthy nodes.
 pub async fn begin(
     connection: &ClientTarget,
     env: &Env,
@@ -41,7 +41,7 @@ pub async fn begin(
     change(connection, |before| sequencing::begin(before, &view, &plan, id)).await
 }
 
-/// Pauses, resumes or cancels.
+/// Pauses, resumes or cancels the current rollout.
 pub async fn wish(
     connection: &ClientTarget,
     wish: OperatorRequest,
@@ -49,14 +49,14 @@ pub async fn wish(
     change(connection, |before| sequencing::grant(before, wish)).await
 }
 
-/// Deletes the records of rollouts that cannot be read, and says whether there was one. Workers
-/// report again by themselves.
+/// Deletes the rollout and worker records if they cannot be parsed, and returns whether any was
+/// deleted. Workers register again automatically.
 pub async fn discard_unreadable(connection: &ClientTarget) -> Result<bool, RolloutError> {
     let workers = record::discard_unreadable::<Workers>(connection).await?;
     Ok(record::discard_unreadable::<Rollout>(connection).await? || workers)
 }
 
-/// The leader may write the record at the same moment.
+/// Updates the rollout record, retrying if the leader writes it at the same time.
 async fn change(
     connection: &ClientTarget,
     next: impl Fn(Option<&Rollout>) -> Result<Rollout, RolloutError>,
@@ -70,7 +70,8 @@ async fn change(
     }
 }
 
-/// Takes a worker out of all rollouts. One that runs and knows the token comes back by itself.
+/// Excludes a worker from all rollouts. A worker that is running and knows the token registers
+/// again automatically.
 pub async fn forget(connection: &ClientTarget, name: &str) -> Result<(), RolloutError> {
     loop {
         let before = record::get_through::<Workers>(connection).await?;
@@ -86,7 +87,8 @@ pub async fn forget(connection: &ClientTarget, name: &str) -> Result<(), Rollout
     }
 }
 
-/// Prints each change until the rollout is over or has stopped. The server may restart meanwhile.
+/// Prints the progress of the rollout `id` until it has ended or stopped. Tolerates restarts of the
+/// server.
 pub async fn follow(
     connection: &ClientTarget,
     env: &Env,
@@ -104,7 +106,7 @@ pub async fn follow(
     loop {
         match look(connection).await {
             Ok((Some(mut rollout), view)) if rollout.id == id => {
-                // This server may not have heard of a resume yet.
+                // This server may not have applied a resume yet, so confirm with a quorum read.
                 if !rollout.goes_on()
                     && let Ok(found) = record::get_through::<Rollout>(connection).await
                 {
@@ -123,7 +125,8 @@ pub async fn follow(
                     return Ok(());
                 }
             }
-            // The server may be behind its own write, or behind the cluster after a restart.
+            // The server's local state may lag behind its own write, or behind the cluster after a
+            // restart.
             Ok(_) => {
                 if let Ok(found) = record::get_through::<Rollout>(connection).await
                     && found.value.is_none_or(|rollout| rollout.id != id)
@@ -131,7 +134,7 @@ pub async fn follow(
                     return Err(RolloutError::Replaced);
                 }
             }
-            Err(_) => show(1, Some("waiting, because this server does not answer".to_owned()))?,
+            Err(_) => show(1, Some("waiting, because this server is not responding".to_owned()))?,
         }
         env.clock.sleep(INTERVAL).await;
     }

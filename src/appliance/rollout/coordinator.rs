@@ -1,5 +1,5 @@
-//! A server's part in rollouts: it reports, passes its own jobs to root, and as the leader writes
-//! the next record.
+//! A server's role in rollouts: it reports its state, passes its own jobs to the root unit and,
+//! while it is the leader, advances the rollout record.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,31 +26,32 @@ use k3s_server_cluster::status;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
 
-/// Between two looks at the record. A changed report wakes the server at once.
+/// The interval at which the record is read. A changed report triggers an iteration immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server's part in rollouts. Clones share everything.
+/// A shared handle to a server's rollout task.
 #[derive(Clone)]
 pub struct Coordinator {
     pub(super) node: Node,
     boards: Boards,
-    patience: Duration,
-    visits: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
+    step_timeout: Duration,
+    worker_reports: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
 }
 
-/// What the loop keeps from one round to the next.
-struct Rounds {
+/// The state that the loop keeps between iterations.
+struct LoopState {
     local: BoardAgent,
     stopwatch: Stopwatch,
     is_leaving: bool,
     renewal_begun: Option<Instant>,
-    /// The summary that the journal has got last.
-    told: Option<String>,
+    /// The rollout summary that was logged last.
+    logged: Option<String>,
 }
 
-/// What a round reads from the store, together: every read passes the other tasks to a thread.
+/// The data that one iteration reads from the store. It is read in one go, because each blocking
+/// read moves the other tasks to another thread.
 struct Stored {
     rollout: Result<RevisedRecord<Rollout>, RecordError>,
     workers: RevisedRecord<Workers>,
@@ -58,26 +59,27 @@ struct Stored {
 }
 
 impl Coordinator {
-    /// Publishes a first report: a server without one counts as an older release.
+    /// Creates the coordinator and publishes a first report, because a server without one is taken
+    /// for an older release.
     pub fn new(node: Node, boards: Boards) -> Self {
         let board = BoardState { trouble: Some("is starting".to_owned()), ..BoardState::default() };
         boards.publish(&RolloutReport { board, ..RolloutReport::default() });
-        let patience = Timings::of_process().turn_patience;
-        Self { node, boards, patience, visits: Arc::default() }
+        let step_timeout = Timings::of_process().turn_patience;
+        Self { node, boards, step_timeout, worker_reports: Arc::default() }
     }
 
-    /// With another time that a board may be away in its turn.
+    /// Overrides the time for which a node may be unreachable during its step.
     #[must_use]
-    pub fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub fn with_patience(self, step_timeout: Duration) -> Self {
+        Self { step_timeout, ..self }
     }
 
-    /// All boards, as this server knows them.
+    /// Returns the state of all nodes, as known to this server.
     pub fn view(&self) -> RolloutView {
         RolloutView::of(&self.boards.all())
     }
 
-    /// Begins a rollout.
+    /// Starts a rollout.
     pub async fn begin(&self, plan: RolloutPlan) -> Result<Rollout, RolloutError> {
         let RevisedRecord { value, revision } = record::get::<Rollout>(&self.node)?;
         let id = self.node.env().entropy.next_u64();
@@ -85,10 +87,11 @@ impl Coordinator {
         if record::swap(&self.node, revision, Some(&rollout)).await? {
             return Ok(rollout);
         }
-        Err(RolloutError::Busy("it has just begun".to_owned()))
+        Err(RolloutError::Busy("it has just started".to_owned()))
     }
 
-    /// Cancels this rollout if it is running and no board has the turn. Returns whether it did.
+    /// Cancels the rollout `id` if it is running and no step is in progress. Returns whether it was
+    /// cancelled.
     pub async fn cancel_between_turns(&self, id: u64) -> bool {
         let Ok(RevisedRecord { value: Some(mut rollout), revision }) =
             record::get::<Rollout>(&self.node)
@@ -100,23 +103,23 @@ impl Coordinator {
         {
             return false;
         }
-        sequencing::cancel(&mut rollout, "because its time is over");
+        sequencing::cancel(&mut rollout, "because its maintenance window has closed");
         record::swap(&self.node, revision, Some(&rollout)).await.unwrap_or(false)
     }
 
-    /// Takes part for as long as the node runs.
+    /// Runs this server's part of rollouts, for as long as the node runs.
     pub async fn run(self, local: BoardAgent) {
-        let mut rounds = Rounds {
+        let mut loop_state = LoopState {
             local,
             stopwatch: Stopwatch::default(),
             is_leaving: false,
             renewal_begun: None,
-            told: None,
+            logged: None,
         };
         let mut changes = self.boards.changes();
         loop {
-            match self.round(&mut rounds).await {
-                // That has a condition of its own.
+            match self.iterate(&mut loop_state).await {
+                // A failed proposal means a lost quorum, which has its own condition.
                 Ok(()) | Err(RolloutError::Record(RecordError::Propose(_))) => {}
                 Err(error) => task_health::failed(error),
             }
@@ -128,61 +131,62 @@ impl Coordinator {
         }
     }
 
-    async fn round(&self, rounds: &mut Rounds) -> Result<(), RolloutError> {
+    async fn iterate(&self, loop_state: &mut LoopState) -> Result<(), RolloutError> {
         let Stored { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
-        // Reports and renewals go on without a record that cannot be read.
+        // Reporting and urgent certificate renewal continue even if the record cannot be parsed.
         let (RevisedRecord { value, revision }, is_readable) = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
                 task_health::failed(format_args!(
-                    "{error}; `k3s-server rollout cancel` replaces it"
+                    "{error}; run `k3s-server rollout cancel` to discard it"
                 ));
                 (RevisedRecord { value: None, revision: 0 }, false)
             }
             found => (found?, true),
         };
-        rounds.tell(value.as_ref());
+        loop_state.log_progress(value.as_ref());
         let rollout = value.filter(|rollout| !rollout.is_over());
         let status = status::status(&self.node);
         let Some(name) = status.member(status.node).map(|own| own.name.as_str()) else {
             return Ok(());
         };
-        let report = self.report(rounds, rollout.clone(), name, workers.value.clone(), &last_reset);
+        let report =
+            self.report(loop_state, rollout.clone(), name, workers.value.clone(), &last_reset);
         self.boards.publish(&report);
         let (view, now) = (self.view(), self.node.env().clock.now());
-        if report.is_leaving != rounds.is_leaving {
+        if report.is_leaving != loop_state.is_leaving {
             self.node.will_stop(report.is_leaving);
-            rounds.is_leaving = report.is_leaving;
+            loop_state.is_leaving = report.is_leaving;
         }
-        rounds.end_unwanted_drain(rollout.as_ref(), &report.board, name);
+        loop_state.end_unwanted_drain(rollout.as_ref(), &report.board, name);
         if let Some(job) =
             rollout.as_ref().and_then(|rollout| sequencing::due(rollout, &view, name))
         {
-            self.take(rounds, job).await;
+            self.take(loop_state, job).await;
             return Ok(());
         }
         let mut states = view.boards.iter().filter_map(|board| board.state.as_ref());
         if states.all(|state| state.working().is_none()) {
-            rounds.local.renew_if_urgent(name, &report.board);
+            loop_state.local.renew_if_urgent(name, &report.board);
         }
         if report.leads {
             self.forget_promoted(workers).await?;
         }
         match rollout {
             Some(rollout) if report.leads => {
-                let waited = rounds.stopwatch.read(&rollout, revision, &view, now);
-                if let Some(next) = sequencing::step(&rollout, &view, waited, self.patience) {
+                let waited = loop_state.stopwatch.read(&rollout, revision, &view, now);
+                if let Some(next) = sequencing::step(&rollout, &view, waited, self.step_timeout) {
                     record::swap(&self.node, revision, Some(&next)).await?;
                 }
             }
-            None if report.leads && is_readable => self.renew(rounds, &view, now).await?,
-            Some(_) | None => rounds.stopwatch = Stopwatch::default(),
+            None if report.leads && is_readable => self.renew(loop_state, &view, now).await?,
+            Some(_) | None => loop_state.stopwatch = Stopwatch::default(),
         }
         Ok(())
     }
 
     fn report(
         &self,
-        rounds: &mut Rounds,
+        loop_state: &mut LoopState,
         rollout: Option<Rollout>,
         name: &str,
         known: Option<Workers>,
@@ -190,12 +194,12 @@ impl Coordinator {
     ) -> RolloutReport {
         let status = status::status(&self.node);
         let k3s = self.boards.own::<K3sHealth>();
-        let mut board = rounds.local.state(k3s.unwrap_or_default().state);
+        let mut board = loop_state.local.state(k3s.unwrap_or_default().state);
         let own_trouble = [
             (k3s.is_none(), "is starting"),
             (status.leader.is_none(), "has no leader"),
-            (status.member(status.node).is_none_or(|own| own.learner), "has no vote yet"),
-            (!status.settled, "waits for a change of members"),
+            (status.member(status.node).is_none_or(|own| own.learner), "is not a voter yet"),
+            (!status.settled, "is waiting for a membership change"),
         ];
         let own_trouble = own_trouble.into_iter().find(|(is_so, _)| *is_so);
         board.trouble = own_trouble.map(|(_, why)| why.to_owned());
@@ -203,10 +207,11 @@ impl Coordinator {
         let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
         let mut known = known.unwrap_or_default();
         known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
-        let (now, mut visits) = (self.node.env().clock.now(), self.visits());
-        visits.retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNANSWERED);
+        let (now, mut worker_reports) = (self.node.env().clock.now(), self.worker_reports());
+        worker_reports
+            .retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNANSWERED);
         let worker = |name: String| {
-            let state = visits.get(&name).map(|(_, state)| state.clone());
+            let state = worker_reports.get(&name).map(|(_, state)| state.clone());
             (name, state)
         };
         RolloutReport {
@@ -223,14 +228,17 @@ impl Coordinator {
     fn stored(&self) -> Result<Stored, RecordError> {
         let resets = apply::resets(&self.node.store().read()?)?;
         let workers = record::get(&self.node).unwrap_or_else(|error| {
-            task_health::failed(format_args!("{error}; `k3s-server rollout cancel` replaces it"));
+            task_health::failed(format_args!(
+                "{error}; run `k3s-server rollout cancel` to discard it"
+            ));
             RevisedRecord { value: None, revision: 0 }
         });
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
         Ok(Stored { rollout: record::get(&self.node), workers, last_reset })
     }
 
-    /// A worker that has become a server is one board.
+    /// Removes workers that have become servers from the worker record, so that they are not
+    /// counted twice.
     async fn forget_promoted(&self, known: RevisedRecord<Workers>) -> Result<(), RecordError> {
         let RevisedRecord { value: Some(mut workers), revision } = known else { return Ok(()) };
         let (before, members) = (workers.keys.len(), self.node.status().members);
@@ -248,18 +256,20 @@ impl Coordinator {
         silent.map(|board| board.name).or(is_broken.then(|| "another server".to_owned()))
     }
 
-    /// Hands leadership over, and then the job to root. The cluster's address moves by
-    /// [`RolloutReport::is_leaving`], and no unit stops before it has.
-    async fn take(&self, rounds: &Rounds, job: &Job) {
+    /// Transfers leadership if necessary, and then passes the job to the root unit. The cluster
+    /// address moves because of [`RolloutReport::is_leaving`], and no unit stops before it has
+    /// moved.
+    async fn take(&self, loop_state: &LoopState, job: &Job) {
         if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
         }
         if let Some(order) = self.due_now(&job.board).await {
-            rounds.local.order(&order);
+            loop_state.local.order(&order);
         }
     }
 
-    /// The job that a board may begin, by the record as a quorum has it now.
+    /// Returns the job that the node `name` may start, according to a linearizable read of the
+    /// record.
     pub(super) async fn due_now(&self, name: &str) -> Option<JobOrder> {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
@@ -268,37 +278,39 @@ impl Coordinator {
         Some(JobOrder { ignores_budgets: rollout.ignores_budgets, ..order })
     }
 
-    /// Only while all are well: a rollout that waits would be in the operator's way.
+    /// Starts a rollout to renew certificates if any node needs it. Does so only while all nodes
+    /// are healthy, because a waiting rollout would block the operator's own.
     async fn renew(
         &self,
-        rounds: &mut Rounds,
+        loop_state: &mut LoopState,
         view: &RolloutView,
         now: Instant,
     ) -> Result<(), RolloutError> {
         let wants = |name: &String| view.state(name).is_some_and(|state| state.wants_renewal);
         let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
-        let is_early = rounds.renewal_begun.is_some_and(|at| now < at + DAILY);
+        let is_early = loop_state.renewal_begun.is_some_and(|at| now < at + DAILY);
         if !names.is_empty() && !is_early && view.unwell(None).is_none() {
             let plan =
                 RolloutPlan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
             self.begin(plan).await?;
-            rounds.renewal_begun = Some(now);
+            loop_state.renewal_begun = Some(now);
         }
         Ok(())
     }
 
-    /// A worker has reported.
+    /// Records a worker's report.
     pub(super) fn visited(&self, name: &str, state: BoardState) {
-        self.visits().insert(name.to_owned(), (self.node.env().clock.now(), state));
+        self.worker_reports().insert(name.to_owned(), (self.node.env().clock.now(), state));
     }
 
-    fn visits(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, BoardState)>> {
-        self.visits.lock().unwrap_or_else(PoisonError::into_inner)
+    fn worker_reports(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, BoardState)>> {
+        self.worker_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Rounds {
-    /// Root ends no other job for this.
+impl LoopState {
+    /// Aborts a drain that the rollout no longer wants. The root unit ignores the request for any
+    /// other kind of job.
     fn end_unwanted_drain(&self, rollout: Option<&Rollout>, own: &BoardState, name: &str) {
         let errand = rollout.and_then(|it| it.errand.as_ref()).filter(|it| it.board == name);
         let wanted = rollout.and_then(sequencing::wanted_errand).map(|errand| errand.id);
@@ -306,21 +318,22 @@ impl Rounds {
         id.filter(|id| Some(*id) != wanted).into_iter().for_each(|id| self.local.abort(id));
     }
 
-    /// Every server's journal follows a rollout, from the first time that it is seen under way.
-    fn tell(&mut self, rollout: Option<&Rollout>) {
-        let Some(rollout) = rollout.filter(|one| !one.is_over() || self.told.is_some()) else {
+    /// Logs the rollout's progress. Every server does so from the first time that it sees the
+    /// rollout in progress.
+    fn log_progress(&mut self, rollout: Option<&Rollout>) {
+        let Some(rollout) = rollout.filter(|one| !one.is_over() || self.logged.is_some()) else {
             return;
         };
         let summary = rollout.summary();
-        if self.told.as_ref() == Some(&summary) {
+        if self.logged.as_ref() == Some(&summary) {
             return;
         }
         if matches!(rollout.state, RolloutState::Stopped(_)) {
-            announce!(EventId::RolloutStopped, "rollout of {summary}");
+            announce!(EventId::RolloutStopped, "rollout {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);
-            announce!(EventId::RolloutStep, "rollout of {summary}");
+            announce!(EventId::RolloutStep, "rollout {summary}");
         }
-        self.told = Some(summary);
+        self.logged = Some(summary);
     }
 }

@@ -1,67 +1,71 @@
-//! Why a rollout does not begin or end, and what the operator can do.
+//! Errors that prevent a rollout from starting or finishing, and their suggested fixes.
 
 use thiserror::Error;
 
 use crate::boards::record::RecordError;
 use k3s_server_base::events::EventId;
 
-/// What to do about a rollout that has stopped.
+/// The suggested fix for a stopped rollout.
 pub const STOPPED_REMEDY: &str = match EventId::RolloutStopped.remedy() {
     Some(remedy) => remedy,
     None => "",
 };
 
-/// Why a rollout does not begin or end.
+/// The reason why a rollout cannot start or did not finish.
 #[derive(Debug, Error)]
 pub enum RolloutError {
-    /// The datastore.
+    /// The rollout record could not be read or written.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// The output.
+    /// The command's output could not be written.
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// The server has not read its store yet.
     #[error("this server is still starting")]
     Starting,
-    /// One at a time.
-    #[error("another rollout is not over: {0}")]
+    /// Another rollout is unfinished, and only one can run at a time.
+    #[error("another rollout has not finished: {0}")]
     Busy(String),
-    /// It would never report.
-    #[error("{0} runs a release of k3s-server without rollouts")]
+    /// A server runs an older release, which would never report the result of its step.
+    #[error("{0} runs a release of k3s-server that does not support rollouts")]
     Older(String),
-    /// A name that was given.
+    /// The operator named a node that does not exist.
     #[error("found no {kind} {name:?}, expected one of: {known}")]
     Unknown {
-        /// Board or worker.
+        /// The kind of node that was looked up.
         kind: &'static str,
-        /// As given.
+        /// The name that the operator gave.
         name: String,
-        /// Those that there are.
+        /// The existing names, separated by commas.
         known: String,
     },
-    /// Nothing to pause, resume or cancel.
-    #[error("no rollout is under way")]
+    /// There is no rollout to pause, resume or cancel.
+    #[error("no rollout is in progress")]
     Idle,
-    /// A board has failed, or has not come back.
+    /// A node's step failed, or the node did not come back.
     #[error("the rollout has stopped: {0}")]
     Stopped(String),
-    /// It has ended before its last step.
+    /// The rollout was cancelled before its last step.
     #[error("the rollout was cancelled {0}")]
     Cancelled(String),
-    /// It is over, and how is no longer known.
-    #[error("another rollout has taken the place of this one")]
+    /// A newer rollout has overwritten the record, so the result is unknown.
+    #[error("this rollout has been replaced by a newer one")]
     Replaced,
 }
 
 impl RolloutError {
-    /// What the operator can do.
+    /// Returns the suggested fix.
     pub fn remedy(&self) -> Option<String> {
         Some(match self {
             Self::Record(RecordError::Connection(error)) => error.remedy(),
             Self::Busy(_) => {
-                "wait for its end with `k3s-server rollout status --watch`, or end it with `k3s-server rollout cancel`".to_owned()
+                "wait for it to finish with `k3s-server rollout status --watch`, or cancel it \
+                 with `k3s-server rollout cancel`"
+                    .to_owned()
             }
-            Self::Older(_) => "install this release on that server by hand, once".to_owned(),
+            Self::Older(_) => {
+                "upgrade that server to this release manually; this is needed only once".to_owned()
+            }
             Self::Stopped(_) => STOPPED_REMEDY.to_owned(),
             Self::Record(_)
             | Self::Io(_)

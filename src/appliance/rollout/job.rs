@@ -1,5 +1,5 @@
-//! What one board is asked to do, and what it says of itself. Other releases read all of it, so a
-//! new field needs a default.
+//! The jobs that a rollout gives to a node, and the state that a node reports. Other releases read
+//! all of these types, so a new field needs a default.
 
 use std::fmt;
 
@@ -8,22 +8,23 @@ use serde::{Deserialize, Serialize};
 use super::action::{Action, NodeName};
 use crate::boards::K3sState;
 
-/// What root is asked for.
+/// The work that the root unit is asked to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobTask {
-    /// The action of a step.
+    /// Perform the action of a rollout step.
     Act(Action),
     /// Reboot, and wait until K3s is ready.
     Reboot,
-    /// Cordon this node and move its pods.
+    /// Cordon the node and evict its pods.
     Drain(NodeName),
-    /// Take the cordon of a drain back.
+    /// Uncordon a node that was drained.
     Uncordon(NodeName),
 }
 
 impl JobTask {
-    /// Whether it is a drain or an uncordon, which does not disturb the server that runs it.
+    /// Returns whether this is a drain or an uncordon, which does not disrupt the server that runs
+    /// it.
     pub const fn runs_on_any_server(&self) -> bool {
         matches!(self, Self::Drain(_) | Self::Uncordon(_))
     }
@@ -34,40 +35,39 @@ impl fmt::Display for JobTask {
         match self {
             Self::Act(action) => action.fmt(f),
             Self::Reboot => Action::Reboot.fmt(f),
-            Self::Drain(node) => write!(f, "drains {node}"),
-            Self::Uncordon(node) => write!(f, "uncordons {node}"),
+            Self::Drain(node) => write!(f, "is draining {node}"),
+            Self::Uncordon(node) => write!(f, "is uncordoning {node}"),
         }
     }
 }
 
-/// A task for one board. Another attempt has another id.
+/// A task assigned to one node. A retry gets a new id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// By which its outcome is known.
+    /// The id under which the job's outcome is reported.
     pub id: u64,
-    /// The board's name.
+    /// The name of the node that runs the job.
     pub board: String,
-    /// What it does.
     pub task: JobTask,
 }
 
-/// A job as the daemon hands it to root. Not to be printed: it may hold the token.
+/// A job in the form in which the daemon passes it to the root unit. Never log it: it may contain
+/// the token.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct JobOrder {
-    /// The job's.
+    /// The job's id.
     pub id: u64,
-    /// What to do.
     pub task: JobTask,
-    /// For a worker: the password of the cluster's token.
+    /// The password of the cluster's token, if the job runs on a worker and needs it.
     #[serde(default)]
     pub token: Option<String>,
-    /// For a drain: the rollout's.
+    /// Whether a drain may ignore PodDisruptionBudgets.
     #[serde(default)]
     pub ignores_budgets: bool,
 }
 
 impl JobOrder {
-    /// With nothing but its task.
+    /// Creates an order without a token that respects disruption budgets.
     pub const fn new(id: u64, task: JobTask) -> Self {
         Self { id, task, token: None, ignores_budgets: false }
     }
@@ -79,94 +79,96 @@ impl From<&Job> for JobOrder {
     }
 }
 
-/// How a job has ended.
+/// The result of a finished job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobOutcome {
-    /// Well.
+    /// The job succeeded.
     Done,
-    /// Well, and it takes effect with a reboot.
+    /// The job succeeded, but takes effect only after a reboot.
     NeedsReboot,
-    /// Not well, and why.
+    /// The job failed for the given reason.
     Failed(String),
 }
 
-/// How far a board's last job is.
+/// The progress of a node's latest job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobState {
-    /// The job's.
+    /// The job's id.
     pub id: u64,
-    /// What it does now, to follow its name.
+    /// The current activity, as a phrase that follows the node's name.
     pub doing: String,
-    /// `None` until it has ended.
+    /// The result, or `None` while the job is running.
     pub outcome: Option<JobOutcome>,
 }
 
-/// What only root can read.
+/// Information about a node that only root can read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootFacts {
-    /// The board's Node, if it runs pods.
+    /// The name of the host's Kubernetes Node, if it runs pods.
     pub node: Option<NodeName>,
-    /// When the first of K3s' certificates ends, in seconds since 1970.
+    /// The earliest expiry of a K3s certificate, in Unix seconds.
     pub certificates_end: Option<i64>,
-    /// The same for K3s' CAs, which no restart renews.
+    /// The earliest expiry of a K3s CA certificate, in Unix seconds. A restart does not renew
+    /// those.
     pub authority_end: Option<i64>,
-    /// The packages whose updates apt has kept back in the last upgrade.
+    /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
 }
 
-/// What root tells the daemon.
+/// The state that the root unit publishes to the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootState {
-    /// As of its last look.
+    /// The facts as of their last refresh.
     pub facts: RootFacts,
-    /// Its last job.
+    /// The latest job.
     pub job: Option<JobState>,
 }
 
-/// What a board says of itself.
+/// The state that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BoardState {
-    /// Why its datastore is not to be counted on, to follow its name.
+    /// The reason why the node's datastore is not healthy, as a phrase that follows the node's
+    /// name.
     pub trouble: Option<String>,
-    /// Root's unit has not run in this boot, as on a host without the package.
+    /// Whether the root unit has not run since boot, as on a host without the package.
     pub lacks_root: bool,
-    /// Units of the package and files under `/run` that are gone.
+    /// The package's units and files under `/run` that are missing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// What its K3s does.
     pub k3s: K3sState,
-    /// From root.
+    /// The facts from the root unit.
     pub facts: RootFacts,
-    /// Its last job.
+    /// The latest job.
     pub job: Option<JobState>,
-    /// By its own clock and configuration, K3s' certificates are to be renewed.
+    /// Whether K3s' certificates need renewal, according to the node's own clock and configuration.
     pub wants_renewal: bool,
-    /// It shuts down.
+    /// Whether the host is shutting down.
     pub goes_down: bool,
 }
 
 impl BoardState {
-    /// The job that it is at.
+    /// Returns the job that is currently running.
     pub fn working(&self) -> Option<&JobState> {
         self.job.as_ref().filter(|job| job.outcome.is_none())
     }
 
-    /// Whether root has got this job, and may have ended it.
+    /// Returns whether the root unit has received the job `id`. The job may have finished.
     pub fn has_begun(&self, id: u64) -> bool {
         self.job.as_ref().is_some_and(|job| job.id == id)
     }
 
-    /// Why it can take no job now.
+    /// Returns the reason why this node cannot accept a job now.
     pub fn hindrance(&self) -> Option<&str> {
         let root = self.lacks_root.then_some("has not run k3s-server-turn.service");
         self.working().map(|job| job.doing.as_str()).or(self.trouble.as_deref()).or(root)
     }
 
-    /// Why the cluster cannot spare another board now.
+    /// Returns the reason why this node is unhealthy, in which case no other node may be taken
+    /// down.
     pub fn unwell(&self) -> Option<&str> {
         let is_missed = matches!(self.k3s, K3sState::Down | K3sState::Starting);
         self.hindrance().or(is_missed.then_some("has a K3s that is not ready"))

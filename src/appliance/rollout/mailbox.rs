@@ -1,11 +1,13 @@
-//! Carries orders from the daemon to root's unit, and root's state back: small files in `/run`.
+//! Passes jobs from the daemon to the root unit, and the unit's state back, through small files in
+//! `/run`.
 //!
-//! `k3s-server-turn.path` starts root's unit while a file of the daemon is there.
+//! `k3s-server-turn.path` starts the root unit whenever one of the daemon's files exists.
 //!
 //! # Invariants
 //!
-//! - Root shows a job in its state before it removes the order, and the daemon reads the two in the
-//!   opposite sequence. So the daemon never takes a board for idle that has a job.
+//! - The root unit publishes a job in its state before it removes the order file, and the daemon
+//!   reads the two files in the opposite order. The daemon therefore never considers a node idle
+//!   while it has a job.
 
 use std::fs;
 use std::io;
@@ -20,42 +22,42 @@ use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
 use k3s_server_k3s::token::take::read_below;
 
-/// The daemon's files.
+/// The files that the daemon writes.
 const ORDER: &str = "order";
 const ABORT: &str = "abort";
 
-/// Root's file.
+/// The file that the root unit writes.
 const STATE: &str = "state";
 
-/// The daemon's end.
+/// The daemon's interface to the root unit.
 pub trait Mailbox: Send + Sync {
-    /// `None` until root has run in this boot.
+    /// Returns the root unit's state, or `None` if it has not run since boot.
     fn state(&self) -> Option<RootState>;
-    /// Hands a job over.
+    /// Submits a job.
     fn order(&self, order: &JobOrder) -> io::Result<()>;
-    /// Has root end the job with this id, if it is a drain.
+    /// Asks the root unit to abort the job with this id, if it is a drain.
     fn abort(&self, _id: u64) -> io::Result<()> {
         Ok(())
     }
-    /// Has root look at K3s' files again.
+    /// Asks the root unit to read K3s' files again.
     fn ask_facts(&self) -> io::Result<()>;
 }
 
-/// Both ends, on a host.
+/// The file-based mailbox, used by both the daemon and the root unit.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
-    /// `None` for a daemon that systemd has not started.
+    /// The daemon's runtime directory, or `None` if systemd did not start the daemon.
     daemon: Option<PathBuf>,
     root: PathBuf,
 }
 
 impl Files {
-    /// For the daemon.
+    /// Returns the daemon's end of the mailbox.
     pub(super) fn of_daemon() -> Self {
         Self { daemon: run_dir::own().map(PathBuf::from), root: run_dir::TURN.into() }
     }
 
-    /// For root.
+    /// Returns the root unit's end of the mailbox.
     pub(super) fn of_root() -> Self {
         Self { daemon: Some(run_dir::DAEMON.into()), root: run_dir::TURN.into() }
     }
@@ -64,23 +66,24 @@ impl Files {
         self.daemon.as_deref().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// The order that waits. It is the daemon's user's file, so no link is followed.
+    /// Reads the pending order. Symbolic links are not followed, because the unprivileged daemon
+    /// owns the file.
     pub(super) fn waiting(&self) -> io::Result<JobOrder> {
         Ok(serde_json::from_slice(&read_below(self.daemon()?, &[ORDER])?)?)
     }
 
-    /// Whether the daemon no longer wants this job.
+    /// Returns whether the daemon has asked to abort the job `id`.
     pub(super) fn is_aborted(&self, id: u64) -> bool {
-        let said = self.daemon().and_then(|daemon| read_below(daemon, &[ABORT]));
-        said.is_ok_and(|said| said == id.to_string().as_bytes())
+        let contents = self.daemon().and_then(|daemon| read_below(daemon, &[ABORT]));
+        contents.is_ok_and(|contents| contents == id.to_string().as_bytes())
     }
 
-    /// Root has taken the order, or refuses it.
+    /// Removes the pending order, after the root unit has accepted or rejected it.
     pub(super) fn remove_order(&self) -> io::Result<()> {
         small_file::withdraw(&self.daemon()?.join(ORDER)).map(drop)
     }
 
-    /// Shows root's state to the daemon.
+    /// Publishes the root unit's state to the daemon.
     pub(super) fn show(&self, state: &RootState) -> io::Result<()> {
         fs::create_dir_all(&self.root)?;
         fs::set_permissions(&self.root, fs::Permissions::from_mode(0o755))?;

@@ -1,24 +1,28 @@
-//! Takes the boards through a restart, a reboot or a change, one at a time.
+//! Restarts, reboots or reconfigures the nodes one at a time.
 //!
 //! # Shape
 //!
-//! A [`Rollout`] is one record in the datastore: its steps, how many are done, and the *job* of the
-//! board that has the turn. The leader moves it on ([`sequencing`]) by what the boards report
-//! ([`RolloutView`]). Each daemon passes its own job to root's unit through a [`Mailbox`], and reports the
-//! result: a [`Coordinator`] to the other servers, a [`worker`] to a server's [`WorkerEndpoint`].
-//! [`job_runner`] does the job, by the [`ActionHandler`] of its [`Action`]. The drain of a node is an
-//! *errand*: a job for any server, because workers may not drain, and a board that is off cannot
-//! uncordon itself.
+//! A [`Rollout`] is one record in the datastore. It holds the steps, the number that are done, and
+//! the *job* of the node whose step is in progress. The leader advances it ([`sequencing`]) based
+//! on the nodes' reports ([`RolloutView`]). Each daemon passes its own job to the root unit through
+//! a [`Mailbox`], and reports the result: a [`Coordinator`] reports to the other servers, and a
+//! [`worker`] to a server's [`WorkerEndpoint`]. [`job_runner`] executes the job with the
+//! [`ActionHandler`] of its [`Action`].
+//!
+//! Draining or uncordoning a node is a *delegated job*, which any server can run. Workers are not
+//! permitted to drain, and a node that is powered off cannot uncordon itself.
 //!
 //! # Invariants
 //!
-//! - A board begins its job only after every other server has reported that it knows of this job
-//!   and is well. So no report from before the turn counts.
-//! - A turn ends by success, or by an operator's command. Time only stops a rollout.
-//! - The record names a node before it is cordoned and until it is uncordoned, also when the
+//! - A node starts its job only after every other server has reported that it knows of this job and
+//!   is healthy. Reports from before the step therefore never count.
+//! - A step ends only by succeeding or by an operator's command. A timeout stops the rollout, but
+//!   never skips a step.
+//! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
-//! - A record that a restore has brought back gives no turn.
-//! - Root takes from the cluster an [`Action`], a [`NodeName`], and on a worker the token.
+//! - A record that a restore brought back never starts a step.
+//! - The root unit accepts from the cluster only an [`Action`], a [`NodeName`] and, on a worker,
+//!   the token.
 
 mod action;
 mod board_agent;

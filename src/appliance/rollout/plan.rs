@@ -1,5 +1,5 @@
-//! What an operator asks for, and the records of the datastore: how far it is, and which workers
-//! take part.
+//! The plan that an operator requests, and the two records in the datastore: the rollout's progress
+//! and the registered workers.
 
 use std::collections::BTreeMap;
 
@@ -9,123 +9,118 @@ use super::action::{Action, NodeName};
 use super::job::Job;
 use crate::boards::record::ClusterRecord;
 
-/// What to roll out.
+/// The description of a rollout before it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolloutPlan {
-    /// For people: the command that has asked for it.
+    /// The display name, usually the command that requested the rollout.
     pub name: String,
-    /// One after the other.
+    /// The passes, which run in order.
     pub passes: Vec<Pass>,
-    /// The owner has said that no disruption budget holds a reboot up.
+    /// Whether the operator allowed drains to ignore PodDisruptionBudgets.
     pub ignores_budgets: bool,
 }
 
 impl RolloutPlan {
-    /// With a single pass.
+    /// Creates a plan with a single pass.
     pub fn one(name: &str, action: Action, on: Scope) -> Self {
         Self::of(name, vec![Pass { action, on }])
     }
 
-    /// With these.
+    /// Creates a plan from several passes.
     pub fn of(name: &str, passes: Vec<Pass>) -> Self {
         Self { name: name.to_owned(), passes, ignores_budgets: false }
     }
 }
 
-/// One action on some boards: servers before workers, and the leader as the last server.
+/// One action applied to a set of nodes. Servers go before workers, and the leader is the last
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pass {
-    /// What.
     pub action: Action,
-    /// Where.
+    /// The nodes to apply the action to.
     pub on: Scope,
 }
 
-/// The boards of a pass.
+/// The set of nodes that a pass applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Servers and workers.
+    /// All servers and workers.
     All,
-    /// Servers.
     Servers,
-    /// Workers.
     Workers,
-    /// A server that is well, and the same one in every pass.
+    /// One healthy server, which is the same in every pass.
     OneServer,
-    /// By name.
+    /// The nodes with these names.
     Boards(Vec<String>),
 }
 
-/// One turn.
+/// One action on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedStep {
-    /// Whose.
+    /// The node's name.
     pub board: String,
-    /// For what.
     pub action: Action,
 }
 
-/// Whether a rollout goes on.
+/// The overall state of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
-    /// It does.
+    /// The rollout starts steps as soon as it is safe.
     Running,
-    /// To the end of the turn that has begun.
+    /// The current step is finished, but no further step starts.
     Paused,
-    /// Not before an operator resumes it, for this reason.
+    /// The rollout failed for the given reason, and continues only if the operator resumes it.
     Stopped(String),
-    /// Never, for this reason.
+    /// The rollout was cancelled for the given reason, and cannot be resumed.
     Cancelled(String),
-    /// Every step has ended well.
+    /// Every step succeeded.
     Done,
 }
 
-/// How far the current step is.
+/// The progress of the current step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepStage {
-    /// Its board has not got the turn.
+    /// The step has not started.
     Waiting,
-    /// The board has its action as a job.
+    /// The node has been given the step's action as a job.
     Acting,
-    /// Its pods are to move.
+    /// The node's pods are being evicted.
     Draining,
-    /// It has the job to reboot.
+    /// The node has been given the job to reboot.
     Rebooting,
-    /// It has done its part, and is to be well again.
+    /// The node has finished its job, and the rollout is waiting for it to become healthy.
     Returning,
 }
 
-/// The record. It stays when the rollout is over, until the next one begins.
+/// The stored record of a rollout. It remains after the rollout ends, until the next one starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// A random number.
+    /// A random id.
     pub id: u64,
-    /// The plan's.
+    /// The name of the plan.
     pub name: String,
-    /// Stands for the restores and resets that the data had gone through when this was written.
+    /// A checksum that identifies the cluster and its last restore or reset at the time of writing.
     pub history: u32,
-    /// Whether it goes on.
     pub state: RolloutState,
-    /// The servers that it counts on. One that is no longer a member stops it once.
+    /// The servers that the rollout relies on. If one leaves the cluster, the rollout stops once.
     #[serde(default)]
     pub servers: Vec<String>,
-    /// All turns.
     pub steps: Vec<PlannedStep>,
-    /// How many of them have ended.
+    /// The number of finished steps.
     pub done: usize,
-    /// Of the next one.
+    /// The progress of the first unfinished step.
     pub stage: StepStage,
-    /// What its board has to do now.
+    /// The job that the current step's node has to run now.
     pub job: Option<Job>,
-    /// What a server has to do for a node.
+    /// The drain or uncordon that a server has to run on behalf of a node.
     pub errand: Option<Job>,
-    /// The node that an errand may have cordoned.
+    /// The node that a delegated job may have cordoned.
     pub cordoned: Option<NodeName>,
-    /// The id of the last job or errand.
+    /// The id of the latest job, delegated or not.
     pub last_job: u64,
-    /// The plan's, or that of a resume.
+    /// Whether drains ignore PodDisruptionBudgets, as set by the plan or by a resume.
     #[serde(default)]
     pub ignores_budgets: bool,
 }
@@ -135,52 +130,55 @@ impl ClusterRecord for Rollout {
 }
 
 impl Rollout {
-    /// Whether a turn that has begun is taken to its end.
+    /// Returns whether the rollout is running or paused. In both states, a step in progress is
+    /// completed.
     pub const fn goes_on(&self) -> bool {
         matches!(self.state, RolloutState::Running | RolloutState::Paused)
     }
 
-    /// Whether no board will get a turn any more, so that another rollout may take its place.
+    /// Returns whether no further step will start, so that another rollout may replace this one.
     pub const fn has_ended(&self) -> bool {
         matches!(self.state, RolloutState::Done | RolloutState::Cancelled(_))
     }
 
-    /// Whether no node is left to uncordon either.
+    /// Returns whether the rollout has ended and no node is left to uncordon.
     pub const fn is_over(&self) -> bool {
         self.has_ended() && self.cordoned.is_none()
     }
 
-    /// The step that is under way, or next.
+    /// Returns the step that is in progress or comes next.
     pub fn step(&self) -> Option<&PlannedStep> {
         self.steps.get(self.done)
     }
 
-    /// The board that is expected to be away. None once the rollout has stopped.
+    /// Returns the name of the node whose step is in progress, and which is therefore expected to
+    /// be unavailable. Returns `None` once the rollout has stopped.
     pub fn turn(&self) -> Option<&str> {
         let step = self.step().filter(|_| self.goes_on() && self.stage != StepStage::Waiting)?;
         Some(&step.board)
     }
 
-    /// In one line.
+    /// Returns a one-line summary of the progress.
     pub fn summary(&self) -> String {
         let progress = format!("{}: {} of {} done", self.name, self.done, self.steps.len());
         match (&self.state, self.turn()) {
             (RolloutState::Stopped(why), _) => format!("{progress}, stopped: {why}"),
             (RolloutState::Cancelled(why), _) => format!("{progress}, cancelled {why}"),
             (RolloutState::Paused, Some(board)) => {
-                format!("{progress}, pauses after the turn of {board}")
+                format!("{progress}, pausing after {board}")
             }
             (RolloutState::Paused, None) => format!("{progress}, paused"),
-            (_, Some(board)) => format!("{progress}, {board} has its turn"),
+            (_, Some(board)) => format!("{progress}, working on {board}"),
             (RolloutState::Running | RolloutState::Done, None) => progress,
         }
     }
 }
 
-/// The workers that have proved the token. A cluster without any has no such record.
+/// The record of the workers that have authenticated with the token. A cluster without workers has
+/// no such record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workers {
-    /// By name, the SHA-256 of the key with which each one reports.
+    /// The SHA-256 of the key with which each worker reports, by worker name.
     pub keys: BTreeMap<String, String>,
 }
 

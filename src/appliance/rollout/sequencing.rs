@@ -1,5 +1,5 @@
-//! Decides how a rollout begins and goes on, and when a board may begin its job. No I/O; time is an
-//! argument.
+//! Decides how a rollout starts and advances, and when a node may start its job. It does no I/O,
+//! and takes the time as an argument.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,15 @@ use super::view::{RolloutBoard, RolloutView};
 use crate::boards::K3sState;
 use k3s_server_base::mutants::{Mutant, is_planted};
 
-/// A board that answers and works may take this many times as long as one that is silent: apt on a
-/// slow card needs an hour.
+/// The multiple of the step timeout that is allowed to a node that is reachable and working. apt
+/// can take an hour on a slow card.
 const WORK_FACTOR: u32 = 12;
 
-/// An errand is tried again, or by another server, after this share of the patience.
-const ERRAND_DIVISOR: u32 = 10;
+/// The step timeout divided by this is the delay after which a delegated job is retried or given to
+/// another server.
+const DELEGATED_RETRY_DIVISOR: u32 = 10;
 
-/// Why a rollout may not begin now. Returns the data's history.
+/// Checks that a rollout may start now, and returns the current [`Rollout::history`].
 pub fn admits(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, RolloutError> {
     if let Some(before) = before.filter(|before| !before.has_ended()) {
         return Err(RolloutError::Busy(before.summary()));
@@ -29,7 +30,7 @@ pub fn admits(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, Rollo
     view.history.ok_or(RolloutError::Starting)
 }
 
-/// The record with which a plan begins. `id` is a random number.
+/// Builds the initial record for `plan`. `id` must be a random number.
 pub fn begin(
     before: Option<&Rollout>,
     view: &RolloutView,
@@ -38,8 +39,8 @@ pub fn begin(
 ) -> Result<Rollout, RolloutError> {
     let history = admits(before, view)?;
     let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
-    // A board that is not well holds up all turns but its own. With the leader last, leadership
-    // has to move only once.
+    // Unhealthy nodes go first, because they block every step but their own. The leader goes last,
+    // so that leadership moves only once.
     boards.sort_by_key(|board| (board.is_worker, board.unwell().is_none(), board.leads));
     let servers = || boards.iter().filter(|board| !board.is_worker);
     let one = servers().min_by_key(|board| board.unwell().is_some()).map(|board| &board.name);
@@ -75,7 +76,8 @@ pub fn begin(
         done: 0,
         stage: StepStage::Waiting,
         job: None,
-        // A cordon may wait for a K3s that only this rollout can repair.
+        // Inherit a pending uncordon, which may be waiting for a K3s that only this rollout can
+        // repair.
         errand: before.and_then(|before| before.errand.clone()),
         cordoned: before.and_then(|before| before.cordoned.clone()),
         last_job: id,
@@ -83,33 +85,34 @@ pub fn begin(
     })
 }
 
-/// What an operator asks of a rollout that is under way.
+/// An operator's request concerning the current rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperatorRequest {
-    /// No further turn for now.
+    /// Start no further step for now.
     Pause,
-    /// Go on. A step that has failed is tried again.
+    /// Continue, and retry a step that failed.
     Resume,
-    /// The same, and no disruption budget holds a reboot up any more.
+    /// Resume, and ignore PodDisruptionBudgets from now on.
     ResumePastBudgets,
-    /// No further turn. A drain ends; another job that has begun is not interrupted.
+    /// Start no further step. A running drain is aborted, but any other running job is not
+    /// interrupted.
     Cancel,
 }
 
-/// The record after that.
-pub fn grant(rollout: Option<&Rollout>, wish: OperatorRequest) -> Result<Rollout, RolloutError> {
+/// Returns the record with the operator's request applied.
+pub fn grant(rollout: Option<&Rollout>, request: OperatorRequest) -> Result<Rollout, RolloutError> {
     let mut next = rollout.filter(|one| !one.has_ended()).ok_or(RolloutError::Idle)?.clone();
-    match wish {
+    match request {
         OperatorRequest::Pause if next.goes_on() => next.state = RolloutState::Paused,
-        // It has stopped already, and the reason stays.
+        // The rollout has already stopped; keep the reason.
         OperatorRequest::Pause => {}
         OperatorRequest::Resume => next.state = RolloutState::Running,
         OperatorRequest::ResumePastBudgets => {
             (next.state, next.ignores_budgets) = (RolloutState::Running, true);
-            // One that waits for a budget begins again.
+            // Restart a drain that is waiting for a disruption budget.
             next.errand.take_if(|errand| matches!(errand.task, JobTask::Drain(_)));
         }
-        OperatorRequest::Cancel => cancel(&mut next, "by a command"),
+        OperatorRequest::Cancel => cancel(&mut next, "by the operator"),
     }
     Ok(next)
 }
@@ -118,14 +121,16 @@ pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
     (rollout.state, rollout.job) = (RolloutState::Cancelled(why.to_owned()), None);
 }
 
-/// The errand, unless it is the drain of a rollout that no longer goes on. That one is still given
-/// to its server, which ends it at once: so the record knows that it will cordon nothing later.
+/// Returns the delegated job, unless it is a drain that the rollout no longer needs.
+///
+/// Such a drain is still delivered to its server, which aborts it immediately. The reported outcome
+/// proves that the server will not cordon the node later.
 pub fn wanted_errand(rollout: &Rollout) -> Option<&Job> {
     let drains = rollout.goes_on() && rollout.stage == StepStage::Draining;
     rollout.errand.as_ref().filter(|errand| drains || !matches!(errand.task, JobTask::Drain(_)))
 }
 
-/// The job or errand that this board may begin now.
+/// Returns the job, delegated or not, that the node `name` may start now.
 pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&'r Job> {
     let own = view.state(name).filter(|own| own.hindrance().is_none())?;
     let is_new = |job: &&Job| job.board == name && !own.has_begun(job.id);
@@ -137,7 +142,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     rollout.errand.as_ref().filter(is_new).or(job).filter(|_| view.history == Some(rollout.history))
 }
 
-/// What a rollout that goes on is at, or waits for.
+/// Describes what a running or paused rollout is currently doing or waiting for.
 pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     let board = &rollout.step().filter(|_| rollout.goes_on())?.board;
     if let Some(errand) = &rollout.errand {
@@ -158,18 +163,19 @@ pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     why.map(|why| format!("waiting, because {why}"))
 }
 
-/// Whether the board has its job and rightly does not begin.
+/// Returns whether the node has been assigned its job but has not started it, because that is not
+/// safe yet.
 fn is_held_back(rollout: &Rollout, view: &RolloutView) -> bool {
     let is_new = |job: &Job| view.state(&job.board).is_some_and(|own| !own.has_begun(job.id));
     rollout.job.as_ref().is_some_and(is_new)
 }
 
-/// What stops the rollout if it lasts.
-fn lateness(rollout: &Rollout, view: &RolloutView) -> Option<String> {
+/// Returns the problem that will stop the rollout if it lasts for the step timeout.
+fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     let board = view.board(rollout.turn()?)?;
     match rollout.stage {
         StepStage::Acting | StepStage::Rebooting if board.state.is_none() => board.unwell(),
-        // Its node is drained meanwhile.
+        // The node stays drained during this wait, so the wait must be bounded.
         StepStage::Rebooting if is_held_back(rollout, view) => view.unwell(Some(&board.name)),
         StepStage::Returning => board.unwell(),
         StepStage::Draining if board.state.is_none() => board.unwell(),
@@ -178,16 +184,17 @@ fn lateness(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     }
 }
 
-/// How long the leader has waited.
+/// The times for which the leader has been waiting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WaitTimes {
-    /// For the record's next change.
+    /// The time since the record last changed.
     pub unchanged: Duration,
-    /// For a board that is away or not well in its turn.
+    /// The time for which the current step has been delayed by an unreachable or unhealthy node.
     pub late: Duration,
 }
 
-/// Measures that. A new leader begins at zero, which only makes it more patient.
+/// A timer that measures [`WaitTimes`]. A new leader starts at zero, which can only lengthen a
+/// timeout.
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     changed: Option<(i64, Instant)>,
@@ -195,7 +202,7 @@ pub struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// As of now, with the record of this revision.
+    /// Returns the wait times at `now`, given the record and its revision.
     pub fn read(
         &mut self,
         rollout: &Rollout,
@@ -208,7 +215,7 @@ impl Stopwatch {
             self.changed = Some((revision, now));
         }
         let since = self.late_since.filter(|_| is_same).unwrap_or(now);
-        self.late_since = lateness(rollout, view).map(|_| since);
+        self.late_since = delay_reason(rollout, view).map(|_| since);
         let passed = |since: Option<Instant>| now.saturating_duration_since(since.unwrap_or(now));
         WaitTimes {
             unchanged: passed(self.changed.map(|(_, at)| at)),
@@ -217,26 +224,27 @@ impl Stopwatch {
     }
 }
 
-/// The record that the leader writes next, if any.
+/// Returns the next version of the record that the leader should write, if it changes.
 pub fn step(
     rollout: &Rollout,
     view: &RolloutView,
     waited: WaitTimes,
-    patience: Duration,
+    step_timeout: Duration,
 ) -> Option<Rollout> {
     let history = view.history.filter(|_| !rollout.is_over())?;
     let mut next = rollout.clone();
     if history != next.history {
-        // The boards are no longer as this record knows them, and may have used its next ids.
+        // The record predates a restore or reset: the nodes have moved on, and may already have
+        // used its next job ids.
         (next.history, next.errand) = (history, None);
         next.last_job = next.last_job.wrapping_add(u64::from(history) << 32);
         cancel(&mut next, "by a restore or a reset");
     }
-    follow_errand(&mut next, view, waited, patience);
+    follow_delegated_job(&mut next, view, waited, step_timeout);
     follow_job(&mut next, view);
-    miss_servers(&mut next, view);
+    stop_if_server_left(&mut next, view);
     if next == *rollout {
-        stop_if_overdue(&mut next, view, waited, patience);
+        stop_if_overdue(&mut next, view, waited, step_timeout);
     }
     if next.goes_on() {
         advance(&mut next, view);
@@ -256,23 +264,29 @@ fn stop(rollout: &mut Rollout, why: String) {
     }
 }
 
-/// A server with a damaged card leaves the members by itself, and the rest only looks complete.
-fn miss_servers(rollout: &mut Rollout, view: &RolloutView) {
+/// Stops the rollout if a server has left the cluster. A server with a damaged card leaves
+/// automatically, and the remaining members would look like a complete cluster.
+fn stop_if_server_left(rollout: &mut Rollout, view: &RolloutView) {
     while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
         let name = rollout.servers.remove(at);
         stop(rollout, format!("{name} is no longer a member"));
     }
 }
 
-fn follow_errand(rollout: &mut Rollout, view: &RolloutView, waited: WaitTimes, patience: Duration) {
+fn follow_delegated_job(
+    rollout: &mut Rollout,
+    view: &RolloutView,
+    waited: WaitTimes,
+    step_timeout: Duration,
+) {
     let Some(errand) = rollout.errand.clone() else { return };
-    let has_rested = patience / ERRAND_DIVISOR <= waited.unchanged;
+    let may_retry = step_timeout / DELEGATED_RETRY_DIVISOR <= waited.unchanged;
     let has_ended = match view.outcome(&errand) {
         Some(_) if wanted_errand(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
             let was_going = rollout.goes_on();
-            stop(rollout, format!("{}, which {}: {why}", errand.board, errand.task));
-            was_going || has_rested
+            stop(rollout, format!("the job \"{} {}\" failed: {why}", errand.board, errand.task));
+            was_going || may_retry
         }
         Some(JobOutcome::Done | JobOutcome::NeedsReboot) => {
             if matches!(errand.task, JobTask::Uncordon(_)) {
@@ -283,9 +297,11 @@ fn follow_errand(rollout: &mut Rollout, view: &RolloutView, waited: WaitTimes, p
             true
         }
         None => match view.state(&errand.board) {
-            Some(state) if state.has_begun(errand.id) => patience * WORK_FACTOR <= waited.unchanged,
-            Some(_) => patience <= waited.unchanged,
-            None => has_rested,
+            Some(state) if state.has_begun(errand.id) => {
+                step_timeout * WORK_FACTOR <= waited.unchanged
+            }
+            Some(_) => step_timeout <= waited.unchanged,
+            None => may_retry,
         },
     };
     if has_ended {
@@ -299,7 +315,8 @@ fn order_reboot(rollout: &mut Rollout) {
         (StepStage::Rebooting, new_job(rollout, &board, JobTask::Reboot));
 }
 
-/// Also in a rollout that has stopped: its board may come back late.
+/// Applies the outcome of the node's job. This also runs for a stopped rollout, because the node
+/// may come back late.
 fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
     let Some(job) = rollout.job.clone() else { return };
     rollout.stage = match view.outcome(&job) {
@@ -308,7 +325,7 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         Some(JobOutcome::NeedsReboot) => StepStage::Draining,
         Some(JobOutcome::Failed(why)) => {
             rollout.state = RolloutState::Stopped(format!("{}: {why}", job.board));
-            // An operator who has repaired it needs no second reboot.
+            // Do not repeat a failed reboot after the operator has repaired the node.
             if job.task == JobTask::Reboot { StepStage::Returning } else { StepStage::Waiting }
         }
     };
@@ -319,25 +336,25 @@ fn stop_if_overdue(
     rollout: &mut Rollout,
     view: &RolloutView,
     waited: WaitTimes,
-    patience: Duration,
+    step_timeout: Duration,
 ) {
     let overdue = |why: &str, after: Duration| match after.as_secs() {
-        seconds @ ..120 => format!("{why}, for {seconds} s"),
-        seconds => format!("{why}, for {} minutes", seconds / 60),
+        seconds @ ..120 => format!("{why} (timed out after {seconds} s)"),
+        seconds => format!("{why} (timed out after {} minutes)", seconds / 60),
     };
-    if let Some(why) = lateness(rollout, view).filter(|_| patience <= waited.late) {
+    if let Some(why) = delay_reason(rollout, view).filter(|_| step_timeout <= waited.late) {
         if is_planted(Mutant::TurnExpires) {
             return end_step(rollout);
         }
         if is_held_back(rollout, view) {
-            // Its node is uncordoned now, so it needs another drain.
+            // Stopping uncordons the node, so it has to be drained again.
             (rollout.stage, rollout.job) = (StepStage::Draining, None);
         }
-        stop(rollout, overdue(&why, patience));
+        stop(rollout, overdue(&why, step_timeout));
     } else if let Some(job) = &rollout.job
-        && patience * WORK_FACTOR <= waited.unchanged
+        && step_timeout * WORK_FACTOR <= waited.unchanged
     {
-        let why = overdue(&format!("{} {}", job.board, job.task), patience * WORK_FACTOR);
+        let why = overdue(&format!("{} {}", job.board, job.task), step_timeout * WORK_FACTOR);
         stop(rollout, why);
     }
 }
@@ -349,28 +366,29 @@ fn end_step(rollout: &mut Rollout) {
     }
 }
 
-/// An operator has removed the board, or resumed without it. What it was to do for the whole
-/// cluster, another server does.
-fn pass_over(rollout: &mut Rollout, view: &RolloutView) {
-    let heir = view.boards.iter().find(|board| !board.is_worker);
-    match (&mut rollout.steps[rollout.done], heir) {
-        (PlannedStep { board, action: Action::SecretsEncrypt(_) }, Some(heir)) => {
-            board.clone_from(&heir.name);
+/// Skips the step of a node that has been removed. If the step acts on the whole cluster, another
+/// server takes it over.
+fn skip_removed_node(rollout: &mut Rollout, view: &RolloutView) {
+    let substitute = view.boards.iter().find(|board| !board.is_worker);
+    match (&mut rollout.steps[rollout.done], substitute) {
+        (PlannedStep { board, action: Action::SecretsEncrypt(_) }, Some(substitute)) => {
+            board.clone_from(&substitute.name);
             (rollout.stage, rollout.job) = (StepStage::Waiting, None);
         }
         _ => end_step(rollout),
     }
 }
 
-/// A server that can talk to Kubernetes; if possible, not the one that has the turn.
-fn errand_runner<'v>(rollout: &Rollout, view: &'v RolloutView) -> Option<&'v str> {
+/// Chooses a server with a ready K3s to run a delegated job, preferring one that is not the subject
+/// of the current step.
+fn choose_delegate<'v>(rollout: &Rollout, view: &'v RolloutView) -> Option<&'v str> {
     let is_able = |board: &&RolloutBoard| {
         let is_ready = board.state.as_ref().is_some_and(|state| state.k3s == K3sState::Ready);
         !board.is_worker && is_ready && board.unwell().is_none()
     };
-    let has_turn =
+    let is_current =
         |board: &&RolloutBoard| rollout.step().is_some_and(|step| step.board == board.name);
-    view.boards.iter().filter(is_able).min_by_key(has_turn).map(|board| board.name.as_str())
+    view.boards.iter().filter(is_able).min_by_key(is_current).map(|board| board.name.as_str())
 }
 
 fn advance(rollout: &mut Rollout, view: &RolloutView) {
@@ -378,9 +396,9 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
     if rollout.errand.is_some() {
         return;
     }
-    let Some(board) = view.board(&name) else { return pass_over(rollout, view) };
+    let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
     let is_safe = view.unwell(Some(&name)).is_none();
-    let runner = errand_runner(rollout, view);
+    let runner = choose_delegate(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {
         StepStage::Waiting if is_safe && is_clear && rollout.state == RolloutState::Running => {
@@ -416,7 +434,7 @@ fn uncordon(rollout: &mut Rollout, view: &RolloutView) {
         false => is_planted(Mutant::CordonLeft),
     };
     if let Some(node) = rollout.cordoned.clone().filter(|_| !is_kept && rollout.errand.is_none())
-        && let Some(server) = errand_runner(rollout, view)
+        && let Some(server) = choose_delegate(rollout, view)
     {
         rollout.errand = new_job(rollout, server, JobTask::Uncordon(node));
     }

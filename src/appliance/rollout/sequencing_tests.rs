@@ -1,14 +1,14 @@
-//! The decisions of a rollout, on pictures of boards that are made by hand.
+//! Tests the rollout decisions against hand-built node states.
 
 use super::super::action::NodeName;
 use super::super::job::{BoardState, JobState, RootFacts};
 use super::super::plan::Pass;
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Servers `a`, which leads, `b` and `c`, and the worker `w`, with a rollout.
-struct Scene {
+/// A rollout in a cluster with the servers `a` (the leader), `b` and `c`, and the worker `w`.
+struct Scenario {
     view: RolloutView,
     rollout: Rollout,
 }
@@ -23,13 +23,13 @@ fn boards() -> RolloutView {
     RolloutView { boards: ["a", "b", "c", "w"].map(board).into(), rollout: None, history: Some(1) }
 }
 
-impl Scene {
+impl Scenario {
     fn of(action: Action) -> Self {
         let view = boards();
         let rollout = begin(None, &view, &RolloutPlan::one("test", action, Scope::All), 7).unwrap();
-        let mut scene = Self { view, rollout };
-        scene.settle();
-        scene
+        let mut scenario = Self { view, rollout };
+        scenario.settle();
+        scenario
     }
 
     fn board(&mut self, name: &str) -> &mut RolloutBoard {
@@ -40,9 +40,9 @@ impl Scene {
         self.board(name).state = boards().state(name).cloned();
     }
 
-    /// The leader writes until nothing changes, and all servers learn of it.
+    /// Advances the record until it stops changing, and lets all servers learn of it.
     fn settle(&mut self) {
-        while let Some(next) = step(&self.rollout, &self.view, WaitTimes::default(), PATIENCE) {
+        while let Some(next) = step(&self.rollout, &self.view, WaitTimes::default(), STEP_TIMEOUT) {
             self.rollout = next;
         }
         let knows = self.rollout.job.as_ref().map(|job| job.id);
@@ -53,27 +53,27 @@ impl Scene {
         let (mut stopwatch, began) = (Stopwatch::default(), Instant::now());
         stopwatch.read(&self.rollout, 1, &self.view, began);
         let waited = stopwatch.read(&self.rollout, 1, &self.view, began + time);
-        if let Some(next) = step(&self.rollout, &self.view, waited, PATIENCE) {
+        if let Some(next) = step(&self.rollout, &self.view, waited, STEP_TIMEOUT) {
             self.rollout = next;
         }
         self.settle();
     }
 
-    fn wish(&mut self, wish: OperatorRequest) {
-        self.rollout = grant(Some(&self.rollout), wish).unwrap();
+    fn request(&mut self, request: OperatorRequest) {
+        self.rollout = grant(Some(&self.rollout), request).unwrap();
         self.settle();
     }
 
-    /// What may begin now, on any board.
+    /// Returns the job that may start now, and asserts that there is at most one.
     fn due(&self) -> Option<Job> {
         let mut all =
             self.view.boards.iter().filter_map(|one| due(&self.rollout, &self.view, &one.name));
         let first = all.next().cloned();
-        assert_eq!(all.next(), None, "beside {first:?}");
+        assert_eq!(all.next(), None, "in addition to {first:?}");
         first
     }
 
-    /// The board that has something to do reports this. Returns what it was.
+    /// Lets the node with the due job report `outcome`, and returns a description of that job.
     fn report(&mut self, outcome: Option<JobOutcome>) -> String {
         let job = self.due().unwrap_or_else(|| panic!("nothing is due: {:?}", self.rollout));
         let state = JobState { id: job.id, doing: job.task.to_string(), outcome };
@@ -110,39 +110,49 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
     assert_eq!(order(&boards()), ["b", "bcaw", "bca", "w", "cw"].concat());
     let mut view = boards();
     view.boards[2].state.as_mut().unwrap().k3s = K3sState::Down;
-    assert_eq!(order(&view), ["b", "cbaw", "cba", "w", "cw"].concat(), "its turn may cure c");
+    assert_eq!(
+        order(&view),
+        ["b", "cbaw", "cba", "w", "cw"].concat(),
+        "c goes first, because its step may repair it"
+    );
 }
 
 #[test]
-fn rollout_is_refused_beside_another_one_an_older_release_or_an_unknown_name() {
+fn rollout_is_rejected_during_another_or_with_an_older_release_or_an_unknown_node() {
     let plan = |on| RolloutPlan::one("test", Action::Reboot, on);
     let refusal = |before: Option<&Rollout>, view: &RolloutView, on| {
         begin(before, view, &plan(on), 7).unwrap_err().to_string()
     };
-    let mut scene = Scene::of(Action::Reboot);
-    scene.wish(OperatorRequest::Pause);
-    assert!(refusal(Some(&scene.rollout), &boards(), Scope::All).contains("is not over"));
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.request(OperatorRequest::Pause);
+    assert!(refusal(Some(&scenario.rollout), &boards(), Scope::All).contains("has not finished"));
     assert_eq!(
         refusal(None, &boards(), Scope::Boards(vec!["x".into()])),
         "found no board \"x\", expected one of: a, b, c, w"
     );
-    *scene.board("c") =
+    *scenario.board("c") =
         RolloutBoard { name: "c".into(), is_older: true, ..RolloutBoard::default() };
-    assert!(refusal(None, &scene.view, Scope::All).starts_with("c runs a release"));
+    assert!(refusal(None, &scenario.view, Scope::All).starts_with("c runs a release"));
 }
 
 #[test]
-fn only_a_reboot_is_preceded_by_a_drain_and_another_server_does_that() {
-    let mut scene = Scene::of(Action::RestartK3s);
-    assert_eq!(scene.succeed(), "b restarts K3s");
-    assert_eq!(scene.report(Some(JobOutcome::NeedsReboot)), "c restarts K3s");
-    let rest = ["a drains c", "c reboots", "a uncordons c", "a restarts K3s", "w restarts K3s"];
-    assert_eq!(scene.rest(), rest);
-    assert_eq!((&scene.rollout.state, scene.rollout.is_over()), (&RolloutState::Done, true));
+fn only_a_reboot_needs_a_drain_and_another_server_runs_it() {
+    let mut scenario = Scenario::of(Action::RestartK3s);
+    assert_eq!(scenario.succeed(), "b is restarting K3s");
+    assert_eq!(scenario.report(Some(JobOutcome::NeedsReboot)), "c is restarting K3s");
+    let rest = [
+        "a is draining c",
+        "c is rebooting",
+        "a is uncordoning c",
+        "a is restarting K3s",
+        "w is restarting K3s",
+    ];
+    assert_eq!(scenario.rest(), rest);
+    assert_eq!((&scenario.rollout.state, scenario.rollout.is_over()), (&RolloutState::Done, true));
 }
 
 #[test]
-fn job_begins_only_while_all_others_are_well_and_know_of_it() {
+fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
     let troubles: [fn(&mut RolloutBoard); 6] = [
         |board| board.state = None,
         |board| board.knows = None,
@@ -155,146 +165,152 @@ fn job_begins_only_while_all_others_are_well_and_know_of_it() {
         },
     ];
     for (at, trouble) in troubles.into_iter().enumerate() {
-        let mut scene = Scene::of(Action::RestartK3s);
-        scene.board("b").state.as_mut().unwrap().k3s = K3sState::Down;
-        assert!(scene.due().is_some(), "its own K3s may be down");
-        trouble(scene.board("c"));
-        assert_eq!(scene.due(), None, "trouble {at}");
-        scene.wait(PATIENCE * 100);
-        assert_eq!(scene.rollout.state, RolloutState::Running, "trouble {at}");
+        let mut scenario = Scenario::of(Action::RestartK3s);
+        scenario.board("b").state.as_mut().unwrap().k3s = K3sState::Down;
+        assert!(scenario.due().is_some(), "its own K3s may be down");
+        trouble(scenario.board("c"));
+        assert_eq!(scenario.due(), None, "trouble {at}");
+        scenario.wait(STEP_TIMEOUT * 100);
+        assert_eq!(scenario.rollout.state, RolloutState::Running, "trouble {at}");
     }
 }
 
 #[test]
-fn board_that_stays_off_stops_the_rollout_keeps_its_turn_and_is_uncordoned() {
-    let mut scene = Scene::of(Action::Reboot);
-    assert_eq!([scene.succeed(), scene.report(None)], ["a drains b", "b reboots"]);
-    scene.board("b").state = None;
-    scene.wait(PATIENCE / 2);
-    assert_eq!((scene.rollout.turn(), scene.due()), (Some("b"), None));
+fn node_that_stays_down_stops_the_rollout_keeps_its_step_and_is_uncordoned() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    assert_eq!([scenario.succeed(), scenario.report(None)], ["a is draining b", "b is rebooting"]);
+    scenario.board("b").state = None;
+    scenario.wait(STEP_TIMEOUT / 2);
+    assert_eq!((scenario.rollout.turn(), scenario.due()), (Some("b"), None));
 
-    scene.wait(PATIENCE);
-    assert_eq!(scene.stopped(), "b does not answer, for 10 minutes");
-    assert_eq!(scene.rest(), ["a uncordons b"]);
-    scene.wish(OperatorRequest::Resume);
-    assert_eq!((scene.rollout.done, scene.due()), (0, None));
+    scenario.wait(STEP_TIMEOUT);
+    assert_eq!(scenario.stopped(), "b is not responding (timed out after 10 minutes)");
+    assert_eq!(scenario.rest(), ["a is uncordoning b"]);
+    scenario.request(OperatorRequest::Resume);
+    assert_eq!((scenario.rollout.done, scenario.due()), (0, None));
 
-    scene.view.boards.retain(|board| board.name != "b");
-    scene.settle();
-    assert_eq!((scene.stopped(), scene.due()), ("b is no longer a member", None));
-    scene.wish(OperatorRequest::Resume);
-    assert_eq!(scene.succeed(), "a drains c", "after `member remove`");
+    scenario.view.boards.retain(|board| board.name != "b");
+    scenario.settle();
+    assert_eq!((scenario.stopped(), scenario.due()), ("b is no longer a member", None));
+    scenario.request(OperatorRequest::Resume);
+    assert_eq!(scenario.succeed(), "a is draining c", "after `member remove`");
 }
 
 #[test]
-fn failed_or_endless_job_stops_the_rollout_and_a_resume_tries_the_failed_one_again() {
-    let mut scene = Scene::of(Action::RestartK3s);
-    scene.report(Some(JobOutcome::Failed("no room".into())));
-    assert_eq!((scene.stopped(), scene.due()), ("b: no room", None));
-    scene.wish(OperatorRequest::Resume);
-    assert_eq!(scene.report(None), "b restarts K3s");
+fn failed_or_stuck_job_stops_the_rollout_and_resume_retries_a_failed_job() {
+    let mut scenario = Scenario::of(Action::RestartK3s);
+    scenario.report(Some(JobOutcome::Failed("no room".into())));
+    assert_eq!((scenario.stopped(), scenario.due()), ("b: no room", None));
+    scenario.request(OperatorRequest::Resume);
+    assert_eq!(scenario.report(None), "b is restarting K3s");
 
-    scene.wait(PATIENCE * 2);
-    assert_eq!(scene.rollout.state, RolloutState::Running);
-    scene.wait(PATIENCE * WORK_FACTOR);
-    assert_eq!(scene.stopped(), "b restarts K3s, for 120 minutes");
+    scenario.wait(STEP_TIMEOUT * 2);
+    assert_eq!(scenario.rollout.state, RolloutState::Running);
+    scenario.wait(STEP_TIMEOUT * WORK_FACTOR);
+    assert_eq!(scenario.stopped(), "b is restarting K3s (timed out after 120 minutes)");
 }
 
 #[test]
-fn pause_finishes_the_turn_and_cancel_only_its_errands() {
-    for (wish, expected) in [
-        (OperatorRequest::Pause, &["a drains b", "b reboots", "a uncordons b"][..]),
-        (OperatorRequest::Cancel, &["a drains b", "a uncordons b"]),
+fn pause_finishes_the_step_but_cancel_finishes_only_delegated_jobs() {
+    for (request, expected) in [
+        (OperatorRequest::Pause, &["a is draining b", "b is rebooting", "a is uncordoning b"][..]),
+        (OperatorRequest::Cancel, &["a is draining b", "a is uncordoning b"]),
     ] {
-        let mut scene = Scene::of(Action::Reboot);
-        scene.wish(wish);
-        assert_eq!(scene.rest(), expected);
-        assert_eq!(scene.rollout.is_over(), wish == OperatorRequest::Cancel);
+        let mut scenario = Scenario::of(Action::Reboot);
+        scenario.request(request);
+        assert_eq!(scenario.rest(), expected);
+        assert_eq!(scenario.rollout.is_over(), request == OperatorRequest::Cancel);
     }
 }
 
 #[test]
-fn drain_that_a_budget_holds_stops_the_rollout_and_only_the_owners_flag_goes_past() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.report(Some(JobOutcome::Failed("the budget web".to_owned())));
-    assert_eq!(scene.stopped(), "a, which drains b: the budget web");
-    assert_eq!(scene.rest(), ["a uncordons b"]);
-    for (wish, ignores_budgets) in
+fn drain_blocked_by_a_budget_stops_the_rollout_until_budgets_are_ignored() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.report(Some(JobOutcome::Failed("the budget web".to_owned())));
+    assert_eq!(scenario.stopped(), "the job \"a is draining b\" failed: the budget web");
+    assert_eq!(scenario.rest(), ["a is uncordoning b"]);
+    for (request, ignores_budgets) in
         [(OperatorRequest::Resume, false), (OperatorRequest::ResumePastBudgets, true)]
     {
-        scene.wish(wish);
-        assert_eq!(scene.rollout.ignores_budgets, ignores_budgets);
+        scenario.request(request);
+        assert_eq!(scenario.rollout.ignores_budgets, ignores_budgets);
     }
-    assert_eq!(scene.succeed(), "a uncordons b");
-    assert!(wanted_errand(&scene.rollout).is_some());
-    scene.wish(OperatorRequest::Cancel);
-    assert_eq!(wanted_errand(&scene.rollout), None);
+    assert_eq!(scenario.succeed(), "a is uncordoning b");
+    assert!(wanted_errand(&scenario.rollout).is_some());
+    scenario.request(OperatorRequest::Cancel);
+    assert_eq!(wanted_errand(&scenario.rollout), None);
 }
 
 #[test]
-fn board_that_dies_before_its_drain_stops_the_rollout() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.report(Some(JobOutcome::Failed("no API".to_owned())));
-    scene.rest();
-    scene.board("b").state = None;
-    scene.wish(OperatorRequest::Resume);
-    scene.wait(PATIENCE);
-    assert_eq!(scene.stopped(), "b does not answer, for 10 minutes");
+fn node_that_fails_before_its_drain_stops_the_rollout() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.report(Some(JobOutcome::Failed("no API".to_owned())));
+    scenario.rest();
+    scenario.board("b").state = None;
+    scenario.request(OperatorRequest::Resume);
+    scenario.wait(STEP_TIMEOUT);
+    assert_eq!(scenario.stopped(), "b is not responding (timed out after 10 minutes)");
 }
 
 #[test]
 fn next_rollout_takes_over_the_cordon_of_a_cancelled_one() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.wish(OperatorRequest::Cancel);
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.request(OperatorRequest::Cancel);
     let plan = RolloutPlan::one("next", Action::Reboot, Scope::Workers);
-    scene.rollout = begin(Some(&scene.rollout), &scene.view, &plan, 100).unwrap();
+    scenario.rollout = begin(Some(&scenario.rollout), &scenario.view, &plan, 100).unwrap();
 
-    let rest = ["a drains b", "a uncordons b", "a drains w", "w reboots", "a uncordons w"];
-    assert_eq!(scene.rest(), rest);
+    let rest = [
+        "a is draining b",
+        "a is uncordoning b",
+        "a is draining w",
+        "w is rebooting",
+        "a is uncordoning w",
+    ];
+    assert_eq!(scenario.rest(), rest);
 }
 
 #[test]
-fn neighbour_that_dies_during_the_drain_prevents_the_reboot_and_the_node_is_drained_again() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.board("c").state = None;
-    assert_eq!(scene.rest(), ["a drains b"]);
-    scene.wait(PATIENCE);
-    assert_eq!(scene.stopped(), "c does not answer, for 10 minutes");
-    assert_eq!(scene.rest(), ["a uncordons b"]);
+fn failure_of_another_server_during_the_drain_postpones_the_reboot() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.board("c").state = None;
+    assert_eq!(scenario.rest(), ["a is draining b"]);
+    scenario.wait(STEP_TIMEOUT);
+    assert_eq!(scenario.stopped(), "c is not responding (timed out after 10 minutes)");
+    assert_eq!(scenario.rest(), ["a is uncordoning b"]);
 
-    scene.come_back("c");
-    scene.wish(OperatorRequest::Resume);
-    assert_eq!(scene.rest()[..3], ["a drains b", "b reboots", "a uncordons b"]);
+    scenario.come_back("c");
+    scenario.request(OperatorRequest::Resume);
+    assert_eq!(scenario.rest()[..3], ["a is draining b", "b is rebooting", "a is uncordoning b"]);
 }
 
 #[test]
-fn errand_of_a_server_that_is_gone_passes_to_another_one() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.report(None);
-    scene.board("a").state = None;
-    scene.wait(PATIENCE / ERRAND_DIVISOR);
-    assert_eq!(scene.rest(), ["c uncordons b"]);
+fn delegated_job_of_an_unreachable_server_moves_to_another() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.report(None);
+    scenario.board("a").state = None;
+    scenario.wait(STEP_TIMEOUT / DELEGATED_RETRY_DIVISOR);
+    assert_eq!(scenario.rest(), ["c is uncordoning b"]);
 }
 
 #[test]
-fn record_that_a_restore_brings_back_gives_no_turn_and_its_node_is_uncordoned() {
-    let mut scene = Scene::of(Action::Reboot);
-    scene.succeed();
-    let backup = scene.rollout.clone();
-    assert_eq!([scene.succeed(), scene.succeed()], ["b reboots", "a uncordons b"]);
+fn restored_record_starts_no_step_and_its_node_is_uncordoned() {
+    let mut scenario = Scenario::of(Action::Reboot);
+    scenario.succeed();
+    let backup = scenario.rollout.clone();
+    assert_eq!([scenario.succeed(), scenario.succeed()], ["b is rebooting", "a is uncordoning b"]);
 
-    scene.come_back("b");
-    (scene.rollout, scene.view.history) = (backup, Some(2));
-    scene.view.boards.iter_mut().for_each(|board| board.knows = Some(scene.rollout.last_job));
-    assert_eq!(scene.due(), None);
-    scene.settle();
+    scenario.come_back("b");
+    (scenario.rollout, scenario.view.history) = (backup, Some(2));
+    scenario.view.boards.iter_mut().for_each(|board| board.knows = Some(scenario.rollout.last_job));
+    assert_eq!(scenario.due(), None);
+    scenario.settle();
 
-    assert_eq!(scene.rest(), ["a uncordons b"]);
-    assert_eq!(scene.rollout.summary(), "test: 0 of 4 done, cancelled by a restore or a reset");
+    assert_eq!(scenario.rest(), ["a is uncordoning b"]);
+    assert_eq!(scenario.rollout.summary(), "test: 0 of 4 done, cancelled by a restore or a reset");
 }
 
 #[test]
-fn order_with_anything_but_a_fixed_action_or_a_name_does_not_parse() {
+fn task_with_an_unknown_action_or_invalid_node_name_does_not_parse() {
     assert!("pi-1.home".parse::<NodeName>().is_ok());
     for task in [r#"{"drain":"--all"}"#, r#"{"drain":"a b"}"#, r#"{"drain":""}"#, r#"{"act":"sh"}"#]
     {

@@ -1,4 +1,5 @@
-//! What each server reports about rollouts, and the picture of all boards that follows from it.
+//! The report section that each server publishes for rollouts, and the view of all nodes that is
+//! built from these sections.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +10,24 @@ use super::plan::Rollout;
 use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
 
-/// A server's section.
+/// A server's report section for rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RolloutReport {
-    /// Of itself.
+    /// The server's own state.
     pub board: BoardState,
-    /// It has a job that may take it down, so another server should hold the cluster's address.
+    /// Whether the server has a job that may take it down, so that another server should hold the
+    /// cluster address.
     pub is_leaving: bool,
-    /// It is the leader.
+    /// Whether the server is the leader.
     pub leads: bool,
-    /// A server to which it has no working link.
+    /// The name of a server that this one cannot reach.
     pub misses: Option<String>,
-    /// See [`Rollout::history`]. `None` until it has read its store.
+    /// The current [`Rollout::history`], or `None` until the server has read its store.
     pub history: Option<u32>,
-    /// The record as it has it, unless that is over.
+    /// The server's copy of the rollout record, unless the rollout is over.
     pub rollout: Option<Rollout>,
-    /// Every worker, with its state if it has just reported to this server.
+    /// Every registered worker, with its state if it recently reported to this server.
     pub workers: BTreeMap<String, Option<BoardState>>,
 }
 
@@ -33,22 +35,21 @@ impl ReportSection for RolloutReport {
     const NAME: &'static str = "rollout";
 }
 
-/// One board.
+/// The rollout-related state of one server or worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutBoard {
-    /// Its name.
     pub name: String,
-    /// It holds no datastore.
+    /// Whether the node is a worker, which has no datastore.
     pub is_worker: bool,
-    /// It is the leader.
+    /// Whether the node is the leader.
     pub leads: bool,
-    /// It answers, and its release has no rollouts.
+    /// Whether the node responds but runs a release without rollouts.
     pub is_older: bool,
-    /// `None`: it does not answer, or is older.
+    /// The reported state, or `None` if the node is not responding or runs an older release.
     pub state: Option<BoardState>,
     /// See [`RolloutReport::misses`].
     pub misses: Option<String>,
-    /// The job in its copy of the record.
+    /// The id of the job in the node's copy of the rollout record.
     pub knows: Option<u64>,
 }
 
@@ -56,36 +57,37 @@ impl RolloutBoard {
     fn lacks(&self, look: fn(&BoardState) -> Option<&str>) -> Option<String> {
         let why = match &self.state {
             Some(state) => look(state)?,
-            None if self.is_older => "runs a release without rollouts",
-            None => "does not answer",
+            None if self.is_older => "runs a release that does not support rollouts",
+            None => "is not responding",
         };
         Some(format!("{} {why}", self.name))
     }
 
-    /// Why it can take no job now, with its name.
+    /// Returns a sentence that explains why this node cannot accept a job now.
     pub fn hindrance(&self) -> Option<String> {
         self.lacks(BoardState::hindrance)
     }
 
-    /// Why the cluster cannot spare another board now, with its name.
+    /// Returns a sentence that explains why this node is unhealthy, in which case no other node may
+    /// be taken down.
     pub fn unwell(&self) -> Option<String> {
         self.lacks(BoardState::unwell)
     }
 }
 
-/// All boards, as one server knows them.
+/// The state of all nodes, as known to one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutView {
-    /// The servers by name, then the workers.
+    /// The servers, sorted by name, followed by the workers.
     pub boards: Vec<RolloutBoard>,
-    /// That server's copy of the record, unless it is over.
+    /// The observing server's copy of the rollout record, unless the rollout is over.
     pub rollout: Option<Rollout>,
     /// See [`RolloutReport::history`].
     pub history: Option<u32>,
 }
 
 impl RolloutView {
-    /// From the servers' reports.
+    /// Builds the view from the servers' reports.
     pub fn of(boards: &[ReportedBoard]) -> Self {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
@@ -116,7 +118,8 @@ impl RolloutView {
                 known = report.workers.keys().cloned().collect();
             }
             for (name, state) in report.workers {
-                // A worker that has changed its server is in two reports. The worse one counts.
+                // A worker that switched servers appears in two reports. Use the less healthy
+                // state.
                 if reported.get(&name).is_none_or(|before| before.unwell().is_none()) {
                     reported.extend(state.map(|state| (name, state)));
                 }
@@ -134,28 +137,30 @@ impl RolloutView {
         view
     }
 
-    /// A board by its name.
+    /// Looks up a node by name.
     pub fn board(&self, name: &str) -> Option<&RolloutBoard> {
         self.boards.iter().find(|board| board.name == name)
     }
 
-    /// What a board says of itself, if it answers.
+    /// Returns the state that a node reports, if it is responding.
     pub fn state(&self, name: &str) -> Option<&BoardState> {
         self.board(name)?.state.as_ref()
     }
 
-    /// How a job has ended, if its board says so.
+    /// Returns the outcome of a job, if its node has reported one.
     pub fn outcome(&self, job: &Job) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
     }
 
-    /// Why the board `but` cannot have a turn now; with `None`, why not all boards are well. Its
-    /// own K3s may be down: the turn may be the cure.
+    /// Returns the reason why the node `but` cannot start its step now or, with `None`, why the
+    /// cluster is not fully healthy. K3s on `but` itself may be down, because the step may repair
+    /// it.
     pub fn unwell(&self, but: Option<&str>) -> Option<String> {
         let lack = |board: &RolloutBoard| {
             if but == Some(&board.name) { board.hindrance() } else { board.unwell() }
         };
-        // Servers that reach each other only through this board would lose the quorum with it.
+        // Require all links to work: servers that cannot reach each other would lose the quorum
+        // while this node is down.
         let link = |board: &RolloutBoard| {
             Some(format!("{} has no working link to {}", board.name, board.misses.as_ref()?))
         };
@@ -183,17 +188,17 @@ mod tests {
     }
 
     #[test]
-    fn silent_server_older_server_and_the_worse_report_of_a_worker_count() {
+    fn unreachable_or_older_server_or_an_unhealthy_worker_blocks_a_rollout() {
         let (ready, down) = (Some(K3sState::Ready), Some(K3sState::Down));
         let mut silent = with_worker("b", ready);
         silent.silent_for = silence::UNANSWERED;
         for (own, other, expected) in [
             (None, with_worker("b", ready), None),
-            (None, with_worker("b", None), Some("w does not answer")),
+            (None, with_worker("b", None), Some("w is not responding")),
             (ready, with_worker("b", down), Some("w has a K3s that is not ready")),
             (down, with_worker("b", ready), Some("w has a K3s that is not ready")),
-            (ready, silent, Some("b does not answer")),
-            (ready, server("b"), Some("b runs a release without rollouts")),
+            (ready, silent, Some("b is not responding")),
+            (ready, server("b"), Some("b runs a release that does not support rollouts")),
         ] {
             let view = RolloutView::of(&[with_worker("a", own), other]);
             assert_eq!(view.unwell(None).as_deref(), expected);

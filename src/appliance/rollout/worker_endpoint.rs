@@ -1,5 +1,5 @@
-//! A server's answers to workers: a key for one that knows the token, and a job for one that
-//! reports with its key.
+//! The endpoint at which workers contact a server. A worker that proves the token receives a key,
+//! and a worker that reports with its key receives its job.
 
 use std::net::IpAddr;
 
@@ -21,36 +21,35 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 
-/// Every server's report names all of them, each second.
+/// The maximum number of workers. Every server's report lists all of them, every second.
 const WORKERS_MAX: usize = 64;
 
-/// A worker's message. With the proof of the token it has only the name.
+/// A worker's request. When it registers with the token, only the name is set.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Question {
     pub(super) name: String,
     pub(super) key: String,
     pub(super) state: BoardState,
-    /// All that it has; none if that is not known.
+    /// All IP addresses of the worker, or none if they are unknown.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// A server's answer.
+/// A server's response to a worker.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Answer {
-    /// After the proof of the token: the worker's new key.
+    /// The worker's new key, if it has just registered with the token.
     pub(super) key: String,
     /// The peer URLs of all servers.
     pub(super) servers: Vec<String>,
-    /// A rollout is under way, so the worker should ask more often.
+    /// Whether a rollout is in progress, in which case the worker should report more often.
     pub(super) is_busy: bool,
     pub(super) order: Option<JobOrder>,
 }
 
-/// Answers the reports of workers.
+/// The handler of workers' registrations and reports.
 pub struct WorkerEndpoint {
-    /// The server.
     pub server: Coordinator,
     /// The password of the cluster's token.
     pub password: Current,
@@ -65,39 +64,45 @@ fn unavailable(error: RecordError) -> Status {
 }
 
 impl WorkerEndpoint {
-    /// A new card under an old name takes that worker's place.
+    /// Registers a worker and returns its new key. A reinstalled worker replaces the previous one
+    /// of the same name.
     async fn enrol(&self, name: &str) -> Result<Answer, Status> {
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
         let node = &self.server.node;
         if node.status().members.iter().any(|member| member.name == name) {
-            return Err(Status::already_exists(format!("a server has the name {name}")));
+            return Err(Status::already_exists(format!(
+                "the name {name} is already used by a server"
+            )));
         }
         let RevisedRecord { value, revision } =
             record::get::<Workers>(node).map_err(unavailable)?;
         let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
-        // A worker that was known and has no key has a new card, and K3s would refuse its password.
+        // A known worker that lost its key was reinstalled, and K3s would reject its new node
+        // password.
         if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {
             password::forget_of_worker(node, name).await.map_err(|it| unavailable(it.into()))?;
         }
         if WORKERS_MAX < workers.keys.len() {
             return Err(Status::out_of_range(format!(
-                "rollouts have {WORKERS_MAX} workers already"
+                "rollouts support at most {WORKERS_MAX} workers"
             )));
         }
         if !record::swap(node, revision, Some(&workers)).await.map_err(unavailable)? {
-            return Err(Status::unavailable("another worker was first"));
+            return Err(Status::unavailable("another worker registered at the same time"));
         }
-        tracing::info!("the worker {name} has proved the token, and takes part in rollouts");
+        tracing::info!(
+            "the worker {name} has authenticated with the token and now takes part in rollouts"
+        );
         Ok(Answer { key, ..Answer::default() })
     }
 
-    async fn hear(
+    async fn handle_report(
         &self,
         Question { name, key, state, addresses }: Question,
     ) -> Result<Answer, Status> {
         let workers = record::get::<Workers>(&self.server.node).map_err(unavailable)?;
         if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
-            return Err(Status::unauthenticated("no worker has this name and key"));
+            return Err(Status::unauthenticated("no worker is registered with this name and key"));
         }
         if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
             address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
@@ -105,7 +110,7 @@ impl WorkerEndpoint {
         let view = self.server.view();
         let is_due =
             view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, &name)).is_some();
-        // The view may not have this report yet.
+        // Check the job against this report too, because the view may not include it yet.
         let job = if is_due { self.server.due_now(&name).await } else { None };
         let job = job.filter(|job| state.hindrance().is_none() && !state.has_begun(job.id));
         self.server.visited(&name, state);
@@ -121,11 +126,12 @@ impl WorkerEndpoint {
 impl WorkerHandler for WorkerEndpoint {
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
-            let question: Question = serde_json::from_slice(&message)
-                .map_err(|_| Status::invalid_argument("not the message of a worker"))?;
+            let question: Question = serde_json::from_slice(&message).map_err(|_| {
+                Status::invalid_argument("the request is not a valid worker report")
+            })?;
             let mut answer = match knows_token {
                 true => self.enrol(&question.name).await?,
-                false => self.hear(question).await?,
+                false => self.handle_report(question).await?,
             };
             let members = self.server.node.status().members;
             answer.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();

@@ -1,4 +1,4 @@
-//! One board's part of the page.
+//! Renders one server's panel on the status page.
 
 use maud::{Markup, html};
 
@@ -7,7 +7,7 @@ use crate::conditions::formatting::{size, span};
 use crate::conditions::{BoardMeasurements, BoardOverview, Graph, Overview};
 use crate::rollout::certificates::day;
 
-/// Stands for a value that the board does not tell.
+/// The placeholder for a value that the server does not report.
 const UNKNOWN: &str = "–";
 
 pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&Graph>) -> Markup {
@@ -26,8 +26,8 @@ pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&G
                 @if let Some(model) = vitals.and_then(|vitals| vitals.model.as_ref()) { " · " (model) }
             }
             @match (board.away_for, vitals) {
-                (Some(silent), _) => p.note { "No answer for " (span(silent.as_secs())) "." },
-                (None, None) => p.note { "No report: it is starting, or runs an older release." },
+                (Some(silent), _) => p.note { "No response for " (span(silent.as_secs())) "." },
+                (None, None) => p.note { "No report yet: the server is starting, or runs an older release." },
                 (None, Some(vitals)) => (facts(board, vitals)),
             }
             @if let Some(graph) = graph {
@@ -39,7 +39,7 @@ pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&G
                     @if let Some(card) = &vitals.card { (card) " · " }
                     "k3s-server " (vitals.release)
                     @if let Some(end) = overview.shared.certificates.get(&board.name) {
-                        br; "K3s' certificates until " (day(*end))
+                        br; "K3s' certificates valid until " (day(*end))
                     }
                 }
             }
@@ -48,7 +48,7 @@ pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&G
 }
 
 fn facts(board: &BoardOverview, vitals: &BoardMeasurements) -> Markup {
-    let room = vitals.free_bytes.zip(vitals.total_bytes);
+    let space = vitals.free_bytes.zip(vitals.total_bytes);
     html! {
         dl.facts {
             div {
@@ -65,9 +65,9 @@ fn facts(board: &BoardOverview, vitals: &BoardMeasurements) -> Markup {
                 dd { @if let Some(celsius) = vitals.celsius { (celsius) " °C" } @else { (UNKNOWN) } }
             }
             div {
-                dt { "Free room" }
+                dt { "Free space" }
                 dd {
-                    @if let Some((free, total)) = room {
+                    @if let Some((free, total)) = space {
                         (size(free)) small { "of " (size(total)) }
                     } @else { (UNKNOWN) }
                 }

@@ -1,18 +1,19 @@
-//! Draws a card's history as two small bar graphs. Each has a dark bar in front of a light one, so
-//! they can be told apart without colour, and says in words what it shows.
+//! Draws a card's history as two small bar graphs. Each draws dark bars in front of light ones, so
+//! that they can be distinguished without colour, and has a caption with the figures.
 
 use maud::{Markup, html};
 
 use crate::conditions::formatting::{micros, size};
 use crate::conditions::{Graph, Usage};
 
-/// Of the drawing, in its own units. Its width is the number of bars.
+/// The height of a graph in SVG units. The width is the number of bars.
 const HEIGHT: u64 = 100;
 
-/// The lowest bar: a measurement of nothing still differs from none.
+/// The minimum bar height, which distinguishes a measured zero from a missing measurement.
 const LOWEST: u64 = 2;
 
-/// The ends of the fsyncs' scale in microseconds, which is logarithmic and the same for all cards.
+/// The lower end of the fsync scale, in microseconds. The scale is logarithmic and the same for all
+/// cards.
 const FASTEST: f64 = 100.0;
 const SLOWEST: f64 = 10_000_000.0;
 
@@ -21,7 +22,7 @@ fn fsync_height(micros: u64) -> u64 {
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "a share between 0 and 1 of a hundred"
+        reason = "a fraction between 0 and 1, multiplied by 100"
     )]
     let height = {
         let share = (micros as f64 / FASTEST).log(SLOWEST / FASTEST);
@@ -30,7 +31,7 @@ fn fsync_height(micros: u64) -> u64 {
     height
 }
 
-/// One stroke for each bar that has a height.
+/// Builds an SVG path with one vertical stroke for each bar that has a height.
 fn strokes(bars: &[Usage], height: impl Fn(&Usage) -> Option<u64>) -> String {
     let stroke = |(at, bar)| Some(format!("M{at}.5 {HEIGHT}v-{}", height(bar)?.max(LOWEST)));
     bars.iter().enumerate().filter_map(stroke).collect()
@@ -50,7 +51,7 @@ fn drawing(graph: &Graph, top: &str, light: &str, dark: &str) -> Markup {
     }
 }
 
-/// The times of the log's fsyncs.
+/// Renders the graph of WAL fsync latencies.
 pub(super) fn fsyncs(graph: &Graph) -> Markup {
     let all = Usage::sum(&graph.bars);
     let of = |time: fn(&Usage) -> u64| {
@@ -59,9 +60,9 @@ pub(super) fn fsyncs(graph: &Graph) -> Markup {
     html! {
         figure {
             figcaption {
-                span.what { "Time of an fsync" }
+                span.what { "fsync latency" }
                 @if all.fsyncs == 0 {
-                    span { "none in this time" }
+                    span { "no fsyncs in this period" }
                 } @else {
                     span.key.dark { "average " b { (micros(all.average_micros())) } }
                     span.key.light { "slowest " b { (micros(all.slowest_micros)) } }
@@ -72,7 +73,8 @@ pub(super) fn fsyncs(graph: &Graph) -> Markup {
     }
 }
 
-/// The bytes that the card takes. `has_rest`: the kernel counts those of the whole card.
+/// Renders the graph of bytes written. `has_rest` is true if the kernel reports the writes to the
+/// whole card.
 pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
     let all = Usage::sum(&graph.bars);
     let total = |bar: &Usage| bar.datastore_a_day().saturating_add(bar.rest_a_day());
@@ -83,9 +85,9 @@ pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
     html! {
         figure {
             figcaption {
-                span.what { "Written a day, at this pace" }
+                span.what { "Bytes written per day, at this rate" }
                 @if all.millis == 0 {
-                    span { "counted from the third minute on" }
+                    span { "counted from 2 minutes after startup" }
                 } @else {
                     span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
                     @if has_rest { span.key.light { "other writes " b { (size(all.rest_a_day())) } } }
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_tenfold_time_of_an_fsync_is_a_fifth_of_the_height() {
+    fn tenfold_fsync_latency_adds_a_fifth_of_the_height() {
         let times = [0, 100, 1_000, 100_000, 10_000_000, u64::MAX];
         assert_eq!(times.map(fsync_height), [0, 0, 20, 60, 100, 100]);
     }

@@ -1,16 +1,17 @@
-//! The status page at `/` of port 2381: is the cluster well, and how many boards may fail?
+//! Serves the status page at `/` on port 2381. It shows whether the cluster is healthy and how many
+//! server failures it can tolerate.
 //!
 //! # Shape
 //!
-//! `view` makes the page from a [`crate::conditions::Snapshot`]; `board` is one board's part of it,
-//! and `graph` draws its card.
+//! `view` renders the page from a [`crate::conditions::Snapshot`], `board` renders one server's
+//! panel, and `graph` draws the history of its card.
 //!
 //! # Invariants
 //!
-//! - One document without scripts and outside files, which the browser loads again by itself. Its
-//!   policy forbids both, should a text ever get past the templates.
-//! - Every value goes through maud, which escapes it. Only the style sheet is inserted as it is.
-//! - A request reads memory only: it needs no quorum and no card.
+//! - The page is a single document without scripts or external resources, and reloads itself. Its
+//!   content security policy forbids both, in case some text ever escapes the templates.
+//! - Every value goes through maud, which escapes it. Only the style sheet is inserted verbatim.
+//! - A request reads only memory, so it needs neither a quorum nor the card.
 
 mod board;
 mod graph;
@@ -32,7 +33,8 @@ use crate::conditions::Monitor;
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; \
                       form-action 'none'";
 
-/// Answers `/`. Until `monitor` knows the cluster, the page says how far the start is.
+/// Returns the router that serves `/`. Until `monitor` has an overview, the page shows the startup
+/// progress.
 pub fn router(name: String, monitor: Monitor, phase: watch::Receiver<PhaseReport>) -> Router {
     Router::new()
         .route("/", get(move || show(name.clone(), monitor.clone(), phase.borrow().clone())))

@@ -1,4 +1,4 @@
-//! The page of clusters that a test of real servers cannot make.
+//! Tests the page with cluster states that tests with real servers cannot produce.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::conditions::formatting::one_line;
 use crate::conditions::{BackupSummary, BoardMeasurements, Kind, Monitor, Overview, Severity};
 use crate::rollout::RolloutState;
 
-/// Seven boards that say `text` wherever they can, after a day with all that can be wrong.
+/// Renders the largest possible page: seven servers with `text` in every text field, and a full day
+/// of history and conditions.
 fn worst_page(text: &str) -> String {
     let clock = Arc::new(ManualClock::new());
     let monitor = Monitor::new(text, Arc::<ManualClock>::clone(&clock));
@@ -46,7 +47,7 @@ fn worst_page(text: &str) -> String {
         monitor.show(overview.clone());
         clock.advance(Duration::from_mins(15));
         if step == 99 {
-            assert_eq!(monitor.overview(), None, "an old overview is not shown");
+            assert_eq!(monitor.overview(), None, "a stale overview is not shown");
             monitor.show(overview);
         }
     }
@@ -54,7 +55,7 @@ fn worst_page(text: &str) -> String {
 }
 
 #[test]
-fn hostile_text_stays_text_everywhere() {
+fn untrusted_text_is_escaped_everywhere() {
     let (hostile, harmless) = ("\"><script>x</script>&", "harmless");
     let escaped = "&quot;&gt;&lt;script&gt;x&lt;/script&gt;&amp;";
     let (page, expected) = (worst_page(hostile), worst_page(harmless));
@@ -64,12 +65,12 @@ fn hostile_text_stays_text_everywhere() {
     let monitor = Monitor::new("pi-1", Arc::new(ManualClock::new()));
     let phase = PhaseReport { detail: hostile.to_owned(), ..PhaseReport::default() };
     let starting = super::view::page("pi-1", &monitor.snapshot(), &phase).into_string();
-    assert!(starting.contains("<span>pi-1 does not take part yet.</span></h1>"), "{starting}");
+    assert!(starting.contains("<span>pi-1 has not finished starting.</span></h1>"), "{starting}");
     assert!(starting.contains(escaped) && !starting.contains("<script"), "{starting}");
 }
 
 #[test]
-fn the_largest_page_has_a_day_of_each_card_in_less_than_100_kb() {
+fn largest_page_shows_a_day_of_each_card_in_less_than_100_kb() {
     let page = worst_page(&one_line(&"long ".repeat(1_000)));
     assert!(page.len() < 100_000, "{} bytes", page.len());
     assert_eq!(page.matches("24 h ago").count(), 7 * 2);

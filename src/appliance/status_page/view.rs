@@ -1,4 +1,5 @@
-//! The page as a whole: the answer first, then what is wrong, the boards, and the rest.
+//! Renders the whole page: the headline, then the conditions, the servers, and the remaining
+//! sections.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
@@ -12,13 +13,14 @@ use crate::rollout::certificates::day;
 
 const STYLE: &str = include_str!("style.css");
 
-/// The browser loads the page again after so many seconds.
+/// The interval at which the browser reloads the page.
 const REFRESH_SECONDS: u32 = 10;
 
-/// Conditions that are shown, which bounds the page's size.
+/// The maximum number of conditions shown, which bounds the size of the page.
 const CONDITIONS_MAX: usize = 10;
 
-/// How the page looks as a whole: a class, the strokes of its sign, and the colour of its icon.
+/// The appearance of a severity: its CSS class, the SVG path of its symbol, and the colour of its
+/// favicon.
 #[derive(Clone, Copy)]
 struct Tone(&'static str, &'static str, &'static str);
 
@@ -37,7 +39,7 @@ impl Tone {
         }
     }
 
-    /// Its shape says what its colour says.
+    /// Renders the severity symbol. Its shape carries the same information as its colour.
     fn sign(self) -> Markup {
         html! {
             svg.sign viewBox="0 0 24 24" aria-hidden="true" {
@@ -47,7 +49,7 @@ impl Tone {
         }
     }
 
-    /// The same for the browser's tab.
+    /// Returns the severity symbol as a favicon URL.
     fn icon(self) -> String {
         let Self(_, strokes, colour) = self;
         format!(
@@ -58,14 +60,14 @@ impl Tone {
     }
 }
 
-/// The page of the server with this name.
+/// Renders the status page of the server `name`.
 pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Markup {
     let overview = snapshot.overview.as_deref();
     let (tone, headline, below) = match overview {
         Some(overview) => (Tone::of(overview.severity()), overview.headline(), summary(overview)),
         None => {
             let detail = format!("{}: {}", phase.phase.word(), one_line(&phase.detail));
-            (NOTICE, format!("{name} does not take part yet."), detail)
+            (NOTICE, format!("{name} has not finished starting."), detail)
         }
     };
     html! {
@@ -84,7 +86,7 @@ pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Mark
                 header class={ "answer " (tone.0) } {
                     (tone.sign())
                     div {
-                        // A narrow screen breaks the line between the sentences.
+                        // One span per sentence, so that narrow screens wrap between sentences.
                         h1 { @for part in headline.split_inclusive(". ") { span { (part) } } }
                         p { (below) }
                     }
@@ -94,8 +96,8 @@ pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Mark
                     @else { (events(snapshot)) }
                 }
                 footer {
-                    "As " (name) " saw it at " (to_the_minute(snapshot.wall)) ". "
-                    "Renewed every " (REFRESH_SECONDS) " s. "
+                    "As seen by " (name) " at " (to_the_minute(snapshot.wall)) ". "
+                    "Refreshes every " (REFRESH_SECONDS) " s. "
                     a href="metrics" { "Metrics" }
                 }
             }
@@ -104,21 +106,21 @@ pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Mark
 }
 
 fn summary(overview: &Overview) -> String {
-    let answering = overview.boards.iter().filter(|board| board.answers()).count();
-    let mut parts = vec![match (answering, overview.boards.len()) {
+    let responding = overview.boards.iter().filter(|board| board.answers()).count();
+    let mut parts = vec![match (responding, overview.boards.len()) {
         (1, 1) => "1 server".to_owned(),
-        (1, all) => format!("1 of {all} servers answers"),
-        (_, all) => format!("{answering} of {all} servers answer"),
+        (1, all) => format!("1 of {all} servers is responding"),
+        (_, all) => format!("{responding} of {all} servers are responding"),
     }];
     let leader = overview.boards.iter().find(|board| board.is_leader);
-    parts.extend(leader.map(|leader| format!("{} leads", leader.name)));
+    parts.extend(leader.map(|leader| format!("{} is the leader", leader.name)));
     parts.extend(overview.shared.address.iter().map(|address| format!("address {address}")));
     parts.join(" · ")
 }
 
 fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
     let unshown = overview.conditions.len().saturating_sub(CONDITIONS_MAX);
-    // A phone shows one board at a time.
+    // List servers with problems first, because a phone shows only one panel at a time.
     let mut boards: Vec<_> = overview.boards.iter().collect();
     boards.sort_by_key(|board| {
         !overview
@@ -135,11 +137,11 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
                         (condition(one, snapshot.wall))
                     }
                 }
-                @if 0 < unshown { p.quiet { "And " (unshown) " more; the command status lists all." } }
+                @if 0 < unshown { p.quiet { "And " (unshown) " more; run k3s-server status to see all." } }
             }
         }
         section {
-            h2 { "Boards" }
+            h2 { "Servers" }
             div.boards {
                 @for one in boards { (board(one, overview, snapshot.graphs.get(&one.id))) }
             }
@@ -147,7 +149,7 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
         div.columns {
             div {
                 @if let Some(rollout) = &overview.shared.rollout {
-                    section { h2 { "Rollout" } div.panel { (turns(rollout)) } }
+                    section { h2 { "Rollout" } div.panel { (rollout_progress(rollout)) } }
                 }
                 @if !overview.shared.workers.is_empty() {
                     section { h2 { "Workers" } div.panel { (workers(&overview.shared)) } }
@@ -159,13 +161,13 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
     }
 }
 
-/// A time in seconds since 1970, as its distance from now.
+/// Renders a Unix time relative to `now`, such as "5 minutes ago".
 fn ago(then: i64, now: i64) -> Markup {
     let seconds = u64::try_from(now.saturating_sub(then)).unwrap_or(0);
     html! { span title=(to_the_minute(then)) { (span(seconds)) " ago" } }
 }
 
-/// What stands between backticks is set as code.
+/// Renders text, with the parts between backticks as code.
 fn prose(text: &str) -> Markup {
     html! {
         @for (at, part) in text.split('`').enumerate() {
@@ -181,7 +183,7 @@ fn condition(condition: &Condition, wall: i64) -> Markup {
             (tone.sign())
             div {
                 p.sentence { (condition.sentence) "." }
-                p { b { "What helps: " } (prose(&condition.remedy)) "." }
+                p { b { "Fix: " } (prose(&condition.remedy)) "." }
                 p.quiet {
                     span.severity { (condition.severity.word()) }
                     " · began " (ago(condition.since, wall)) " · " (condition.id)
@@ -191,7 +193,7 @@ fn condition(condition: &Condition, wall: i64) -> Markup {
     }
 }
 
-fn turns(rollout: &Rollout) -> Markup {
+fn rollout_progress(rollout: &Rollout) -> Markup {
     html! {
         p.sentence { (one_line(&rollout.summary())) }
         progress max=(rollout.steps.len()) value=(rollout.done) {}
@@ -207,9 +209,9 @@ fn workers(shared: &ClusterOverview) -> Markup {
             @for (name, answers) in &shared.workers {
                 dt { (name) }
                 dd {
-                    @if *answers { "answers" } @else { b { "does not answer" } }
+                    @if *answers { "responding" } @else { b { "not responding" } }
                     @if let Some(end) = shared.certificates.get(name) {
-                        ", certificates until " (day(*end))
+                        ", certificates valid until " (day(*end))
                     }
                 }
             }
@@ -219,14 +221,14 @@ fn workers(shared: &ClusterOverview) -> Markup {
 
 fn backups(overview: &Overview, wall: i64) -> Markup {
     let Some(backup) = &overview.backup else {
-        return html! { p.quiet { "No backup is known yet." } };
+        return html! { p.quiet { "No backup has been reported yet." } };
     };
-    let places = backup.servers.iter().map(String::as_str);
-    let places: Vec<&str> = places.chain(overview.is_backup_in_s3.then_some("S3")).collect();
+    let locations = backup.servers.iter().map(String::as_str);
+    let locations: Vec<&str> = locations.chain(overview.is_backup_in_s3.then_some("S3")).collect();
     html! {
         dl.rows {
             dt { "Newest" } dd { (ago(backup.made, wall)) ", " (size(backup.bytes)) }
-            dt { "Kept on" } dd { (places.join(", ")) }
+            dt { "Stored on" } dd { (locations.join(", ")) }
             dt { "File" } dd { (backup.name) }
         }
     }

@@ -1,4 +1,5 @@
-//! What comes before the first turn of an upgrade: the checks, the backup, the hold on the format.
+//! Prepares an upgrade before its first step: runs the checks, takes a backup, and pins the data
+//! format.
 
 use std::time::Duration;
 
@@ -17,45 +18,46 @@ use crate::rollout::upgrade::{PublicKey, Upgrade};
 use crate::rollout::{Action, Pass, RolloutError, RolloutPlan, Scope, command};
 use k3s_server_k3s::install::release::K3sVersion;
 
-/// Begins the names of the backups.
+/// The name prefix of the backups taken before an upgrade.
 const BACKUP: &str = "pre-upgrade";
 
-/// A large datastore on a slow card takes minutes.
+/// The timeout for the backup. A large datastore on a slow card takes minutes.
 const SAVE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// A refusal may rest on a report from before the operator's last command.
-const LOOKS: u32 = 3;
+/// The number of times that the checks are tried. A failure may be based on a report that predates
+/// the operator's last command.
+const CHECK_ATTEMPTS: u32 = 3;
 
-/// Why an upgrade does not begin. No board has changed then.
+/// The reason why an upgrade cannot start. No node has been changed.
 #[derive(Debug, Error)]
 pub enum BeginError {
-    /// The cluster takes no rollout now.
+    /// The cluster cannot start a rollout now.
     #[error(transparent)]
     Rollout(#[from] RolloutError),
-    /// What it has installed is not known.
-    #[error("{0} has not answered since this server has started")]
+    /// The software installed on the named server is unknown.
+    #[error("{0} has not reported its installed versions since this server started")]
     Unknown(String),
-    /// There is nothing to upgrade.
-    #[error("no server has a K3s")]
+    /// There is no K3s to upgrade.
+    #[error("K3s is not installed on any server")]
     NoK3s,
-    /// Kubernetes does not support the step.
+    /// Kubernetes does not support this version change on the named server.
     #[error("{0}: {1}")]
     Step(String, String),
-    /// They would refuse the file.
-    #[error("files from root on this board are not trusted on {boards}")]
+    /// Some servers would reject the file's signature.
+    #[error("the signing key of this node is not trusted on {boards}")]
     Untrusted {
-        /// Their names.
+        /// The names of those servers.
         boards: String,
-        /// Root's key here.
+        /// The public key of root on this node.
         key: PublicKey,
     },
-    /// There would be no way back.
-    #[error("no backup was made: {0}")]
+    /// The backup failed, so the upgrade could not be reverted.
+    #[error("the backup before the upgrade failed: {0}")]
     Backup(String),
 }
 
 impl BeginError {
-    /// What the operator can do.
+    /// Returns the suggested fix.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::Rollout(error) => error.remedy(),
@@ -65,14 +67,15 @@ impl BeginError {
     }
 }
 
-/// How another board comes to trust this key.
+/// Returns the instruction for making the other nodes trust `key`.
 pub fn trust_remedy(key: &PublicKey) -> String {
     format!(
-        "run this once as root on every other board, workers too: k3s-server upgrade trust {key}"
+        "run this once as root on every other node, including workers: k3s-server upgrade trust \
+         {key}"
     )
 }
 
-/// Whether every server would take this K3s, and files with this key.
+/// Checks that every server would accept this K3s version, and files signed with this key.
 fn judge(
     boards: &[ReportedBoard],
     k3s: Option<K3sVersion>,
@@ -100,7 +103,8 @@ fn judge(
     }
 }
 
-/// Refuses what would stop the rollout half way, as far as the servers tell. Returns them.
+/// Rejects an upgrade that, according to the servers' reports, would fail halfway. Returns those
+/// reports.
 pub async fn check(
     connection: &ClientTarget,
     env: &Env,
@@ -108,18 +112,18 @@ pub async fn check(
     key: Option<&PublicKey>,
 ) -> Result<Vec<ReportedBoard>, BeginError> {
     command::admits(connection).await?;
-    let mut looks = 1;
+    let mut attempts = 1;
     loop {
         let boards = boards::ask(connection).await.map_err(RolloutError::from)?;
         match judge(&boards, k3s, key) {
-            Err(_) if looks < LOOKS => env.clock.sleep(installed::INTERVAL).await,
+            Err(_) if attempts < CHECK_ATTEMPTS => env.clock.sleep(installed::INTERVAL).await,
             verdict => return verdict.map(|()| boards),
         }
-        looks += 1;
+        attempts += 1;
     }
 }
 
-/// Makes the backup and holds the format. Returns the plan to begin, and the backup's name.
+/// Takes the backup and pins the data format. Returns the plan to start and the backup's name.
 pub async fn prepare(
     connection: &ClientTarget,
     boards: &[ReportedBoard],
@@ -131,7 +135,7 @@ pub async fn prepare(
     let backup = saved.files.drain(..).next().ok_or(BeginError::Backup(saved.trouble))?.name;
     for board in boards.iter().filter(|board| board.silent_for < installed::INTERVAL) {
         let prune = Operation::Prune(PruneBackups { name: BACKUP.to_owned(), retention: None });
-        // The next upgrade prunes what stays now.
+        // Ignore errors: the next upgrade prunes whatever remains.
         drop(backups(&connection.to(&board.member.client_urls), prune, board.is_own).await);
     }
     if upgrades.iter().any(Upgrade::uses_apt) {
@@ -172,19 +176,19 @@ mod tests {
         let board = |name, k3s, keys: &[PublicKey]| {
             silent(name).with(&Installed { k3s: version(k3s), keys: keys.to_vec() })
         };
-        let said = |boards: &[ReportedBoard], k3s, key| {
+        let error_of = |boards: &[ReportedBoard], k3s, key| {
             judge(boards, version(k3s), key).err().map(|why| why.to_string()).unwrap_or_default()
         };
         let trusts = std::slice::from_ref(&key);
         let mixed = [board("a", "1.36.3", &[]), board("b", "1.35.9", trusts), board("c", "", &[])];
 
-        assert_eq!(said(&mixed, "1.36.3", None), "");
-        assert!(said(&mixed, "1.37.0", None).starts_with("b: K3s is v1.35.9+k3s1"));
-        assert!(said(&mixed, "1.36.2", None).ends_with("never goes back"));
-        assert_eq!(said(&mixed[2..], "1.36.3", None), "no server has a K3s");
-        assert!(said(&mixed, "", Some(&key)).ends_with("not trusted on c"));
-        assert_eq!(said(&mixed[..2], "", Some(&key)), "");
-        assert!(said(&[silent("b")], "1.36.3", None).starts_with("b has not answered"));
-        assert_eq!(said(&[silent("b")], "", None), "");
+        assert_eq!(error_of(&mixed, "1.36.3", None), "");
+        assert!(error_of(&mixed, "1.37.0", None).starts_with("b: K3s is v1.35.9+k3s1"));
+        assert!(error_of(&mixed, "1.36.2", None).ends_with("downgrades are not supported"));
+        assert_eq!(error_of(&mixed[2..], "1.36.3", None), "K3s is not installed on any server");
+        assert!(error_of(&mixed, "", Some(&key)).ends_with("not trusted on c"));
+        assert_eq!(error_of(&mixed[..2], "", Some(&key)), "");
+        assert!(error_of(&[silent("b")], "1.36.3", None).starts_with("b has not reported"));
+        assert_eq!(error_of(&[silent("b")], "", None), "");
     }
 }

@@ -1,11 +1,12 @@
-//! The files that root hands to one server: keeps them, serves them, and fetches them on the
-//! other boards.
+//! Stores the upgrade files that root uploads to one server, serves them, and downloads them on the
+//! other nodes.
 //!
 //! # Invariants
 //!
-//! - Only root writes to the directory, and a file gets its name there when it is whole, durable
-//!   and has the checksum that was signed.
-//! - Nothing is fetched before the signature has been verified, and no more than was signed.
+//! - Only root writes to the directory. A file gets its final name only when it is complete,
+//!   durable and matches the signed checksum.
+//! - Nothing is downloaded before the signature has been verified, and no more than the signed
+//!   length.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -29,21 +30,24 @@ use k3s_server_settings::config::ServerUrl;
 use crate::rollout::upgrade::{Signed, Statement, is_file_name};
 use k3s_server_k3s::install::release::Checksum;
 
-/// Not below the data directory, which belongs to the daemon's user.
+/// The directory for upgrades. It is outside the data directory, which the unprivileged daemon
+/// owns.
 const HOME: &str = "/var/lib/k3s-server-upgrade";
 const FILES: &str = "/var/lib/k3s-server-upgrade/files";
 
 const PIECE_BYTES: usize = 256 << 10;
 
-/// More would only fill the cards.
+/// The maximum file size, which keeps an upload from filling the cards.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// Attempts in a row that bring no byte. The server that has the file may be starting.
+/// The number of consecutive download attempts without progress before giving up. The server that
+/// has the file may be restarting.
 const ATTEMPTS: u32 = 10;
-const ATTEMPT_PAUSE: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes the directories, so that the daemon can read in them whatever root's umask is.
+/// Creates the directories, with permissions that let the daemon read them regardless of root's
+/// umask.
 pub(super) fn prepare(env: &Env) -> io::Result<()> {
     for directory in [HOME, FILES].map(Path::new) {
         env.disk.create_dir_all(directory)?;
@@ -57,7 +61,8 @@ fn path_of(signed: &Signed) -> PathBuf {
     Path::new(FILES).join(signed.file_name())
 }
 
-/// Deletes the files of earlier upgrades, and what a power cut has left of a copy.
+/// Deletes everything except `files`: files of earlier upgrades, and partial copies left by a power
+/// cut.
 pub(super) fn keep_only(files: &[Signed]) -> io::Result<()> {
     let wanted: Vec<PathBuf> = files.iter().map(path_of).collect();
     for entry in fs::read_dir(FILES).into_iter().flatten() {
@@ -69,7 +74,8 @@ pub(super) fn keep_only(files: &[Signed]) -> io::Result<()> {
     Ok(())
 }
 
-/// A file on its way into the directory. It is deleted unless it is kept.
+/// A temporary file in the upgrade directory. It is deleted on drop unless [`Self::keep`] is
+/// called.
 pub struct IncomingFile {
     path: PathBuf,
     file: Option<Arc<dyn DiskFile>>,
@@ -80,7 +86,7 @@ pub struct IncomingFile {
 impl IncomingFile {
     fn begin(env: &Env) -> io::Result<Self> {
         prepare(env)?;
-        // apt takes a file for a package by this ending only.
+        // apt recognizes a package file only by this extension.
         let path = Path::new(FILES).join(format!("new-{:016x}.deb", env.entropy.next_u64()));
         let file = Some(env.disk.open(&path, Open::Create)?);
         let incoming = Self { path, file, hash: Sha256::new(), length: 0 };
@@ -88,8 +94,8 @@ impl IncomingFile {
         Ok(incoming)
     }
 
-    /// Copies a file of this board. What is examined and signed is the copy, which only root can
-    /// change.
+    /// Copies a local file into the directory. The copy is what gets inspected and signed, because
+    /// only root can modify it.
     pub async fn copy(env: &Env, source: &Path) -> io::Result<Self> {
         let (source, mut incoming) = (File::open(source)?, Self::begin(env)?);
         loop {
@@ -104,16 +110,16 @@ impl IncomingFile {
 
     async fn push(&mut self, piece: &[u8]) -> io::Result<()> {
         let file = self.file.as_ref().filter(|_| self.length < FILE_BYTES_MAX);
-        let file = file.ok_or_else(|| io::Error::other("it has more than 1 GiB"))?;
+        let file = file.ok_or_else(|| io::Error::other("the file is larger than 1 GiB"))?;
         file.write_at(piece, self.length)?;
-        // In pieces, or the datastore's log would wait behind the whole file.
+        // Write back each piece, or the datastore's WAL would have to wait behind the whole file.
         file.write_out().await?;
         self.hash.update(piece);
         self.length += piece.len() as u64;
         Ok(())
     }
 
-    /// A file that is open for writing cannot be executed.
+    /// Syncs and closes the file. A file cannot be executed while it is open for writing.
     async fn close(&mut self) -> io::Result<()> {
         match self.file.take() {
             Some(file) => file.sync().await,
@@ -121,22 +127,21 @@ impl IncomingFile {
         }
     }
 
-    /// Where it is until it is kept.
+    /// Returns the temporary path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its SHA-256.
+    /// Returns the SHA-256 of the content.
     pub fn checksum(&self) -> Checksum {
         self.hash.clone().into()
     }
 
-    /// Its length.
     pub const fn length(&self) -> u64 {
         self.length
     }
 
-    /// Gives it the name that the boards look for.
+    /// Renames the file to the final name under which the other nodes request it.
     pub fn keep(self, env: &Env, signed: &Signed) -> io::Result<PathBuf> {
         let path = path_of(signed);
         env.disk.rename(&self.path, &path)?;
@@ -147,12 +152,13 @@ impl IncomingFile {
 
 impl Drop for IncomingFile {
     fn drop(&mut self) {
-        // It is gone if it was kept, and the next upgrade deletes what stays here.
+        // Ignore errors: a kept file has been renamed, and the next upgrade deletes any leftovers.
         drop(fs::remove_file(&self.path));
     }
 }
 
-/// The file on this board, fetched if it is not here. `statement` is the verified one.
+/// Returns the local path of the file, downloading it first if necessary. `statement` must have
+/// been verified.
 pub(super) async fn obtain(
     env: &Env,
     signed: &Signed,
@@ -164,7 +170,7 @@ pub(super) async fn obtain(
     let (mut incoming, mut failures) = (IncomingFile::begin(env)?, 0);
     for url in statement.holder.iter().cycle() {
         let before = incoming.length;
-        // The server ends every connection after a minute, so a slow line takes several.
+        // The server closes every connection after a minute, so a slow download needs several.
         let Err(why) = read_from(url, &signed.file_name(), statement, &mut incoming).await? else {
             break;
         };
@@ -172,17 +178,20 @@ pub(super) async fn obtain(
         if ATTEMPTS <= failures {
             return Err(io::Error::other(format!("{url}: {why}")));
         }
-        env.clock.sleep(ATTEMPT_PAUSE).await;
+        env.clock.sleep(RETRY_INTERVAL).await;
     }
     incoming.close().await?;
     let (found, expected) = (incoming.checksum(), &statement.checksum);
     if found != *expected {
-        return Err(io::Error::other(format!("it has the SHA-256 {found}, expected {expected}")));
+        return Err(io::Error::other(format!(
+            "the download has the SHA-256 {found}, expected {expected}"
+        )));
     }
     incoming.keep(env, signed)
 }
 
-/// Reads on to the end. The outer error is this card's; the inner one is worth another attempt.
+/// Downloads the rest of the file from `url`. The outer error is a local disk error; the inner
+/// error is worth retrying.
 async fn read_from(
     url: &str,
     name: &str,
@@ -198,7 +207,7 @@ async fn read_from(
         let piece = match tokio::time::timeout(PIECE_TIMEOUT, server.read(request)).await {
             Ok(Ok(reply)) => reply.into_inner().piece,
             Ok(Err(refusal)) => return Ok(Err(refusal.message().to_owned())),
-            Err(_elapsed) => return Ok(Err("no answer".to_owned())),
+            Err(_elapsed) => return Ok(Err("the request timed out".to_owned())),
         };
         if piece.is_empty() {
             break;
@@ -208,10 +217,10 @@ async fn read_from(
     Ok(Ok(()))
 }
 
-/// Whichever server answers will do: the checksum decides.
+/// Connects without authenticating the server, because the signed checksum protects the content.
 async fn connect(url: &str) -> io::Result<Channel> {
     let url = ServerUrl::parse(url).map_err(|wrong| io::Error::other(wrong.what))?;
-    let mut failure = io::Error::other("the name has no address");
+    let mut failure = io::Error::other("the host name resolves to no address");
     for address in names::addresses(url.host(), url.join_port()).await? {
         match join::connect(address).await {
             Ok(connection) => return Ok(connection.channel),
@@ -221,15 +230,15 @@ async fn connect(url: &str) -> io::Result<Channel> {
     Err(failure)
 }
 
-/// The daemon's part: gives pieces of a file to a caller that knows its name.
+/// The daemon's service that serves an upgrade file, in pieces, to any caller that knows its name.
 #[derive(Debug, Default)]
 pub struct FileServer {
-    /// Callers have proved nothing, so together they get one thread.
+    /// A lock that limits all callers to one thread in total, because they are unauthenticated.
     reading: Arc<Mutex<()>>,
 }
 
 impl FileServer {
-    /// As a gRPC service.
+    /// Returns the gRPC service.
     pub fn service() -> UpgradeFilesServer<Self> {
         UpgradeFilesServer::new(Self::default())
     }
@@ -246,9 +255,9 @@ impl UpgradeFiles for FileServer {
         if !is_file_name(&name) {
             return Err(missing());
         }
-        let turn = Arc::clone(&self.reading).lock_owned().await;
+        let guard = Arc::clone(&self.reading).lock_owned().await;
         let read = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             let (file, mut piece) =
                 (File::open(Path::new(FILES).join(name))?, vec![0; PIECE_BYTES]);
             let length = file.read_at(&mut piece, offset)?;

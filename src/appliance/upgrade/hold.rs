@@ -1,7 +1,7 @@
-//! Keeps the data format where it is until an upgrade has ended well, so that every server can go
-//! back until then. The leader obeys the record; see `versions::FORMAT_HOLD_KEY`.
+//! Pins the data format until an upgrade has succeeded, so that every server can be downgraded
+//! until then. The leader enforces the record; see `versions::FORMAT_HOLD_KEY`.
 //!
-//! It is a record of its own because it outlasts a rollout that was cancelled.
+//! The hold is a separate record because it has to outlast a cancelled rollout.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ impl ClusterRecord for FormatHold {
     const NAME: &'static str = "format-hold";
 }
 
-/// Writes it anew even if it is there: only a rollout that ends later may release it.
+/// Writes the hold record. An existing one is rewritten, so that only a rollout that finishes later
+/// can release it.
 pub(super) async fn hold_format(connection: &ClientTarget) -> Result<(), RecordError> {
     loop {
         let before = record::get_through::<FormatHold>(connection).await?;
@@ -44,10 +45,12 @@ fn releases(rollout: &RevisedRecord<Rollout>, held_at: i64) -> bool {
     })
 }
 
-/// As the leader, deletes the record when its upgrade has ended well. For as long as the node runs.
+/// Deletes the hold record once its upgrade has succeeded, whenever this server is the leader. Runs
+/// for as long as the node runs.
 pub async fn release_format(node: Node, mut changes: ReportChanges) {
     loop {
-        // The end of a rollout changes the reports, and the next rollout may soon take its record.
+        // Wake on report changes, to see a finished rollout before the next one overwrites its
+        // record.
         tokio::select! {
             biased;
             () = changes.changed() => {}
@@ -77,13 +80,13 @@ mod tests {
     use k3s_server_k3s::install::release::PINNED;
 
     #[test]
-    fn record_is_the_one_that_the_leader_obeys() {
+    fn record_key_matches_the_one_that_the_leader_checks() {
         let key = format!("/k3s-server/{}", FormatHold::NAME);
         assert_eq!(key, k3s_server_base::versions::FORMAT_HOLD_KEY);
     }
 
     #[test]
-    fn only_a_later_upgrade_of_packages_that_has_ended_well_releases_the_format() {
+    fn only_a_later_successful_package_upgrade_releases_the_format() {
         let view = RolloutView {
             boards: vec![RolloutBoard::default()],
             history: Some(1),

@@ -1,4 +1,4 @@
-//! Tells the other servers which K3s this one has, and whose files it takes.
+//! Reports this server's K3s version and trusted signing keys to the other servers.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,19 +19,20 @@ use k3s_server_base::timings::Timings;
 use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::program;
 
-/// Between two looks at the files.
+/// The interval at which the K3s binary and the key file are checked for changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Between two searches for K3s' program, which read every unit of the host.
+/// The interval between searches for the K3s binary, each of which reads all of the host's units.
 const SEARCH: Duration = Duration::from_secs(30);
 
-/// A server's section. It only lets a command refuse early: root checks again in its turn.
+/// The report section with a server's installed software. It only lets a command fail early; the
+/// root unit checks again in the node's step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Installed {
-    /// The release of K3s' program, if it names one.
+    /// The version of the K3s binary, if it reports one.
     pub k3s: Option<K3sVersion>,
-    /// The keys that root trusts.
+    /// The signing keys that root trusts.
     pub keys: Vec<PublicKey>,
 }
 
@@ -40,7 +41,7 @@ impl ReportSection for Installed {
 }
 
 impl Installed {
-    /// Publishes it for as long as the node runs.
+    /// Keeps this section up to date, for as long as the node runs.
     pub async fn publish(boards: Boards, clock: Arc<dyn Clock>) {
         let stamp = |path: &Path| {
             let file = fs::metadata(path).ok()?;

@@ -1,10 +1,10 @@
-//! Puts another K3s in place, and keeps the former program until the new one has become ready.
+//! Replaces the K3s binary, and keeps the previous one until the new K3s is ready.
 //!
 //! # Invariants
 //!
-//! - The [`former`] program is there from before the program is replaced until the turn is over. So
-//!   after a power cut it tells a new program that has yet to start from one that has long been
-//!   running.
+//! - The [`former`] binary exists from before the binary is replaced until the step is over. After
+//!   a power cut, it therefore distinguishes a new binary that has yet to start from one that has
+//!   long been running.
 
 use std::fs;
 use std::io;
@@ -21,21 +21,21 @@ use k3s_server_k3s::install::release::{K3sVersion, RELEASES};
 use k3s_server_k3s::install::{self, InstallError, InstallRequest};
 use k3s_server_k3s::program;
 
-/// After a power cut the turn goes on before the board has its network.
+/// The number of download attempts. After a power cut, the step resumes before the network is up.
 const DOWNLOAD_ATTEMPTS: u32 = 6;
 const DOWNLOAD_PAUSE: Duration = Duration::from_secs(10);
 
-/// A second name of the program that ran before, beside the program.
+/// Returns the path of the hard link to the previous binary, which is next to the current one.
 fn former() -> PathBuf {
     program::path().with_file_name(".k3s.former")
 }
 
-/// What a board does about K3s.
+/// The action to take for the K3s binary on this node.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Leave,
     Replace,
-    /// The program was replaced in this turn, which was then cut off.
+    /// The binary was already replaced in this step, which was then interrupted.
     Finish,
 }
 
@@ -50,29 +50,30 @@ fn step(
         (K3sSource::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
         (K3sSource::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
-        (_, None) => Err(format!("{} names no release of K3s", program::path().display())),
+        (_, None) => Err(format!("{} does not report a K3s version", program::path().display())),
     }
 }
 
-/// Why Kubernetes does not support this step.
+/// Returns the reason why Kubernetes does not support upgrading from `from` to `to`, if it does
+/// not.
 pub(super) fn refusal(from: K3sVersion, to: K3sVersion) -> Option<String> {
-    let why = if to < from { "never goes back" } else { "skips no minor version" };
-    (!from.upgrades_to(to))
-        .then(|| format!("K3s is {from}, and an upgrade to {to} is refused: it {why}"))
+    let why =
+        if to < from { "downgrades are not supported" } else { "minor versions cannot be skipped" };
+    (!from.upgrades_to(to)).then(|| format!("K3s is {from} and cannot be upgraded to {to}: {why}"))
 }
 
-/// An API server of a new minor version may have stored objects in a form that the former one
-/// cannot read. A worker stores none.
+/// Returns whether reverting to the previous version is safe. The API server of a new minor version
+/// may have stored objects that the previous one cannot read; a worker stores none.
 fn may_go_back(former: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
     is_worker || former.has_minor_of(new)
 }
 
-/// The release in this file.
+/// Returns the version of the K3s binary at `path`.
 pub(super) fn version_of(path: &Path) -> Option<K3sVersion> {
     program::version_of(path)?.parse().ok()
 }
 
-/// Replaces the program where that is due: by what `file` brings, else by a download.
+/// Replaces the binary if needed, with the file that `file` returns or else with a download.
 pub(super) fn replace(
     context: &JobContext<'_>,
     to: K3sVersion,
@@ -84,7 +85,7 @@ pub(super) fn replace(
     }
     let present = version_of(&program::path());
     match step(to, source, present, former().exists())? {
-        // A former program of an earlier turn must not come back in this one.
+        // Delete the binary saved by an earlier upgrade, so that this step cannot revert to it.
         Step::Leave => return forget_former(context.env).map(|()| FollowUp::Nothing),
         Step::Finish => return Ok(FollowUp::RestartK3s),
         Step::Replace => {}
@@ -95,14 +96,15 @@ pub(super) fn replace(
     linked.map_err(|error| format!("{}: {error}", former().display()))?;
     let installed = install(context, to, file);
     if installed.is_err() && version_of(&program::path()) == present {
-        // The first error says more than a second one.
+        // Ignore a cleanup error, because the installation error is more useful.
         drop(forget_former(context.env));
     }
     installed
 }
 
-/// The installer's own rules are set aside: [`step`] has decided, and an upgrade is the operator's
-/// word that a K3s from its own installer may be replaced, too.
+/// Installs the binary, bypassing the installer's own checks. [`step`] has already validated the
+/// version, and by requesting an upgrade the operator allows replacing a K3s that came from K3s'
+/// own installer.
 fn install(
     context: &JobContext<'_>,
     to: K3sVersion,
@@ -112,9 +114,9 @@ fn install(
     let releases = mirror.unwrap_or(RELEASES).to_owned();
     let request =
         InstallRequest { file, version: Some(to), checksum: None, releases, replace: true };
-    let (mut attempts, mut say) = (1, |said| tracing::info!("{said}"));
+    let (mut attempts, mut log) = (1, |message| tracing::info!("{message}"));
     loop {
-        let installed = block_on(install::install(context.env, &request, &mut say));
+        let installed = block_on(install::install(context.env, &request, &mut log));
         match installed.map_err(|error| error.to_string())? {
             Err(InstallError::Download { .. }) if attempts < DOWNLOAD_ATTEMPTS => attempts += 1,
             ended => return ended.map(|_| FollowUp::RestartK3s).map_err(|error| error.to_string()),
@@ -123,14 +125,14 @@ fn install(
     }
 }
 
-/// Puts the former program back where that is safe.
+/// Restores the previous binary, if that is safe.
 pub(super) fn put_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
     let kept = former();
     let Some(former) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
     if !may_go_back(former, new, context.is_worker) {
         return Err(format!(
-            "K3s {new} stays, because {former} may not read what it has stored; that program is \
-             kept as {}",
+            "K3s {new} was not rolled back, because {former} may be unable to read the data \
+             that it stored; the previous binary is kept at {}",
             kept.display()
         ));
     }
@@ -138,7 +140,7 @@ pub(super) fn put_back(context: &JobContext<'_>, new: K3sVersion) -> Result<Foll
     forget_former(context.env).map(|()| then)
 }
 
-/// Ends the turn's way back.
+/// Deletes the previous binary, after which the step can no longer be reverted.
 pub(super) fn forget_former(env: &Env) -> Result<(), String> {
     match fs::remove_file(former()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn board_goes_forward_by_one_minor_version_at_most_and_by_itself_by_none() {
+    fn upgrade_advances_at_most_one_minor_version_and_auto_upgrade_only_patches() {
         let to = version("1.36.4");
         for (present, has_former, asked, by_itself) in [
             (Some("1.36.3"), false, Some(Replace), Replace),
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn server_goes_back_only_within_a_minor_version() {
+    fn server_is_rolled_back_only_within_a_minor_version() {
         let former = version("1.36.3");
         assert!(may_go_back(former, version("1.36.4"), false));
         assert!(!may_go_back(former, version("1.37.0"), false));

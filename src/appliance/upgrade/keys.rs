@@ -1,4 +1,4 @@
-//! Root's key on this board, and the keys whose files this board installs.
+//! Manages root's signing key on this node, and the list of keys whose files this node installs.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,14 +10,14 @@ use k3s_server_base::env::{Env, small_file};
 use super::files;
 use crate::rollout::upgrade::{KeyPair, PublicKey};
 
-/// One key a line. Root writes it; the daemon reads it, so that a command can tell beforehand
-/// which servers would refuse a file.
+/// The file of trusted keys, one per line. Root writes it. The daemon reads it, so that a command
+/// can check in advance which servers would reject a file.
 pub const TRUSTED: &str = "/etc/k3s/upgrade-keys";
 
-/// The seed of the private key, which only root can read.
+/// The file with the seed of the private key, which only root can read.
 const OWN: &str = "/var/lib/k3s-server-upgrade/key";
 
-/// None where the file is missing or cannot be read.
+/// Returns the trusted keys, or none if the file is missing or unreadable.
 pub fn trusted() -> Vec<PublicKey> {
     listed(&fs::read_to_string(TRUSTED).unwrap_or_default())
 }
@@ -26,7 +26,7 @@ fn listed(text: &str) -> Vec<PublicKey> {
     text.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
 }
 
-/// Adds a key, and keeps every line that is there.
+/// Adds a trusted key, and keeps all existing lines.
 pub async fn trust(env: &Env, key: &PublicKey) -> io::Result<()> {
     let path = Path::new(TRUSTED);
     let text = small_file::read(&*env.disk, path)?.unwrap_or_default();
@@ -38,7 +38,8 @@ pub async fn trust(env: &Env, key: &PublicKey) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o644))
 }
 
-/// Root's key on this board, which the board trusts. The first call makes it.
+/// Returns root's key pair on this node, and makes sure that the node trusts it. The first call
+/// generates it.
 pub async fn own(env: &Env) -> io::Result<KeyPair> {
     files::prepare(env)?;
     let seed = if let Some(seed) = small_file::read(&*env.disk, Path::new(OWN))? {
@@ -49,7 +50,7 @@ pub async fn own(env: &Env) -> io::Result<KeyPair> {
         small_file::replace(env, Path::new(OWN), &seed).await?;
         seed
     };
-    let damaged = || io::Error::other(format!("{OWN} is damaged; without it a new key is made"));
+    let damaged = || io::Error::other(format!("{OWN} is corrupt; delete it to generate a new key"));
     let pair = KeyPair::of_seed(&seed).ok_or_else(damaged)?;
     trust(env, &pair.public()).await?;
     Ok(pair)
@@ -60,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_counts_only_at_the_beginning_of_a_line() {
+    fn key_is_recognized_only_at_the_start_of_a_line() {
         let [one, two] = [1, 2].map(|seed| KeyPair::of_seed(&[seed; 32]).unwrap().public());
         assert_eq!(listed(&format!("{one} pi-1\r\n\n# {two}\n#{two}\n")), [one]);
     }

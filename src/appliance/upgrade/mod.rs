@@ -1,18 +1,19 @@
-//! Upgrades the packages and the K3s of all boards, as a rollout.
+//! Upgrades the packages and K3s on all nodes, as a rollout.
 //!
 //! # Shape
 //!
-//! A command or the window of `auto-upgrade` (`schedule`) asks for an
-//! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] has what comes before the first turn:
-//! the checks, by what each server has [`Installed`], the backup, and the hold on the data format.
-//! In its turn root does the `work`, with [`apt`] or `k3s`. [`files`] brings a file from the server
-//! that root has handed it to, and [`keys`] says whose files a board takes.
+//! A command, or the `auto-upgrade` window (`schedule`), requests an
+//! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] does the preparation: the checks
+//! against what each server has [`Installed`], the backup, and the hold on the data format. In each
+//! node's step, the root unit does the `work` with [`apt`] or `k3s`. [`files`] downloads a file
+//! from the server that it was uploaded to, and [`keys`] determines whose signatures a node
+//! accepts.
 //!
 //! # Invariants
 //!
-//! - No upgrade begins without a backup.
-//! - The data format is held from before the first package is installed until an upgrade of
-//!   packages has ended well.
+//! - No upgrade starts without a backup.
+//! - The data format is pinned from before the first package is installed until a package upgrade
+//!   has succeeded.
 
 pub mod apt;
 pub mod begin;

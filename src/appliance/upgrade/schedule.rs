@@ -1,9 +1,10 @@
-//! Begins an upgrade when the window of `auto-upgrade` opens.
+//! Starts an upgrade when the `auto-upgrade` window opens.
 //!
 //! # Invariants
 //!
-//! - A window is tried once, by one server: that server first claims it in the datastore.
-//! - Every server that has the key acts on it, leader or not, so the key is never without effect.
+//! - Each window is attempted once, by one server, which first claims it in the datastore.
+//! - Every server that has the setting acts on it, whether or not it is the leader, so the setting
+//!   is never ignored.
 
 use std::time::{Duration, SystemTime};
 
@@ -28,18 +29,18 @@ use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::install::newest_patch;
 use k3s_server_k3s::install::release::CHANNELS;
 
-/// The key, and the name of its rollouts.
+/// The configuration key, which is also the name of the rollouts that it starts.
 const NAME: &str = "auto-upgrade";
 
-/// How long a window is open.
+/// The length of a maintenance window.
 const LENGTH: Duration = Duration::from_hours(4);
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The last window that was tried.
+/// The record of the last window that was attempted.
 #[derive(Debug, Serialize, Deserialize)]
 struct Claim {
-    /// When it opened, in seconds since 1970.
+    /// The time at which that window opened, in Unix seconds.
     opened: u64,
 }
 
@@ -47,20 +48,21 @@ impl ClusterRecord for Claim {
     const NAME: &'static str = NAME;
 }
 
-/// Whether the clock may decide. Without a time server it may still show the time of the last
-/// shutdown, so it has to wait for one first.
-fn is_believed(wall: SystemTime, is_synchronized: Option<bool>, has_waited: bool) -> bool {
+/// Returns whether the clock can be trusted. An unsynchronized clock may still show the time of the
+/// last shutdown, so it is trusted only after waiting for a time server.
+fn is_clock_trusted(wall: SystemTime, is_synchronized: Option<bool>, has_waited: bool) -> bool {
     !clock_is_unset(wall) && (is_synchronized == Some(true) || has_waited)
 }
 
-/// The window that is open and was not tried. Windows of several servers that overlap count as one.
-/// A claim from further ahead was made by a wrong clock.
+/// Returns the start of the open window, unless it has been attempted. Overlapping windows of
+/// different servers count as one. A claim further in the future came from a wrong clock and is
+/// ignored.
 fn due(window: &Window, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
     let opened = unix_seconds(window.opened(now, LENGTH)?);
     claimed.is_none_or(|claimed| LENGTH.as_secs() <= claimed.abs_diff(opened)).then_some(opened)
 }
 
-/// Begins an upgrade when its window opens.
+/// The task that starts an upgrade when its window opens.
 pub struct UpgradeScheduler {
     window: Window,
     channels: String,
@@ -71,7 +73,7 @@ pub struct UpgradeScheduler {
 }
 
 impl UpgradeScheduler {
-    /// `None` where the configuration has no window.
+    /// Creates the scheduler, or returns `None` if no window is configured.
     pub fn of(
         config: &Config,
         node: &Node,
@@ -89,24 +91,24 @@ impl UpgradeScheduler {
         })
     }
 
-    /// For as long as the node runs.
+    /// Watches for windows, for as long as the node runs.
     pub async fn run(self) {
         let (clock, timings) = (&self.node.env().clock, Timings::of_process());
         let settled = clock.now() + timings.clock_settle;
-        // Why the window that is open has not been tried yet.
+        // The reason why the open window has not been attempted yet.
         let mut obstacle = None;
         loop {
             task_health::rest(&**clock, timings.pause(INTERVAL)).await;
-            // An upgrade begins with a backup.
+            // An iteration may take long, because an upgrade starts with a backup.
             task_health::allow(LENGTH);
             let now = clock.wall();
-            if !is_believed(now, clock.is_synchronized(), settled <= clock.now()) {
+            if !is_clock_trusted(now, clock.is_synchronized(), settled <= clock.now()) {
                 continue;
             }
             if self.window.opened(now, LENGTH).is_none()
                 && let Some(why) = obstacle.take()
             {
-                announce!(EventId::AutoUpgradeSkipped, "no upgrade in this window: {why}");
+                announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
             }
             match self.look(now).await {
                 Ok(found) => obstacle = found,
@@ -115,23 +117,27 @@ impl UpgradeScheduler {
         }
     }
 
-    /// Does what is due. Returns what keeps it from that.
+    /// Starts the upgrade if one is due. Returns the reason if it is due but cannot start yet.
     async fn look(&self, now: SystemTime) -> Result<Option<String>, RecordError> {
         let claim = record::get::<Claim>(&self.node)?;
         let claimed = claim.value.map(|claim| claim.opened);
         let (last, view) = (record::get::<Rollout>(&self.node)?.value, self.rollouts.view());
-        // It would go on at any hour at which the missing board comes back.
+        // Cancel a waiting upgrade after its window, or it would resume at whatever hour the
+        // missing node comes back.
         if let Some(waiting) = last.as_ref().filter(|last| last.name == NAME)
             && claimed
                 .is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= unix_seconds(now))
             && let Some(why) = view.unwell(None)
             && self.rollouts.cancel_between_turns(waiting.id).await
         {
-            announce!(EventId::AutoUpgradeSkipped, "the window has closed, and {why}");
+            announce!(
+                EventId::AutoUpgradeSkipped,
+                "cancelled the upgrade, because the window has closed and {why}"
+            );
         }
         let Some(opened) = due(&self.window, now, claimed) else { return Ok(None) };
         if self.boards.own::<Installed>().is_none() {
-            return Ok(Some("K3s has not told its release".to_owned()));
+            return Ok(Some("the installed K3s version is not known yet".to_owned()));
         }
         let refusal = sequencing::admits(last.as_ref(), &view).err().map(|why| why.to_string());
         if let Some(why) = refusal.or_else(|| view.unwell(None)) {
@@ -140,7 +146,7 @@ impl UpgradeScheduler {
         if record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?
             && let Err(why) = self.begin().await
         {
-            announce!(EventId::AutoUpgradeSkipped, "no upgrade in this window: {why}");
+            announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
         }
         Ok(None)
     }
@@ -151,21 +157,27 @@ impl UpgradeScheduler {
         let boards = self.boards.all();
         let (plan, backup) = begin::prepare(&self.connection, &boards, NAME, upgrades).await?;
         self.rollouts.begin(plan).await?;
-        announce!(EventId::AutoUpgradeBegun, "upgrading to {what}, after the backup {backup}");
+        announce!(
+            EventId::AutoUpgradeBegun,
+            "installing {what}; the backup {backup} was taken first"
+        );
         Ok(())
     }
 
-    /// The newest patch release of this server's K3s, unless every server has it.
+    /// Returns the upgrade to the newest patch release of this server's K3s, unless every node is
+    /// known to have it.
     async fn patch(&self) -> Option<Upgrade> {
         let (own, channels) = (self.boards.own::<Installed>()?.k3s?, self.channels.clone());
         let asked = tokio::task::spawn_blocking(move || newest_patch(&channels, own)).await.ok()?;
         let newest = asked
-            .inspect_err(|why| announce!(EventId::AutoUpgradeSkipped, "K3s stays as it is: {why}"))
+            .inspect_err(|why| {
+                announce!(EventId::AutoUpgradeSkipped, "K3s is not being upgraded: {why}")
+            })
             .ok()?;
         let boards = self.boards.all();
         let mut versions = boards.iter().filter_map(|board| board.section::<Installed>()?.k3s);
         let has_workers = self.rollouts.view().boards.iter().any(|board| board.is_worker);
-        // Workers do not tell their release.
+        // Workers do not report their K3s version.
         let may_lack = has_workers || versions.any(|version| version < newest);
         may_lack.then_some(Upgrade::K3s(newest, K3sSource::Patch))
     }
@@ -188,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn window_is_tried_once_whatever_has_come_of_it() {
+    fn window_is_attempted_once_regardless_of_the_outcome() {
         let window = Window::parse("Sun 03:00 UTC").unwrap();
         for (now, claimed, expected) in [
             (OPENS - 1, None, None),
@@ -205,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_that_is_unset_never_decides_and_one_without_a_server_only_after_a_wait() {
+    fn unset_clock_is_never_trusted_and_an_unsynchronized_one_only_after_a_wait() {
         for (wall, is_synchronized, has_waited, expected) in [
             (OPENS % WEEK, Some(true), true, false),
             (OPENS, Some(true), false, true),
@@ -213,7 +225,7 @@ mod tests {
             (OPENS, None, false, false),
             (OPENS, Some(false), true, true),
         ] {
-            assert_eq!(is_believed(at(wall), is_synchronized, has_waited), expected);
+            assert_eq!(is_clock_trusted(at(wall), is_synchronized, has_waited), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Root's side of an upgrade, in a board's turn.
+//! Performs an upgrade in the root unit, during a node's rollout step.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,8 @@ use k3s_server_k3s::unpacked;
 
 impl ActionHandler for Upgrade {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
-        files::keep_only(self.files()).map_err(|error| format!("old files stay: {error}"))?;
+        files::keep_only(self.files())
+            .map_err(|error| format!("cannot delete the files of earlier upgrades: {error}"))?;
         match self {
             Self::Updates => apt::install_updates(context.progress)?,
             Self::Packages(packages) => {
@@ -34,12 +35,13 @@ impl ActionHandler for Upgrade {
             return Ok(());
         }
         if let Err(error) = unpacked::remove_old(&context.config.data_dir) {
-            tracing::warn!("what a former K3s has unpacked stays: {error}");
+            tracing::warn!("could not delete the files that the previous K3s unpacked: {error}");
         }
         k3s::forget_former(context.env)
     }
 
-    /// apt has no way back: its repositories keep no former version.
+    /// Reverts a K3s upgrade. Packages cannot be reverted, because apt's repositories keep no
+    /// previous versions.
     fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         match self {
             Self::K3s(version, _) => k3s::put_back(context, *version),
@@ -50,14 +52,14 @@ impl ActionHandler for Upgrade {
 
 fn fetch(context: &JobContext<'_>, file: &Signed, kind: FileKind) -> Result<PathBuf, String> {
     let Some(statement) = file.verified(kind, &keys::trusted()) else {
-        // Not with the key: it would be the key of whatever has written the rollout.
+        // Do not suggest trusting the file's key: it belongs to whatever wrote the rollout.
         return Err(format!(
-            "{file} has no signature of a key in {}; `k3s-server upgrade trust` on the server that \
-             has the file prints what to run here",
+            "{file} is not signed by a key in {}; run `k3s-server upgrade trust` on the server \
+             that has the file to see what to run here",
             keys::TRUSTED
         ));
     };
-    (context.progress)(&format!("fetches {file}"));
+    (context.progress)(&format!("is downloading {file}"));
     let fetched = block_on(files::obtain(context.env, file, statement)).flatten();
-    fetched.map_err(|error| format!("{file} cannot be fetched: {error}"))
+    fetched.map_err(|error| format!("cannot download {file}: {error}"))
 }

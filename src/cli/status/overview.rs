@@ -177,7 +177,7 @@ mod tests {
             | pi-3  | 10.0.0.3 | follower | yes     | -   | -     | -     | -        |
             +-------+----------+----------+---------+-----+-------+-------+----------+
             volumes: on pi-1, without a copy: apps/db (2Gi)
-            The cluster works, and needs attention. No board may fail.
+            The cluster needs attention. No redundancy: a server failure stops writes.
             WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00
                      UTC)
               fix: check its cable

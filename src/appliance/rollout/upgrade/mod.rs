@@ -1,10 +1,10 @@
-//! What an upgrade asks of every board: the part of it that travels in a rollout.
+//! The description of an upgrade that is stored in a rollout and sent to every node.
 //!
 //! # Invariants
 //!
-//! - The daemon's user and every client of the datastore can write an [`Upgrade`]. So it only
-//!   chooses among sources that root on the board has named itself: apt's repositories, K3s'
-//!   releases, and files with the signature of a key that root trusts there ([`Signed`]).
+//! - The unprivileged daemon and every datastore client can write an [`Upgrade`]. It can therefore
+//!   only select among sources that root on the node already trusts: apt's repositories, K3s'
+//!   releases, and files signed with a trusted key ([`Signed`]).
 
 mod signed;
 
@@ -15,46 +15,48 @@ use serde::{Deserialize, Serialize};
 pub use self::signed::{FileKind, KeyPair, PublicKey, Signed, Statement, is_file_name};
 use k3s_server_k3s::install::release::K3sVersion;
 
-/// Root's list of the packages whose updates apt has kept back in the last upgrade.
+/// The file in which the root unit lists the packages that apt kept back during the last upgrade.
 pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";
 
 pub(super) fn kept_back() -> Vec<String> {
     let text = std::fs::read_to_string(KEPT_BACK).unwrap_or_default();
-    // Every report carries them.
+    // Limit the list, because every report carries it.
     text.split_whitespace().take(20).map(str::to_owned).collect()
 }
 
-/// What every board is to install. The next release reads it in the middle of a rollout.
+/// The software that every node should install. The format must stay compatible, because the next
+/// release reads it in the middle of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Upgrade {
-    /// apt's updates.
+    /// The updates from the node's apt repositories.
     Updates,
-    /// Packages that root has handed to a server.
+    /// Package files that root has uploaded to a server.
     Packages(Vec<Signed>),
-    /// Another K3s.
+    /// A new K3s version.
     K3s(K3sVersion, K3sSource),
 }
 
-/// Where a new K3s comes from.
+/// The source of a new K3s binary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum K3sSource {
-    /// Each board downloads the release.
+    /// Each node downloads the release.
     Release,
-    /// The same, but only boards with an older patch release of its minor version.
+    /// Each node downloads the release, but only if it runs an older patch release of the same
+    /// minor version.
     Patch,
-    /// Root has handed the program to a server.
+    /// Root has uploaded the binary to a server.
     File(Box<Signed>),
 }
 
 impl Upgrade {
-    /// Whether k3s-server itself may change.
+    /// Returns whether the upgrade uses apt, and so may replace k3s-server itself.
     pub const fn uses_apt(&self) -> bool {
         !matches!(self, Self::K3s(..))
     }
 
-    /// The files that a board needs for it.
+    /// Returns the uploaded files that a node needs for this upgrade.
     pub fn files(&self) -> &[Signed] {
         match self {
             Self::Packages(files) => files,
@@ -65,10 +67,10 @@ impl Upgrade {
 }
 
 impl fmt::Display for Upgrade {
-    /// What is installed.
+    /// Names the software that is installed.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Updates => f.write_str("apt's updates"),
+            Self::Updates => f.write_str("apt updates"),
             Self::Packages(files) => {
                 f.write_str(&files.iter().map(Signed::to_string).collect::<Vec<_>>().join(", "))
             }

@@ -1,8 +1,8 @@
-//! Root's signature on a file, by which root on another board knows that it may install it.
+//! Signatures with which root on one node authorizes root on another to install a file.
 //!
-//! A checksum would not do: it travels through the daemon and the datastore, like everything else
-//! that the boards share, the token and the CA included. Only a key that root has put on each board
-//! itself is out of their reach.
+//! A checksum alone would not be enough, because it travels through the daemon and the datastore,
+//! like everything else that the nodes share, including the token and the CA. Only a key that root
+//! installed on each node itself is out of the daemon's reach.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,12 +16,12 @@ use sha2::{Digest as _, Sha256};
 use k3s_server_k3s::install::release::Checksum;
 use k3s_server_k3s::stored_as_text;
 
-/// Begins what is signed. A change of [`Statement`] needs another one.
+/// The domain separator at the start of the signed bytes. Change it whenever [`Statement`] changes.
 const PURPOSE: &str = "k3s-server upgrade file 1";
 
 const KEY_PREFIX: &str = "ed25519:";
 
-/// The public half of the key of one board's root.
+/// The public signing key of root on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey(Vec<u8>);
@@ -44,34 +44,34 @@ impl fmt::Display for PublicKey {
 
 stored_as_text!(PublicKey);
 
-/// Both halves.
+/// An Ed25519 signing key pair.
 pub struct KeyPair(Ed25519KeyPair);
 
 impl KeyPair {
-    /// `None` unless the seed has 32 bytes.
+    /// Derives a key pair from a seed. Returns `None` unless the seed has 32 bytes.
     pub fn of_seed(seed: &[u8]) -> Option<Self> {
         Ed25519KeyPair::from_seed_unchecked(seed).ok().map(Self)
     }
 
-    /// What the other boards have to trust.
+    /// Returns the public key, which the other nodes have to trust.
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.public_key().as_ref().to_vec())
     }
 
-    /// Vouches for a file.
+    /// Signs the description of a file.
     pub fn sign(&self, statement: Statement) -> Signed {
         let signature = BASE64.encode(self.0.sign(&statement.bytes()));
         Signed { statement, key: self.public(), signature }
     }
 }
 
-/// What a file is meant as.
+/// The intended use of an uploaded file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FileKind {
     /// A Debian package.
     Deb,
-    /// K3s' program.
+    /// A K3s binary.
     K3s,
 }
 
@@ -84,18 +84,18 @@ impl FileKind {
     }
 }
 
-/// What root says of a file.
+/// The description of a file that root signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
-    /// What it is meant as.
     pub kind: FileKind,
-    /// Its name and version, for people.
+    /// The software's name and version, for display.
     pub label: String,
-    /// Its SHA-256.
+    /// The file's SHA-256.
     pub checksum: Checksum,
-    /// Its length.
+    /// The file's size in bytes.
     pub length: u64,
-    /// The peer URLs of the server that has it. Signed too, so root calls no other address.
+    /// The peer URLs of the server that has the file. They are signed too, so that root connects to
+    /// no other address.
     pub holder: Vec<String>,
 }
 
@@ -106,7 +106,7 @@ impl Statement {
     }
 }
 
-/// A statement that claims to be root's.
+/// A statement with a signature that has not been verified yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signed {
     statement: Statement,
@@ -115,7 +115,7 @@ pub struct Signed {
 }
 
 impl Signed {
-    /// The statement, if one of these keys has signed it for a file of this kind.
+    /// Returns the statement if one of the `trusted` keys signed it for a file of this `kind`.
     pub fn verified(&self, kind: FileKind, trusted: &[PublicKey]) -> Option<&Statement> {
         let signature = BASE64.decode(&self.signature).ok()?;
         let key = UnparsedPublicKey::new(&ED25519, &self.key.0);
@@ -123,15 +123,15 @@ impl Signed {
         (trusted.contains(&self.key) && self.statement.kind == kind).then_some(&self.statement)
     }
 
-    /// The file's name on every board. It cannot be guessed from the content, so it is also what a
-    /// caller shows to read the file.
+    /// Returns the file's name on every node. The name cannot be derived from the content, so it
+    /// also serves as the credential for downloading the file.
     pub fn file_name(&self) -> String {
         let hash = Checksum::from(Sha256::new_with_prefix(&self.signature));
         format!("{hash}{}", self.statement.kind.ending())
     }
 }
 
-/// Whether [`Signed::file_name`] makes such names.
+/// Returns whether `name` has the form that [`Signed::file_name`] produces.
 pub fn is_file_name(name: &str) -> bool {
     let stem = |kind: FileKind| name.strip_suffix(kind.ending());
     let stem = stem(FileKind::Deb).or_else(|| stem(FileKind::K3s));
@@ -139,7 +139,8 @@ pub fn is_file_name(name: &str) -> bool {
 }
 
 impl fmt::Display for Signed {
-    /// The label. It is shown before it is verified, so it must not steer a terminal.
+    /// Writes the label without control characters, because it is displayed before it has been
+    /// verified.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plain = self.statement.label.chars().filter(|c| c.is_ascii_graphic() || *c == ' ');
         f.write_str(&plain.take(100).collect::<String>())
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unchanged_statement_of_a_trusted_key_counts() {
+    fn accepts_only_an_unmodified_statement_signed_by_a_trusted_key() {
         let (signed, trusted) = (pair(1).sign(statement()), [pair(1).public()]);
         assert_eq!(signed.verified(FileKind::Deb, &trusted), Some(&statement()));
         assert_eq!(signed.verified(FileKind::K3s, &trusted), None);
@@ -187,7 +188,7 @@ mod tests {
         }
     }
 
-    /// The next release verifies what this one has signed.
+    /// The next release must be able to verify what this one signed.
     #[test]
     fn signed_bytes_never_change() {
         let expected = format!(
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_names_are_nothing_but_themselves() {
+    fn malformed_keys_and_file_names_are_rejected() {
         let key = pair(1).public();
         assert_eq!(key.to_string().parse(), Ok(key.clone()));
         for text in ["", "ed25519:", &key.to_string()[..40], &format!("{key}\nmore")] {
