@@ -1,4 +1,4 @@
-//! What becomes of a server's data: its directory, repairs, imports, backups and restores.
+//! Manages a server's data: its directory, repairs, imports, backups and restores.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 

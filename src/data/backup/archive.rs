@@ -1,6 +1,6 @@
-//! Packs one file as a zip archive while it is being made, as K3s does with its backups.
+//! Compresses one file into a zip archive while it is being produced, as K3s does with its backups.
 //!
-//! Bytes go in and bytes come out. The writer never seeks back: the sizes stand behind the data.
+//! The writer is streaming and never seeks back, so the sizes are stored after the data.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use zip::write::{SimpleFileOptions, StreamWriter};
 use zip::{CompressionMethod, ZipWriter};
 
-/// Who may read the file where it is unpacked.
+/// The permissions of the file when it is extracted.
 const MODE: u32 = 0o600;
 
-/// What is packed and not taken yet.
+/// A shared buffer for compressed bytes that have not been taken yet.
 #[derive(Clone, Default)]
 struct Ready(Arc<Mutex<Vec<u8>>>);
 
@@ -39,7 +39,7 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// Begins an archive with a file of this name.
+    /// Starts an archive that contains one file called `name`.
     pub(super) fn new(name: &str, comment: &str) -> io::Result<Self> {
         let ready = Ready::default();
         let mut writer = ZipWriter::new_stream(ready.clone());
@@ -51,17 +51,18 @@ impl Archive {
         Ok(Self { writer, ready })
     }
 
-    /// Packs more of the file.
+    /// Appends bytes to the archived file.
     pub(super) fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(bytes)
     }
 
-    /// Takes what is ready.
+    /// Takes the compressed bytes produced so far.
     pub(super) fn take(&self) -> Vec<u8> {
         self.ready.take()
     }
 
-    /// The rest. An archive of this kind holds less than 4 GiB.
+    /// Finishes the archive and returns the remaining bytes. Without Zip64, the file must be
+    /// smaller than 4 GiB.
     pub(super) fn finish(self) -> io::Result<Vec<u8>> {
         self.writer.finish()?;
         Ok(self.ready.take())
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_programs_unpack_it() {
+    fn archive_can_be_extracted_by_another_zip_implementation() {
         let mut archive = Archive::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
         let data: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         let mut file = Vec::new();

@@ -1,5 +1,5 @@
-//! Says what a file in a directory or a bucket is to this cluster, and remembers it: reading a
-//! label may mean a download.
+//! Classifies the files in a directory or bucket by which cluster made them. Results are cached,
+//! because reading a label may require a download.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +15,7 @@ use super::name;
 use crate::etcd_file::label::BackupLabel;
 use k3s_server_base::types::unix_seconds;
 
-/// A file or an object, as a listing shows it.
+/// One file or S3 object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) name: String,
@@ -23,17 +23,17 @@ pub(super) struct Entry {
     pub(super) changed: SystemTime,
 }
 
-/// A directory or a folder of a bucket.
+/// A directory, or a folder in a bucket, that holds backups.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
-    /// What a name is appended to.
+pub(super) struct BackupLocation {
+    /// The URL prefix to which a file name is appended.
     pub(super) url: String,
-    /// The server that has it, or `s3`.
+    /// The name of the server that has the directory, or `s3`.
     pub(super) holder: String,
 }
 
-impl Place {
-    /// A file of which only its entry is known.
+impl BackupLocation {
+    /// Describes a file from its listing alone, as one that does not belong to this cluster.
     pub(super) fn file(&self, entry: &Entry) -> BackupFile {
         BackupFile {
             name: entry.name.clone(),
@@ -51,7 +51,7 @@ fn signed(time: SystemTime) -> i64 {
     i64::try_from(unix_seconds(time)).unwrap_or(i64::MAX)
 }
 
-/// The backups of all servers.
+/// A cache of the labels of backup files, and the highest serial number seen.
 #[derive(Debug)]
 pub(super) struct Catalog {
     cluster: ClusterId,
@@ -60,9 +60,9 @@ pub(super) struct Catalog {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// By place and name. `None`: it could not be read, and the journal says so.
+    /// The labels by location and file name. `None` means that reading failed and was logged.
     labels: BTreeMap<(String, String), (Entry, Option<BackupLabel>)>,
-    /// The highest serial of this cluster that was seen anywhere.
+    /// The highest serial number of this cluster's backups seen anywhere.
     serial: u64,
 }
 
@@ -79,28 +79,30 @@ impl Catalog {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A backup of this cluster has this serial.
+    /// Records that a backup of this cluster has this serial number.
     pub(super) fn saw(&self, serial: u64) {
         let mut known = self.known();
         known.serial = known.serial.max(serial);
     }
 
-    /// The serial of a new backup: the time, unless an earlier backup has as much. So it is also
-    /// above those that this server cannot see, as long as clocks are right.
+    /// Returns the serial number for a new backup: the current Unix time, or one more than the
+    /// highest known serial if that is greater. With correct clocks, it also exceeds the serials
+    /// that this server cannot see.
     pub(super) fn next_serial(&self, now: SystemTime) -> u64 {
         self.known().serial.saturating_add(1).max(unix_seconds(now))
     }
 
-    /// Forgets the files of a place that are not among these any more.
-    pub(super) fn keep(&self, place: &Place, entries: &[Entry]) {
+    /// Drops the cached labels of files in `place` that are no longer listed.
+    pub(super) fn keep(&self, place: &BackupLocation, entries: &[Entry]) {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         self.known().labels.retain(|(url, name), _| *url != place.url || names.contains(&**name));
     }
 
-    /// The backup that an entry is. `None`: it is none, or it cannot be read.
+    /// Describes the backup in `entry`, using `read` if its label is not cached. Returns `None` if
+    /// the file is not a backup or cannot be read.
     pub(super) fn describe(
         &self,
-        place: &Place,
+        place: &BackupLocation,
         entry: &Entry,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
@@ -108,7 +110,7 @@ impl Catalog {
         match self.label(place, entry, read)? {
             BackupLabel::Cluster { cluster, serial, servers } if cluster == self.cluster => {
                 let series = name::series(&entry.name, &servers);
-                // A number at the end of another name is no time.
+                // If the name does not follow our pattern, a number at its end is not a timestamp.
                 let made = if series.is_some() { file.made } else { signed(entry.changed) };
                 let serial = serial.unwrap_or(made.unsigned_abs());
                 self.saw(serial);
@@ -124,7 +126,7 @@ impl Catalog {
 
     fn label(
         &self,
-        place: &Place,
+        place: &BackupLocation,
         entry: &Entry,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupLabel> {
@@ -136,7 +138,10 @@ impl Catalog {
         let label = read();
         if let (Err(error), None) = (&label, before) {
             let (url, name) = &key;
-            tracing::warn!("{url}{name} cannot be read, so it is no backup and stays: {error}");
+            tracing::warn!(
+                "cannot read {url}{name}, so it is not counted as a backup and will not be \
+                 deleted: {error}"
+            );
         }
         let label = label.ok();
         self.known().labels.insert(key, (entry.clone(), label.clone()));
@@ -144,8 +149,9 @@ impl Catalog {
     }
 }
 
-/// Deletes a backup through `delete`, which says whether it was still there. Each deletion of a
-/// backup goes through here.
+/// Deletes a backup if this cluster provably made it, and logs the reason. `delete` removes the
+/// file and returns whether it still existed. Every deletion of a backup goes through this
+/// function.
 pub(super) fn delete(
     file: &BackupFile,
     reason: &str,
@@ -154,7 +160,8 @@ pub(super) fn delete(
     let path = file.location.strip_prefix("file://").unwrap_or(&file.location);
     if !file.ours() && !file.copy {
         return Err(io::Error::other(format!(
-            "{path} is not deleted: it does not show that this cluster has made it. Delete it by hand if it is not needed"
+            "{path} was not deleted, because it is not marked as a backup of this cluster. \
+             Delete it manually if you do not need it"
         )));
     }
     let failed = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
@@ -169,7 +176,7 @@ pub(super) fn delete(
     Ok(())
 }
 
-/// What a command or the retention has done, and what it could not do.
+/// The files that a backup operation processed, and the errors that occurred.
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) files: Vec<BackupFile>,
@@ -177,7 +184,7 @@ pub(super) struct Done {
 }
 
 impl Done {
-    /// Deletes each of these files: one that cannot go does not keep the others.
+    /// Deletes each of `files`, and continues after errors.
     pub(super) fn deleting<'a>(
         files: impl Iterator<Item = &'a BackupFile>,
         delete: impl Fn(&BackupFile) -> io::Result<()>,
@@ -192,10 +199,10 @@ impl Done {
         done
     }
 
-    /// Where no command waits for the result.
+    /// Logs the errors, for when no command is waiting for the result.
     pub(super) fn warn(&self) {
         for trouble in &self.troubles {
-            tracing::warn!("an old backup stays: {trouble}");
+            tracing::warn!("could not delete an old backup: {trouble}");
         }
     }
 }

@@ -1,14 +1,17 @@
-//! Decides which backups of the others this server copies, so that each outlives a card.
+//! Decides which of the other servers' backups this server copies, so that every backup survives
+//! the loss of a card.
 //!
-//! A backup that only one server has is copied by the next one with room, in the order of their
-//! ids. If that one does not, whatever keeps it, the turn passes to the one after it. All servers
-//! decide by the same lists; if two lists differ for a moment, there is a copy too many.
+//! A backup that exists on only one server is copied by the next server with enough space, in the
+//! order of their ids. If that server fails to copy it for any reason, the one after it takes over.
+//! All servers decide from the same lists; if their lists differ briefly, the result is one extra
+//! copy.
 //!
 //! # Invariants
 //!
-//! - Copies take no more room than `backup-copies` says: the oldest go first.
-//! - Only a copy goes for that, and only while the server that made it shows the original. A
-//!   copy without one may be all that is left of a backup, and does not count.
+//! - Copies use no more space than `backup-copies` allows. The oldest are deleted first.
+//! - Only a copy is deleted for that reason, and only while the server that made the backup lists
+//!   the original. A copy without an original may be all that is left of a backup, and is not
+//!   counted.
 
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::NodeId;
@@ -16,25 +19,26 @@ use k3s_server_base::types::NodeId;
 use super::ledger::COPIES_MAX;
 use super::retention;
 
-/// What a server has.
+/// The backups that one server has.
 #[derive(Clone, Debug)]
 pub(super) struct Inventory {
     pub(super) server: NodeId,
     pub(super) files: Vec<BackupFile>,
-    /// The largest copy that it takes now; an older release does not say.
+    /// The size of the largest copy that the server would accept now. Older releases do not report
+    /// it.
     pub(super) room: Option<u64>,
 }
 
-/// What to do about copies.
+/// The copies that this server should fetch and delete.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan<'a> {
-    /// To be fetched, and the server that has it.
+    /// The backups to fetch, each with the server that has it.
     pub(super) fetch: Vec<(NodeId, &'a BackupFile)>,
-    /// To be deleted here.
+    /// The local copies to delete.
     pub(super) delete: Vec<&'a BackupFile>,
 }
 
-/// The cluster's backups that one server alone has.
+/// Returns this cluster's backups that exist on only one server.
 pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFile)> {
     let holders = |name: &str| {
         all.iter().filter(|one| one.files.iter().any(|file| file.name == name)).count()
@@ -43,16 +47,20 @@ pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFi
     files.filter(move |(_, file)| file.ours != Some(false) && holders(&file.name) == 1)
 }
 
-/// How many servers may copy this file before `own`. `None`: `own` does not.
-fn turn(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -> Option<usize> {
+/// Returns how many servers are ahead of `own` in the order for copying `file`, or `None` if `own`
+/// cannot copy it.
+fn position(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -> Option<usize> {
     let able = all.iter().filter(|one| one.room.is_none_or(|room| file.bytes <= room));
     let mut ring: Vec<NodeId> = able.map(|one| one.server).filter(|id| *id != holder).collect();
     ring.sort_by_key(|id| (*id < holder, *id));
     ring.iter().position(|id| *id == own)
 }
 
-/// `all` are the servers that answer, with `own`. `room` is `backup-copies`. `missed` says how
-/// many turns have passed since a backup was first seen without a copy.
+/// Plans the copies of the server `own`.
+///
+/// `all` holds the reachable servers, including `own`, and `room` is the value of `backup-copies`.
+/// `missed` returns how many servers have had their chance to copy a backup since it was first seen
+/// without a copy.
 pub(super) fn plan(
     own: NodeId,
     all: &[Inventory],
@@ -66,7 +74,7 @@ pub(super) fn plan(
     };
     let kept = of(true).flat_map(|one| &one.files).filter(|file| file.copy && has_original(file));
     let wanted = lone(all).filter(|(holder, file)| {
-        turn(own, *holder, file, all).is_some_and(|turn| turn <= missed(&file.name))
+        position(own, *holder, file, all).is_some_and(|position| position <= missed(&file.name))
     });
     let mut copies: Vec<_> = kept.map(|file| (own, file)).chain(wanted).collect();
     copies.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
@@ -89,8 +97,8 @@ pub(super) fn plan(
 mod tests {
     use super::*;
 
-    /// Files of 6 bytes, named by their serial. `c` marks a copy, `f` a foreign file, `s` what
-    /// another server has put into a shared directory.
+    /// Builds an inventory of 6-byte files named by their serial. The suffix `c` marks a copy, `f`
+    /// a foreign file, and `s` a file that another server wrote to a shared directory.
     fn inventory(server: u64, files: &str) -> Inventory {
         let file = |word: &str| {
             let name = word.trim_end_matches(['c', 'f', 's']);
@@ -108,7 +116,7 @@ mod tests {
         Inventory { server: NodeId::new(server), files, room: Some(100) }
     }
 
-    /// `+` is fetched, `-` is deleted.
+    /// Formats a server's plan, with `+` for a fetch and `-` for a deletion.
     fn steps(own: u64, all: &[Inventory], room: u64, missed: usize) -> String {
         let plan = plan(NodeId::new(own), all, room, |_| missed);
         let fetch = plan.fetch.iter().map(|(_, file)| format!("+{}", file.name));
@@ -116,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn the_next_server_copies_what_only_one_has() {
+    fn next_server_copies_a_backup_that_has_no_copy() {
         let all = [inventory(1, "10 20 25f"), inventory(2, "10c"), inventory(3, "30")];
         assert_eq!([1, 2, 3].map(|own| steps(own, &all, 100, 0)), ["+30", "+20", ""]);
         assert_eq!(steps(1, &all[..1], 100, 9), "", "alone");
     }
 
     #[test]
-    fn the_turn_passes_a_server_without_room_at_once_and_an_idle_one_later() {
+    fn server_without_space_is_skipped_immediately_and_an_idle_one_after_a_delay() {
         let mut all = [inventory(1, ""), inventory(2, "10"), inventory(3, "")];
         assert_eq!([0, 1].map(|missed| steps(1, &all, 100, missed)), ["", "+10"]);
         all[2].room = Some(5);
@@ -131,16 +139,20 @@ mod tests {
     }
 
     #[test]
-    fn copies_stay_within_their_room_and_the_oldest_give_way() {
+    fn copies_stay_within_the_limit_and_the_oldest_are_deleted_first() {
         let mut all = [inventory(1, "10 30 40 50"), inventory(2, "10c 30c 5")];
         assert_eq!(steps(2, &all, 18, 0), "+50+40-10");
         assert_eq!(steps(2, &all, 0, 0), "-30-10");
         all[0].files[3].bytes = 19;
-        assert_eq!(steps(2, &all, 18, 0), "+40", "one that never fits pushes no other out");
+        assert_eq!(
+            steps(2, &all, 18, 0),
+            "+40",
+            "a backup that is too large displaces no other copy"
+        );
     }
 
     #[test]
-    fn only_a_copy_whose_original_is_in_sight_gives_way() {
+    fn copy_is_deleted_only_while_its_original_is_listed() {
         let shared = [inventory(1, "10 20 30f"), inventory(2, "10s 20s 30f")];
         assert_eq!(steps(2, &shared, 0, 9), "");
         let original_is_lost = [inventory(2, "10c 20c"), inventory(3, "10c 20s")];

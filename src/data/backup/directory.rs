@@ -1,4 +1,4 @@
-//! Lists, reads and deletes the backups in a directory, which may hold any other file as well.
+//! Lists, reads and deletes the backups in a directory, which may also contain unrelated files.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -11,14 +11,14 @@ use k3s_server_base::layout::BACKUPS;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::Config;
 
-use super::catalog::{self, Catalog, Done, Entry, Place};
+use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
 use super::ledger::Ledger;
 use super::write::FREE_BYTES_MIN;
 use super::{name, retention};
 use crate::etcd_file::label::{self, BackupLabel};
 use crate::etcd_file::snapshot::Part;
 
-/// Where a server with this configuration has its backups.
+/// Returns the backup directory of a server with this configuration.
 pub fn directory(config: &Config) -> PathBuf {
     config.backups.dir.clone().unwrap_or_else(|| config.db_dir.join(BACKUPS))
 }
@@ -34,13 +34,13 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// The one of this configuration.
+    /// Returns the configured backup directory.
     pub(super) fn of(config: &Config, env: &Env, catalog: Arc<Catalog>) -> Self {
         let (server, db_dir) = (config.node_name.clone(), config.db_dir.clone());
         Self { env: env.clone(), catalog, server, db_dir, path: directory(config) }
     }
 
-    /// Another one of the same server.
+    /// Returns another backup directory on the same server.
     pub(super) fn at(&self, path: &Path) -> Self {
         Self { path: path.to_owned(), ..self.clone() }
     }
@@ -49,22 +49,24 @@ impl Directory {
         &self.path
     }
 
-    /// Whether it is the one in the data directory, where no other server writes.
+    /// Returns whether this is the default directory inside the data directory, to which no other
+    /// server writes.
     pub(super) fn is_private(&self) -> bool {
         self.path == self.db_dir.join(BACKUPS)
     }
 
-    /// The server makes no directory but its own: the disk of another one may be missing.
+    /// Creates the directory if it is the default one. Any other is not created, because its disk
+    /// may not be mounted.
     pub(super) fn prepare(&self) -> io::Result<()> {
         if self.is_private() { self.env.disk.create_dir_all(&self.path) } else { Ok(()) }
     }
 
-    /// Which file an error is about is half of its message.
+    /// Prefixes an error with the path of the file `name`.
     pub(super) fn error(&self, name: &str, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("{}: {error}", self.path.join(name).display()))
     }
 
-    /// The largest backup that may be written here now.
+    /// Returns the size of the largest backup that may be written here now.
     pub(super) fn room(&self) -> u64 {
         let free = |path| blocking(|| self.env.disk.free_bytes(path));
         let free = free(&self.path)
@@ -72,14 +74,14 @@ impl Directory {
         free.unwrap_or(0).saturating_sub(FREE_BYTES_MIN)
     }
 
-    pub(super) fn place(&self) -> Place {
-        Place {
+    pub(super) fn place(&self) -> BackupLocation {
+        BackupLocation {
             url: format!("file://{}", self.path.join("").display()),
             holder: self.server.clone(),
         }
     }
 
-    /// The visible files. The length of one that cannot be opened is 0.
+    /// Lists the files that are not hidden. A file that cannot be opened has length 0.
     fn entries(&self) -> io::Result<Vec<Entry>> {
         let disk = &*self.env.disk;
         let paths = match disk.list(&self.path) {
@@ -88,7 +90,7 @@ impl Directory {
         };
         let entry = |path: &PathBuf| {
             let name = path.file_name()?.to_str().filter(|name| name::is_plain(name))?;
-            // Before it is opened: opening a pipe would wait for ever.
+            // Check the file type first, because opening a named pipe would block forever.
             let changed = disk.changed(path).ok()??;
             let bytes = disk.open(path, Open::Read).and_then(|file| file.len());
             Some(Entry { name: name.to_owned(), bytes: bytes.unwrap_or(0), changed })
@@ -102,7 +104,7 @@ impl Directory {
         label::read(bytes, &|from| Ok(Box::new(Part::new(Arc::clone(&file), from..bytes))))
     }
 
-    /// The backups, also those of K3s and of other clusters; the oldest first.
+    /// Lists the backups, including those of K3s and of other clusters, oldest first.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         blocking(|| {
             let (place, entries) = (self.place(), self.entries()?);
@@ -118,12 +120,16 @@ impl Directory {
         })
     }
 
-    /// A piece of a backup; empty at its end.
+    /// Reads up to `bytes` bytes of a backup from offset `from`. The result is empty at the end of
+    /// the file.
     pub(super) fn read(&self, name: &str, from: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let path = self.path.join(name);
         let is_file = name::is_plain(name) && self.env.disk.changed(&path)?.is_some();
         if !is_file || (from == 0 && self.label(name)? == BackupLabel::NoBackup) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "that is no name of a backup"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "this name does not refer to a backup",
+            ));
         }
         let file = self.env.disk.open(&path, Open::Read)?;
         let (end, mut piece) = (file.len()?.min(from.saturating_add(bytes)), Vec::new());
@@ -131,12 +137,12 @@ impl Directory {
         Ok(piece)
     }
 
-    /// Notes that this server has written this file as a copy.
+    /// Records that this server wrote the file as a copy of another server's backup.
     pub(super) async fn note_copy(&self, name: &str) -> io::Result<()> {
         Ledger::add(&self.env, &self.db_dir, name, &self.entries()?).await
     }
 
-    /// Deletes backups that [`Self::list`] has shown.
+    /// Deletes backups that [`Self::list`] returned.
     pub(super) fn delete<'a>(
         &self,
         files: impl Iterator<Item = &'a BackupFile>,
@@ -144,14 +150,15 @@ impl Directory {
     ) -> Done {
         let disk = &*self.env.disk;
         let remove = |file: &BackupFile| match disk.remove(&self.path.join(&file.name)) {
-            // Another server that shares the directory was quicker.
+            // Another server that shares the directory deleted it first.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             removed => removed.and_then(|()| disk.sync_dir(&self.path)).map(|()| true),
         };
         Done::deleting(files, |file| catalog::delete(file, reason, || remove(file)))
     }
 
-    /// Deletes the backups of these names. Any other file of such a name is refused.
+    /// Deletes the backups with these names. Reports an error for a file that is not one of this
+    /// cluster's backups.
     pub(super) fn delete_named(&self, names: &[String], reason: &str) -> io::Result<Done> {
         let listed = self.list()?;
         let found = |name: &String| {

@@ -1,13 +1,14 @@
-//! Notes which backups this server has copied from the others.
+//! Records which backups this server has copied from other servers.
 //!
-//! A backup of another server in this server's directory need not be a copy: the directory may be
-//! shared, or the file may be from the time of another node name.
+//! Another server's backup in this server's directory is not necessarily a copy: the directory may
+//! be shared, or this server may have had a different node name.
 //!
 //! # Format
 //!
-//! The file `backup-copies` in the data directory has a line for each copy: when it was written,
-//! in nanoseconds since 1970, a blank, and its name. The time tells a copy from the original on a
-//! disk that is mounted in the same place later. A line that is lost means that a file stays.
+//! The file `backup-copies` in the data directory has one line per copy: its modification time in
+//! nanoseconds since 1970, a space, and its name. The time distinguishes a copy from an original on
+//! a disk that is later mounted at the same path. If a line is lost, the file is merely never
+//! deleted.
 
 use std::io;
 use std::path::Path;
@@ -19,10 +20,10 @@ use super::catalog::Entry;
 
 const FILE: &str = "backup-copies";
 
-/// So many lines with the longest names fit a small file.
+/// The maximum number of copies. This many lines with the longest names still fit in a small file.
 pub(super) const COPIES_MAX: usize = 200;
 
-/// What is known of the backup files that were read before.
+/// The list of files that this server wrote as copies.
 #[derive(Debug, Default)]
 pub(super) struct Ledger(String);
 
@@ -42,7 +43,7 @@ impl Ledger {
         self.0.lines().any(|line| line == wanted)
     }
 
-    /// Adds the entry of this name, and drops the lines of files that are gone.
+    /// Adds the file `name` to the list, and drops files that no longer exist.
     pub(super) async fn add(
         env: &Env,
         db_dir: &Path,

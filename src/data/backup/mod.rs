@@ -1,24 +1,25 @@
-//! Backups of a running server: made on a schedule or on request, listed, copied, deleted.
+//! Creates, lists, copies and deletes the backups of a running server, on a schedule or on request.
 //!
-//! The leader makes the scheduled ones, because a quorum can do without its card. Nothing about
-//! backups is replicated: each file says which cluster has made it, and in which order.
+//! The leader creates the scheduled backups, because a quorum can commit writes without its card.
+//! No backup metadata is replicated: each file records which cluster made it and its position in
+//! the sequence.
 //!
 //! # Invariants
 //!
-//! - A file is deleted only if it has this cluster's id in it, or if this server has noted it as
-//!   a copy of its own making. The journal has a line for each, with the reason.
-//! - No file and no object is overwritten.
+//! - A file is deleted only if it contains this cluster's id, or if this server recorded it as a
+//!   copy that it made. Each deletion is logged with its reason.
+//! - No file or S3 object is ever overwritten.
 //!
 //! # Shape
 //!
-//! | | decides | does |
+//! | | decisions | I/O |
 //! |---|---|---|
-//! | what a file is | `name`, `catalog` | `directory`, `ledger` |
-//! | making one | `retention` | `service`, [`source`], `write`, `archive` |
-//! | on other servers | `copies` | `peers` |
-//! | in S3 | `retention` | `upload`, [`s3`] |
+//! | identifying files | `name`, `catalog` | `directory`, `ledger` |
+//! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
+//! | copies on other servers | `copies` | `peers` |
+//! | S3 | `retention` | `upload`, [`s3`] |
 //!
-//! `schedule` and `requests` call these: by the clock, and for `etcd-snapshot`.
+//! `schedule` calls these modules on a timer, and `requests` calls them for `etcd-snapshot`.
 
 pub mod s3;
 pub mod source;
@@ -42,5 +43,6 @@ pub use schedule::run;
 pub use service::BackupService;
 pub use upload::{fetch, run as run_upload};
 
-/// A large backup on a slow card, or through a slow line, takes less.
+/// The time after which a backup iteration counts as stuck. Even a large backup on a slow card or
+/// link takes less.
 const ROUND_MAX: std::time::Duration = std::time::Duration::from_hours(2);

@@ -1,19 +1,20 @@
-//! Names of backups, as in K3s: series, server and second, such as
-//! `etcd-snapshot-pi-1-1800000000`, and `.zip` if the file is compressed.
+//! Backup file names, which follow K3s: series, server and Unix time, such as
+//! `etcd-snapshot-pi-1-1800000000`, with `.zip` appended if the file is compressed.
 //!
-//! The *series* is `etcd-snapshot-name`, or `--name` of a command. Retention counts within one.
+//! The *series* is the value of `etcd-snapshot-name`, or of a command's `--name`. Retention applies
+//! to each series separately.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use k3s_server_base::types::unix_seconds;
 
-/// Ends the name of a compressed backup.
+/// The suffix of a compressed backup.
 pub(super) const ZIP: &str = ".zip";
 
-/// The series of a backup that a command asks for without a name, as in K3s.
+/// The default series of a backup requested by a command, as in K3s.
 pub(super) const ON_DEMAND: &str = "on-demand";
 
-/// Ends the name of a file that is not whole.
+/// The suffix of a file that is still being written.
 pub(super) const UNFINISHED: &str = ".unfinished";
 
 pub(super) fn of(series: &str, server: &str, made: SystemTime, compressed: bool) -> String {
@@ -25,20 +26,23 @@ fn split_time(name: &str) -> Option<(&str, SystemTime)> {
     Some((rest, UNIX_EPOCH.checked_add(Duration::from_secs(seconds.parse().ok()?))?))
 }
 
-/// The time in a name.
+/// Parses the creation time from a backup's name.
 pub(super) fn made(name: &str) -> Option<SystemTime> {
     split_time(name).map(|(_, made)| made)
 }
 
-/// The series, if one of these servers has given this name. Both may have `-` in them, so the name
-/// alone does not say where the series ends. Of the servers `1` and `pi-1` the longer one is meant.
+/// Returns the series of a backup named by one of `servers`.
+///
+/// Both parts may contain `-`, so the name alone does not show where the series ends. If several
+/// servers match, such as `1` and `pi-1`, the longest is used.
 pub(super) fn series<'a>(name: &'a str, servers: &[impl AsRef<str>]) -> Option<&'a str> {
     let (rest, _) = split_time(name)?;
     let before = |server: &str| rest.strip_suffix(server)?.strip_suffix('-');
     servers.iter().filter_map(|server| before(server.as_ref())).min_by_key(|series| series.len())
 }
 
-/// Whether a name from another server or a command means a visible file in the directory itself.
+/// Returns whether an untrusted name refers to a finished, non-hidden file directly in the
+/// directory.
 pub(super) fn is_plain(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('.') && !name.contains('/') && !name.ends_with(UNFINISHED)
 }
@@ -48,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_k3s_and_tell_when() {
+    fn names_match_k3s_and_contain_the_creation_time() {
         let time = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let plain = of("etcd-snapshot", "pi-1", time, false);
         assert_eq!(plain, "etcd-snapshot-pi-1-1800000000");

@@ -1,5 +1,5 @@
-//! Asks the other servers about backups: what they have, for a copy, and to make one that this
-//! server cannot make.
+//! Backup requests to other servers: listing their backups, fetching a copy, and creating a backup
+//! that this server cannot create.
 
 use std::io;
 use std::time::Duration;
@@ -17,17 +17,18 @@ use super::name;
 use super::service::BackupService;
 use super::write::{self, Out, Target};
 
-/// A server that has not said by then what it has counts as not answering.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for listing another server's backups.
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A large datastore on a slow card takes minutes, because the log comes first.
+/// The timeout for creating a backup. A large datastore on a slow card takes minutes, because the
+/// WAL has priority.
 const SAVE_TIMEOUT: Duration = Duration::from_hours(1);
 
 pub(super) fn request(operation: Operation) -> BackupsRequest {
     BackupsRequest { operation: Some(operation), ..BackupsRequest::default() }
 }
 
-/// What the other servers have, as far as they answer.
+/// Lists the backups of every other server that responds.
 pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
     let status = service.node().status();
     let names: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
@@ -35,11 +36,11 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
         let channel = service.connection().to(&member.client_urls).open().await.ok()?;
         let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
         let BackupsReply { files, room, .. } = reply.ok()?.into_inner();
-        let files = files.into_iter().filter_map(|file| understood(file, &names)).collect();
+        let files = files.into_iter().filter_map(|file| validate(file, &names)).collect();
         Some(Inventory { server: member.id, files, room })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
-    let answers = others.map(|member| tokio::time::timeout(ANSWER_TIMEOUT, ask(member)));
+    let answers = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, ask(member)));
     let all: Vec<Inventory> = join_all(answers).await.into_iter().flatten().flatten().collect();
     for file in all.iter().flat_map(|one| &one.files).filter(|file| file.ours()) {
         service.catalog().saw(file.serial);
@@ -47,9 +48,10 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
     all
 }
 
-/// An older release lists every file and says nothing about it. Those with the name of a member
-/// are taken for backups: enough to copy them, and not enough to delete anything.
-fn understood(file: BackupFile, members: &[&str]) -> Option<BackupFile> {
+/// Validates a file that a peer listed. An older release lists every file without metadata; those
+/// named after a member are treated as backups, which is enough to copy them but not to delete
+/// anything.
+fn validate(file: BackupFile, members: &[&str]) -> Option<BackupFile> {
     if !name::is_plain(&file.name) {
         return None;
     }
@@ -61,8 +63,8 @@ fn understood(file: BackupFile, members: &[&str]) -> Option<BackupFile> {
     Some(BackupFile { series, original, serial: file.made.unsigned_abs(), ..file })
 }
 
-/// The servers that may make a backup in the place of this one, in the order in which they are
-/// asked.
+/// Returns the servers that can create a backup instead of this one, in the order in which to try
+/// them.
 pub(super) fn fallbacks(service: &BackupService) -> Vec<Member> {
     let status = service.node().status();
     let others = status.members.iter().filter(|one| one.id != status.node && !one.learner);
@@ -71,7 +73,7 @@ pub(super) fn fallbacks(service: &BackupService) -> Vec<Member> {
     others
 }
 
-/// Has the first server that can make a backup, after this one has failed for a reason.
+/// Asks the other servers in turn to create a backup, after this server failed with `reason`.
 pub(super) async fn pass_on(
     service: &BackupService,
     save: BackupsRequest,
@@ -80,7 +82,8 @@ pub(super) async fn pass_on(
     let save = BackupsRequest { passed_on: true, ..save };
     let ask = async |member: &Member| {
         let connection = service.connection().to(&member.client_urls);
-        let channel = connection.open_for(SAVE_TIMEOUT).await.map_err(|_| "no answer")?;
+        let channel =
+            connection.open_for(SAVE_TIMEOUT).await.map_err(|_| "the server is not responding")?;
         let reply = AdminClient::new(channel).backups(save.clone()).await;
         reply.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
     };
@@ -89,7 +92,7 @@ pub(super) async fn pass_on(
         match ask(&member).await {
             Ok(reply) => {
                 if let Some(file) = reply.files.first() {
-                    tracing::info!("{} has made the backup instead: {}", member.name, file.name);
+                    tracing::info!("{} created the backup instead: {}", member.name, file.name);
                     service.made(file);
                 }
                 return Ok(reply);
@@ -102,13 +105,18 @@ pub(super) async fn pass_on(
     Err(error)
 }
 
-/// Copies a backup of another server.
+/// Copies a backup from the server `from` to the local directory.
 pub(super) async fn fetch(
     service: &BackupService,
     from: NodeId,
     file: &BackupFile,
 ) -> io::Result<()> {
-    let gone = || io::Error::new(io::ErrorKind::NotFound, "the server that has it has left");
+    let gone = || {
+        io::Error::new(
+            io::ErrorKind::NotFound,
+            "the server that has the backup has left the cluster",
+        )
+    };
     let urls = service.node().status().member(from).ok_or_else(gone)?.client_urls.clone();
     let channel = service.connection().to(&urls).open().await.map_err(io::Error::other)?;
     let (service, file) = (service.clone(), file.clone());
@@ -146,11 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_the_files_of_an_older_release_only_those_named_after_a_member_are_backups() {
+    fn files_of_an_older_release_are_backups_only_if_named_after_a_member() {
         let listed = |name: &str| {
             let file = BackupFile { name: name.into(), server: "b".into(), ..Default::default() };
-            understood(file, &["a", "b", "my-b"])
-                .map(|file| (file.series, file.original, file.ours))
+            validate(file, &["a", "b", "my-b"]).map(|file| (file.series, file.original, file.ours))
         };
         assert_eq!(listed("s-b-17"), Some(("s".into(), true, None)));
         assert_eq!(listed("s-my-b-17"), Some(("s".into(), false, None)));

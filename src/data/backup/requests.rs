@@ -1,4 +1,5 @@
-//! Does what `etcd-snapshot` or another server asks for: in a directory first, then in S3.
+//! Handles backup requests from `etcd-snapshot` and from other servers: first in the directory,
+//! then in S3.
 
 use std::io;
 use std::path::Path;
@@ -17,13 +18,14 @@ use super::service::{BackupService, Job, Named};
 use super::upload::{self, Task};
 use super::{name, peers, retention};
 
-/// What another server reads of a backup at once; gRPC's clients take messages of 4 MiB.
+/// The size of one piece when another server reads a backup. gRPC clients accept messages of up to
+/// 4 MiB.
 const READ_BYTES: u64 = 1 << 20;
 
-/// How long a server may take to catch up before it makes a backup for another one.
+/// The time that a server may take to catch up before it creates a backup for another server.
 const CATCH_UP: Duration = Duration::from_secs(10);
 
-const DELETE: &str = "`etcd-snapshot delete` names it";
+const DELETE: &str = "requested with `etcd-snapshot delete`";
 
 impl BackupManagement for BackupService {
     fn carry_out(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
@@ -47,7 +49,7 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         _ if request.dir.is_empty() => service.directory().clone(),
         path if path.is_absolute() => service.directory().at(path),
         path => {
-            return Err(invalid(format!("{}: expected a path that begins with /", path.display())));
+            return Err(invalid(format!("{}: expected an absolute path", path.display())));
         }
     };
     let s3 = S3Texts::given(&request.s3);
@@ -69,20 +71,20 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
             let series = series(name);
             let asked = retention.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
             let here = prune(&directory, &series, asked.unwrap_or(service.options().retention));
-            // `--s3-retention` is the more exact of the two flags.
+            // `--s3-retention` takes precedence, because it is the more specific flag.
             let own = request.s3_flags.iter().find(|flag| *flag == "etcd-s3-retention");
             let own = own.and_then(|flag| request.s3.get(flag)?.parse().ok());
             (here, Task::Prune { series, retention: own.or(asked) })
         }
         None => {
-            let text = "this release does not know what it is asked to do with its backups";
+            let text = "this release does not support the requested backup operation";
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     };
     if !request.with_s3 {
         return Ok(reply(service, here?));
     }
-    // A directory that cannot be read does not hide what S3 has.
+    // Continue with S3 even if the directory cannot be read.
     let here =
         here.unwrap_or_else(|error| Done { files: vec![], troubles: vec![error.to_string()] });
     Ok(reply(service, with_s3(service, here, there, &s3).await))
@@ -130,7 +132,7 @@ async fn save(
     };
     let task = Task::Put(directory.path().join(&file.name));
     let mut done = Done::from(vec![file]);
-    // The uploader brings a scheduled one, and tries again until it is there.
+    // A scheduled backup is uploaded by the upload task, which retries until it succeeds.
     if !asked.scheduled {
         done = with_s3(service, done, task, &S3Texts::given(&request.s3)).await;
     }

@@ -1,7 +1,7 @@
-//! Decides which backups may go, and when the next one is due.
+//! Decides which backups may be deleted, and when the next one is due.
 //!
-//! Backups are ordered by their serial, not by the time in their names: a board has no clock chip,
-//! and its clock may have been wrong in either direction.
+//! Backups are ordered by their serial number rather than the time in their names. A Pi has no
+//! real-time clock, so its time may have been wrong in either direction.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -11,20 +11,20 @@ use k3s_server_settings::config::CronSchedule;
 
 use super::name;
 
-/// The clocks of two servers may differ by so much.
+/// The tolerated difference between the clocks of two servers.
 const AHEAD_MAX: Duration = Duration::from_mins(10);
 
-/// Sorts the oldest first.
+/// Returns a sort key that puts the oldest backup first.
 pub(super) fn order(file: &BackupFile) -> (u64, i64, &str) {
     (file.serial, file.made, &file.name)
 }
 
-/// The newest of these backups, without those that are known not to be this cluster's.
+/// Returns the newest backup, ignoring files that are known to belong to another cluster.
 pub(super) fn newest<'a>(files: impl Iterator<Item = &'a BackupFile>) -> Option<&'a BackupFile> {
     files.filter(|file| file.ours != Some(false)).max_by_key(|file| order(file))
 }
 
-/// When a backup was made, unless its name says that this is still to come.
+/// Returns the creation time in a backup's name, unless that time is in the future.
 pub(super) fn made_before(file: &BackupFile, now: SystemTime) -> Option<SystemTime> {
     name::made(&file.name).filter(|made| is_past(*made, now))
 }
@@ -33,8 +33,9 @@ pub(super) fn is_past(time: SystemTime, now: SystemTime) -> bool {
     time <= now + AHEAD_MAX
 }
 
-/// The names that have to go so that the newest `retention` backups of a series stay; 0 keeps all.
-/// Only what is proven to be this cluster's counts, and a backup counts once with all its copies.
+/// Returns the names to delete so that the newest `retention` backups of `series` remain; 0 keeps
+/// all. Only backups that provably belong to this cluster are counted, and copies of a backup count
+/// once.
 pub(super) fn surplus<'a>(
     files: impl Iterator<Item = &'a BackupFile>,
     series: &str,
@@ -50,8 +51,8 @@ pub(super) fn surplus<'a>(
     names.filter(|name| seen.insert(*name)).skip(retention).collect()
 }
 
-/// The serial below which a backup of a series is too old to be copied. A server of an older
-/// release may still have such a one, and its copy would be deleted at once.
+/// Returns the serial number below which a backup of `series` is too old to copy. A server of an
+/// older release may still have such a backup, and a copy of it would be deleted immediately.
 pub(super) fn oldest_kept<'a>(
     files: impl Iterator<Item = &'a BackupFile>,
     series: &str,
@@ -62,13 +63,13 @@ pub(super) fn oldest_kept<'a>(
     serials.into_iter().nth_back(retention.checked_sub(1)?)
 }
 
-/// What the journal says of a backup that [`surplus`] names.
+/// Returns the reason that is logged when a [`surplus`] backup is deleted.
 pub(super) fn reason(series: &str, retention: usize) -> String {
-    format!("the retention keeps the newest {retention} of the backups named {series}")
+    format!("the retention policy keeps only the newest {retention} of the backups named {series}")
 }
 
-/// For how long a backup has been missing: since the first time of the schedule after the newest
-/// one. `None`: it is not due yet. Without any backup the first one is due at once.
+/// Returns how long the next backup is overdue, measured from the first scheduled time after the
+/// `newest` one, or `None` if it is not due yet. If there is no backup, one is due immediately.
 pub(super) fn overdue(
     schedule: &CronSchedule,
     newest: Option<SystemTime>,
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ones_stay_whatever_their_clocks_and_servers_were() {
+    fn newest_serials_are_kept_regardless_of_clocks_and_servers() {
         let files = [
             file("s-cellar-100", 100, Some(true)),
             file("s-attic-99999", 99_999, Some(true)),
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_proven_neither_goes_nor_takes_a_place() {
+    fn files_not_proven_to_be_ours_are_neither_deleted_nor_counted() {
         let files = [
             file("s-pi-1", 1, Some(false)),
             file("s-pi-2", 2, None),
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_due_when_a_time_of_the_schedule_has_passed_since_the_last_one() {
+    fn backup_is_due_once_a_scheduled_time_has_passed_since_the_last_one() {
         let schedule = CronSchedule::parse("CRON_TZ=UTC 0 * * * *").unwrap();
         let overdue = |newest: Option<u64>, now| {
             overdue(&schedule, newest.map(at), at(now)).map(|since| since.as_secs())
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_from_the_future_does_not_put_off_the_next_one() {
+    fn backup_dated_in_the_future_does_not_delay_the_next_one() {
         assert_eq!(made_before(&file("s-pi-130", 1, None), at(100)), Some(at(130)));
         assert_eq!(made_before(&file("s-pi-99999", 1, None), at(100)), None);
     }

@@ -1,8 +1,8 @@
-//! Follows the schedule: has a backup made when one is due, applies the retention, takes this
-//! server's copies, and warns when a backup is missing.
+//! Runs the backup schedule: creates a backup when one is due, applies the retention, fetches this
+//! server's copies, and warns if a backup is overdue.
 //!
-//! The leader makes the backup, or has another server make it. A time that has passed while no
-//! server could is made up for: a cluster that is off every night has its backups all the same.
+//! The leader creates the backup, or asks another server to. A scheduled time that was missed is
+//! caught up later, so a cluster that is powered off every night still gets its backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,26 +24,28 @@ use super::service::{BackupService, Job, Named, Step};
 use super::{peers, retention};
 use k3s_server_base::task_health;
 
-/// Between two looks at the clock, which may be set meanwhile.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(20);
+/// The interval at which the schedule is checked. The wall clock may be set at any time.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// A backup that has been due for so long is missing.
+/// The delay after which an overdue backup is logged as missing.
 const MISSING_AFTER: Duration = Duration::from_hours(2);
 
-/// How often a missing one is mentioned.
-const MENTION_EVERY: Duration = Duration::from_hours(24);
+/// The interval at which the warning about a missing backup is repeated.
+const WARN_EVERY: Duration = Duration::from_hours(24);
 
-/// A server's turn to copy a backup lasts for so many comparisons.
-const TURN_COMPARISONS: u32 = 2;
+/// The number of comparisons for which one server is responsible for copying a backup, before the
+/// next one tries.
+const COMPARISONS_PER_SERVER: u32 = 2;
 
-const NO_ROOM: &str = "newer copies fill `backup-copies`, and another server has the original";
+const NO_ROOM: &str =
+    "newer copies need the space allowed by `backup-copies`, and another server has the original";
 
-/// Between two comparisons of what the servers have.
+/// Returns the interval at which the servers' backup lists are compared.
 pub(super) fn compare_every(service: &BackupService) -> Duration {
-    service.options().compare_every.max(LOOK_EVERY).min(Timings::of_process().backup_settle)
+    service.options().compare_every.max(CHECK_INTERVAL).min(Timings::of_process().backup_settle)
 }
 
-/// Looks for as long as it is polled.
+/// Runs the backup schedule until the future is dropped.
 pub async fn run(service: BackupService) {
     let Some(schedule) = service.options().schedule.clone() else {
         return task_health::idle(std::future::pending()).await;
@@ -56,44 +58,46 @@ pub async fn run(service: BackupService) {
         settle,
         compared: None,
         failed: None,
-        mentioned: None,
+        last_warning: None,
         newest: None,
         made: None,
         lone: BTreeMap::new(),
         warned: BTreeSet::new(),
     };
-    // What there is can be told at once. What is missing cannot: others may still be starting.
-    scheduler.learn().await;
+    // Existing backups can be reported immediately. Missing ones cannot, because other servers may
+    // still be starting.
+    scheduler.list_all().await;
     task_health::rest(&*clock, settle).await;
     loop {
         task_health::allow(super::ROUND_MAX);
-        scheduler.look().await;
-        task_health::rest(&*clock, LOOK_EVERY.min(settle)).await;
+        scheduler.check().await;
+        task_health::rest(&*clock, CHECK_INTERVAL.min(settle)).await;
     }
 }
 
-/// A server that watches over the schedule.
+/// The state of the backup schedule on one server.
 struct Scheduler {
     service: BackupService,
     schedule: CronSchedule,
     settle: Duration,
-    /// When all servers were asked what they have.
+    /// The time at which the servers' backup lists were last compared.
     compared: Option<Instant>,
-    /// When an attempt failed.
+    /// The time of the last failed attempt.
     failed: Option<Instant>,
-    /// When a missing backup was mentioned.
-    mentioned: Option<Instant>,
-    /// The newest scheduled backup, as far as it is known.
+    /// The time of the last warning about a missing backup.
+    last_warning: Option<Instant>,
+    /// The newest known scheduled backup.
     newest: Option<BackupFile>,
-    /// When this server last had one made, by its own clock: the maker's may be wrong.
+    /// The local time at which this server last had a backup created. The creating server's clock
+    /// may be wrong.
     made: Option<SystemTime>,
-    /// Since when each backup without a copy has been seen so.
+    /// The time at which each backup was first seen without a copy.
     lone: BTreeMap<String, Instant>,
-    /// What the journal has said since the last backup.
+    /// The warnings logged since the last backup, so that they are not repeated.
     warned: BTreeSet<String>,
 }
 
-fn rests(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
+fn is_within(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
     since.is_some_and(|since| now.saturating_duration_since(since) < pause)
 }
 
@@ -102,16 +106,16 @@ fn files(all: &[Inventory]) -> impl Iterator<Item = &BackupFile> {
 }
 
 impl Scheduler {
-    async fn look(&mut self) {
+    async fn check(&mut self) {
         let clock = Arc::clone(&self.service.node().env().clock);
         let (now, role) = (clock.now(), self.service.node().status().role);
         if clock_is_unset(clock.wall()) || role == Role::Learner {
             return;
         }
-        let may_make = role == Role::Leader && !rests(self.failed, self.settle, now);
-        // Another server may have made one while it led.
+        let may_make = role == Role::Leader && !is_within(self.failed, self.settle, now);
+        // Refresh the lists first, because a previous leader may already have created the backup.
         let is_due = may_make && self.overdue(clock.wall()).is_some();
-        if is_due || !rests(self.compared, compare_every(&self.service), now) {
+        if is_due || !is_within(self.compared, compare_every(&self.service), now) {
             self.compared = Some(now);
             self.compare(now).await;
         }
@@ -119,10 +123,10 @@ impl Scheduler {
         if may_make && self.overdue(wall).is_some() {
             match self.make().await {
                 Ok(()) => (self.made, self.compared) = (Some(wall), None),
-                Err(_told) => self.failed = Some(clock.now()),
+                Err(_logged) => self.failed = Some(clock.now()),
             }
         }
-        self.tell(self.overdue(wall).unwrap_or_default(), now);
+        self.report_overdue(self.overdue(wall).unwrap_or_default(), now);
     }
 
     fn overdue(&self, wall: SystemTime) -> Option<Duration> {
@@ -154,11 +158,11 @@ impl Scheduler {
         }
     }
 
-    /// Learns what all servers have. This one is the last.
-    async fn learn(&mut self) -> Vec<Inventory> {
+    /// Lists the backups of all servers. This server's inventory is the last one.
+    async fn list_all(&mut self) -> Vec<Inventory> {
         let service = self.service.clone();
-        // This one first. In a shared directory, a backup that appears in between is then seen on
-        // the others, and not as one that this server alone has.
+        // List the local directory first. In a shared directory, a backup that appears in between
+        // is then seen on the other servers, rather than as one that only this server has.
         let own = service.directory().list().unwrap_or_else(|error| {
             self.warn(format!("cannot list the backups of this server: {error}"));
             Vec::new()
@@ -174,14 +178,14 @@ impl Scheduler {
             self.warned.clear();
         }
         self.newest = newest.cloned();
-        let shown = shown(&all);
-        backups::note(|seen| seen.newest = shown);
+        let newest_overall = newest_overall(&all);
+        backups::note(|seen| seen.newest = newest_overall);
         all
     }
 
-    /// Deletes here what is more than enough in the whole cluster, and takes over copies.
+    /// Deletes local backups that exceed the cluster-wide retention, and fetches copies.
     async fn compare(&mut self, now: Instant) {
-        let mut all = self.learn().await;
+        let mut all = self.list_all().await;
         let (series, count) = (&self.service.options().name, self.service.options().retention);
         let surplus = retention::surplus(files(&all), series, count);
         let surplus: BTreeSet<String> = surplus.into_iter().map(str::to_owned).collect();
@@ -201,10 +205,10 @@ impl Scheduler {
         let since = |name: &String| self.lone.get(name).copied().unwrap_or(now);
         self.lone =
             copies::lone(all).map(|(_, one)| (one.name.clone(), since(&one.name))).collect();
-        let turn = (compare_every(&service) * TURN_COMPARISONS).as_secs().max(1);
+        let period = (compare_every(&service) * COMPARISONS_PER_SERVER).as_secs().max(1);
         let missed = |name: &str| {
             let waited = self.lone.get(name).map_or(0, |since| (now - *since).as_secs());
-            usize::try_from(waited / turn).unwrap_or(usize::MAX)
+            usize::try_from(waited / period).unwrap_or(usize::MAX)
         };
         let (own, room) = (service.node().status().node, service.options().copies_room);
         let plan = copies::plan(own, all, room, missed);
@@ -214,35 +218,35 @@ impl Scheduler {
             match peers::fetch(&service, holder, file).await {
                 Ok(()) => tracing::info!(
                     { fields::CODE } = "backup-copied",
-                    "copied the backup {name} of {server}"
+                    "copied the backup {name} from {server}"
                 ),
-                // In a directory that they share.
+                // The servers share the directory.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => {
-                    self.warn(format!("cannot copy the backup {name} of {server}: {error}"));
+                    self.warn(format!("cannot copy the backup {name} from {server}: {error}"));
                 }
             }
         }
     }
 
-    fn tell(&mut self, overdue: Duration, now: Instant) {
+    fn report_overdue(&mut self, overdue: Duration, now: Instant) {
         backups::note(|seen| seen.overdue = overdue);
-        if overdue < MISSING_AFTER || rests(self.mentioned, MENTION_EVERY, now) {
+        if overdue < MISSING_AFTER || is_within(self.last_warning, WARN_EVERY, now) {
             return;
         }
-        self.mentioned = Some(now);
-        let why = backups::seen().trouble.unwrap_or_else(|| "no server has made one".to_owned());
+        self.last_warning = Some(now);
+        let why = backups::seen().trouble.unwrap_or_else(|| "no server has created one".to_owned());
         announce!(
             EventId::BackupMissing,
             { fields::REASON } = why.as_str(),
-            "a backup has been missing for {} hours: {why}",
+            "the scheduled backup is {} hours overdue: {why}",
             overdue.as_secs() / 3_600
         );
     }
 }
 
-/// The newest backup of any series, and the servers that have it.
-fn shown(all: &[Inventory]) -> Option<Newest> {
+/// Returns the newest backup of any series, with the servers that have it.
+fn newest_overall(all: &[Inventory]) -> Option<Newest> {
     let newest = retention::newest(files(all))?;
     let holders = files(all).filter(|file| file.name == newest.name);
     Some(Newest {

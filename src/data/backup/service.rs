@@ -1,4 +1,4 @@
-//! Makes the backups of this server, and tells the journal and the status how that went.
+//! Creates this server's backups, and reports the results to the journal and the status.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,7 @@ use super::source::BackupProducer;
 use super::{name, write};
 use crate::etcd_file::label::BackupStamp;
 
-/// Makes, lists and removes this server's backups. Cheap to clone.
+/// A shared handle that creates, lists and deletes this server's backups.
 #[derive(Clone)]
 pub struct BackupService(Arc<Inner>);
 
@@ -33,41 +33,41 @@ struct Inner {
     catalog: Arc<Catalog>,
     directory: Directory,
     options: config::BackupSettings,
-    /// To the other servers.
+    /// The connection settings for calling the other servers.
     connection: ClientTarget,
-    /// One backup at a time.
+    /// A lock that allows only one backup at a time.
     busy: Arc<tokio::sync::Mutex<()>>,
     troubles: Mutex<BTreeMap<Step, String>>,
 }
 
-/// What can fail, and be over, by itself.
+/// A stage of the backup process whose failure is tracked separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     Make,
     Upload,
 }
 
-/// What a backup is called.
+/// The way in which a backup's file name is chosen.
 #[derive(Clone, Debug)]
 pub(super) enum Named {
-    /// This, and server and time.
+    /// The series name, followed by the server and the time.
     Series(String),
-    /// Just this.
+    /// Exactly this name.
     File(String),
 }
 
-/// A backup to make.
+/// The parameters of a backup to create.
 #[derive(Clone, Debug)]
 pub(super) struct Job {
     pub(super) directory: Directory,
     pub(super) named: Named,
     pub(super) compress: bool,
-    /// Another server may still make it, so a failure here is only a warning.
+    /// Whether another server may still create the backup, so that a local failure is only a
+    /// warning.
     pub(super) has_fallback: bool,
 }
 
 impl BackupService {
-    /// Of the server that has this configuration.
     pub fn new(config: &Config, env: &Env, source: BackupProducer) -> Self {
         let catalog = Arc::new(Catalog::new(source.node().status().cluster));
         Self(Arc::new(Inner {
@@ -83,17 +83,17 @@ impl BackupService {
         }))
     }
 
-    /// The node whose store is backed up.
+    /// Returns the node whose store is backed up.
     pub fn node(&self) -> &Node {
         self.0.source.node()
     }
 
-    /// What lays the store out as a file.
+    /// Returns the producer that serializes the store as an etcd database file.
     pub fn source(&self) -> &BackupProducer {
         &self.0.source
     }
 
-    /// This server's name.
+    /// Returns this server's name.
     pub(super) fn server(&self) -> &str {
         &self.0.server
     }
@@ -106,7 +106,7 @@ impl BackupService {
         &self.0.catalog
     }
 
-    /// The configured one.
+    /// Returns the configured backup directory.
     pub(super) fn directory(&self) -> &Directory {
         &self.0.directory
     }
@@ -115,7 +115,8 @@ impl BackupService {
         &self.0.connection
     }
 
-    /// The largest copy that this server takes now. Without a schedule it takes none.
+    /// Returns the size of the largest copy that this server would accept now. Without a schedule
+    /// it accepts none.
     pub(super) fn room_for_a_copy(&self) -> u64 {
         let options = self.options();
         if options.schedule.is_some() {
@@ -125,13 +126,14 @@ impl BackupService {
         }
     }
 
-    /// A backup as the configuration describes it.
+    /// Returns a job with the configured directory and compression.
     pub(super) fn job(&self, named: Named) -> Job {
         let (directory, compress) = (self.directory().clone(), self.options().compress);
         Job { directory, named, compress, has_fallback: false }
     }
 
-    /// Makes a backup for D-Bus: under this very name, or without one under the time.
+    /// Creates a backup for a D-Bus caller, with exactly this file name, or with a generated one if
+    /// `name` is empty.
     pub async fn save_as(&self, name: &str) -> Result<PathBuf, String> {
         let named = match name {
             "" => Named::Series(name::ON_DEMAND.to_owned()),
@@ -141,17 +143,19 @@ impl BackupService {
         Ok(self.directory().path().join(file.name))
     }
 
-    /// Makes a backup here, to the end, even if the caller goes away; but not if the server stops.
+    /// Creates a backup on this server. It runs to completion even if the caller goes away, unless
+    /// the server stops.
     pub(super) async fn make(&self, job: Job) -> io::Result<BackupFile> {
         let (Named::Series(wanted) | Named::File(wanted)) = &job.named;
         if !is_file_name(wanted) || !name::is_plain(wanted) {
             let text = format!(
-                "{wanted:?} is no name for a backup: expected letters, digits, `.`, `-` and `_`, not beginning with `.` or `-`"
+                "{wanted:?} is not a valid backup name: expected letters, digits, `.`, `-` and \
+                 `_`, not starting with `.` or `-`"
             );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let busy = Arc::clone(&self.0.busy).try_lock_owned().map_err(|_| {
-            let text = "another backup is being made; try again when it is done";
+            let text = "another backup is in progress; try again when it has finished";
             io::Error::new(io::ErrorKind::ResourceBusy, text)
         })?;
         let (service, handle) = (self.clone(), tokio::runtime::Handle::current());
@@ -161,7 +165,7 @@ impl BackupService {
             match &made {
                 Ok(file) => service.written(&job.directory, file),
                 Err(error) if job.has_fallback => {
-                    tracing::warn!("this server cannot make the backup: {error}");
+                    tracing::warn!("this server cannot create the backup: {error}");
                 }
                 Err(error) => service.failed(&job.directory, error),
             }
@@ -170,7 +174,8 @@ impl BackupService {
         work.await.map_err(io::Error::other)?
     }
 
-    /// The file's name, and the time in it: two backups of one second have two names.
+    /// Returns the file name for a job, and the time in that name. The time is advanced until the
+    /// name is unused.
     fn free_name(&self, job: &Job) -> io::Result<(String, SystemTime)> {
         let mut made = self.0.env.clock.wall();
         let series = match &job.named {
@@ -190,7 +195,7 @@ impl BackupService {
     async fn write(&self, job: &Job) -> io::Result<BackupFile> {
         let (directory, catalog) = (&job.directory, self.catalog());
         directory.prepare().map_err(|error| directory.error("", &error))?;
-        // The new serial has to be above those that are there.
+        // List the existing backups, so that the new serial number exceeds theirs.
         directory.list()?;
         let (name, made) = self.free_name(job).map_err(|error| directory.error("", &error))?;
         let serial = catalog.next_serial(made);
@@ -219,7 +224,7 @@ impl BackupService {
         self.made(file);
     }
 
-    /// A backup was made just now, here or on another server.
+    /// Records that a backup was just created, on this or another server.
     pub(super) fn made(&self, file: &BackupFile) {
         let newest = Newest {
             name: file.name.clone(),
@@ -231,18 +236,18 @@ impl BackupService {
         self.trouble(Step::Make, None);
     }
 
-    /// No server has made the backup.
+    /// Logs and records that no server could create the backup.
     pub(super) fn failed(&self, directory: &Directory, error: &io::Error) {
         announce!(
             EventId::BackupFailed,
             { fields::PATH } = %directory.path().display(),
             { fields::REASON } = %error,
-            "no backup was made: {error}"
+            "the backup failed: {error}"
         );
         self.trouble(Step::Make, Some(error.to_string()));
     }
 
-    /// Counts a failure and shows it in the status, or ends that.
+    /// Records a failure of `step` for the status and metrics, or clears it if `text` is `None`.
     pub(super) fn trouble(&self, step: Step, text: Option<String>) {
         let mut troubles = self.0.troubles.lock().unwrap_or_else(PoisonError::into_inner);
         let (failed, had_some) = (u64::from(text.is_some()), !troubles.is_empty());

@@ -1,4 +1,5 @@
-//! `etcdctl snapshot save`: the store at one moment, laid out as etcd's database file.
+//! Serializes a consistent view of the store as an etcd database file, for backups and `etcdctl
+//! snapshot save`.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,21 +24,23 @@ use k3s_server_cluster::token::{Password, sealed};
 use k3s_server_raft::{Member, Node};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// History read from the store at a time. A write may wait for the processor meanwhile.
+/// The amount of history read from the store at a time. A write may have to wait for the CPU during
+/// one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// One moment of the store, and what etcd's file wants to know besides.
-struct Moment {
+/// A point-in-time view of the store, with the other data that an etcd file needs.
+struct StoreSnapshot {
     view: ReadTxn,
     applied: LogId,
     members: Arc<[Member]>,
-    /// What the file says of this cluster.
+    /// The rows that identify this cluster in the file.
     origin: Vec<origin::OriginRow>,
-    /// The store cannot be closed while a moment of it is read.
+    /// The shutdown signal. The backup must end then, because the store cannot close while a view
+    /// is open.
     stopping: watch::Receiver<bool>,
 }
 
-/// Makes backups of a node's store. Cheap to clone.
+/// A shared handle that produces backups of a node's store.
 #[derive(Clone)]
 pub struct BackupProducer(Arc<Inner>);
 
@@ -46,11 +49,11 @@ struct Inner {
     pki: Pki,
     password: Current,
     stopping: watch::Receiver<bool>,
-    /// The CA under the seal of a token, which takes a second to make.
+    /// The cached CA, encrypted with the token. Encrypting it takes a second.
     authority: Mutex<Option<(Password, Option<Vec<u8>>)>>,
 }
 
-impl Revisions for Moment {
+impl Revisions for StoreSnapshot {
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
@@ -58,7 +61,7 @@ impl Revisions for Moment {
         let mut from = Revision::new(0);
         while from <= self.view.revision() {
             if *self.stopping.borrow() {
-                return Err(WriteError::Io(given_up()));
+                return Err(WriteError::Io(stopping_error()));
             }
             let (chunk, looked_at) = self.view.events(from, None, CHUNK_BYTES).map_err(io_error)?;
             for revision in chunk {
@@ -66,7 +69,7 @@ impl Revisions for Moment {
                     let tombstone = event.r#type() == EventType::Delete;
                     let mut kv = event.kv.clone().unwrap_or_default();
                     if tombstone {
-                        // As etcd stores it: nothing but the key.
+                        // etcd stores only the key for a deletion.
                         kv = KeyValue { key: kv.key, ..KeyValue::default() };
                     }
                     let key_value = kv.encode_to_vec();
@@ -84,7 +87,7 @@ impl Revisions for Moment {
     }
 }
 
-fn given_up() -> io::Error {
+fn stopping_error() -> io::Error {
     io::Error::other("the server is stopping")
 }
 
@@ -92,7 +95,7 @@ fn io_error(error: StoreError) -> WriteError {
     WriteError::Io(io::Error::other(error))
 }
 
-impl Moment {
+impl StoreSnapshot {
     fn of(source: &Inner, stamp: Option<&BackupStamp>) -> Result<Self, StoreError> {
         let node = &source.node;
         let view = node.store().read()?;
@@ -129,8 +132,8 @@ impl Moment {
         })
     }
 
-    /// Measures, then streams from a thread of its own: the file is never in memory or on this
-    /// node's card.
+    /// Computes the file's size, and then streams it from a separate thread. The whole file is
+    /// never held in memory or written to this node's card.
     fn stream(self) -> io::Result<BackupStream> {
         let plan = self.with_file(|file| file.plan()).map_err(io::Error::other)?;
         let bytes = plan.bytes();
@@ -138,8 +141,8 @@ impl Moment {
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             let written = self.with_file(|file| file.write(&plan, &mut writer));
             if let Err(error) = written {
-                // The reader sees a short stream and reports it to the client, unless that has
-                // gone.
+                // The reader sees a truncated stream and reports that to the client, if it is still
+                // there.
                 tracing::debug!(%error, "backup ended early");
             }
         })?;
@@ -147,7 +150,7 @@ impl Moment {
     }
 }
 
-/// Writes a state that no node runs on as etcd's file, without a checksum.
+/// Writes the state of a stopped node as an etcd database file, without a checksum.
 pub(crate) fn write_stopped(
     view: ReadTxn,
     members: Vec<Member>,
@@ -155,12 +158,13 @@ pub(crate) fn write_stopped(
     out: &mut dyn io::Write,
 ) -> Result<(), WriteError> {
     let (applied, stopping) = (view.applied().unwrap_or_default(), watch::channel(false).1);
-    let moment = Moment { view, applied, members: members.into(), origin: origin.rows(), stopping };
-    moment.with_file(|file| file.write(&file.plan()?, out).map(drop))
+    let snapshot =
+        StoreSnapshot { view, applied, members: members.into(), origin: origin.rows(), stopping };
+    snapshot.with_file(|file| file.write(&file.plan()?, out).map(drop))
 }
 
 impl Inner {
-    /// The CA, sealed with this password.
+    /// Returns the CA encrypted with `password`, from the cache if possible.
     fn authority(&self, cluster: ClusterId, password: Password) -> Option<Vec<u8>> {
         let mut sealed = self.authority.lock().unwrap_or_else(PoisonError::into_inner);
         match &*sealed {
@@ -173,12 +177,13 @@ impl Inner {
         }
     }
 
-    /// A node that cannot read its CA's key makes backups without it.
+    /// Encrypts the CA with `password`. Returns `None` if the CA's key cannot be read; backups then
+    /// omit the CA.
     fn seal(&self, cluster: ClusterId, password: &Password) -> Option<Vec<u8>> {
         let authority_key_pem = match self.pki.authority_key_pem() {
             Ok(key) => key?.into(),
             Err(error) => {
-                tracing::warn!(%error, "backups are made without the cluster's CA");
+                tracing::warn!(%error, "backups will not include the cluster's CA, because its key cannot be read");
                 return None;
             }
         };
@@ -194,7 +199,7 @@ impl Inner {
 }
 
 impl BackupProducer {
-    /// Of this node. `password` is the token's.
+    /// Creates a producer for `node`. `password` is the password of the cluster's token.
     pub fn new(
         node: &Node,
         pki: &Pki,
@@ -214,12 +219,13 @@ impl BackupProducer {
         &self.0.node
     }
 
-    /// The store as it is now. May block.
+    /// Starts streaming the current state of the store. May block.
     pub fn stream(&self, stamp: Option<&BackupStamp>) -> io::Result<BackupStream> {
-        Moment::of(&self.0, stamp).map_err(io::Error::other)?.stream()
+        StoreSnapshot::of(&self.0, stamp).map_err(io::Error::other)?.stream()
     }
 
-    /// Gives up on a backup when the server stops: it would keep the process for minutes.
+    /// Runs `work`, but aborts it if the server stops. A backup would otherwise delay the shutdown
+    /// for minutes.
     pub(crate) async fn unless_stopping<T>(
         &self,
         work: impl Future<Output = io::Result<T>>,
@@ -227,13 +233,13 @@ impl BackupProducer {
         let stopping = &self.0.stopping;
         tokio::select! {
             biased;
-            () = stopped(stopping.clone()) => Err(given_up()),
-            // A stream that has ended for this reason does not say why.
-            done = work => done.map_err(|error| if *stopping.borrow() { given_up() } else { error }),
+            () = stopped(stopping.clone()) => Err(stopping_error()),
+            // A stream that was cut short by the shutdown does not report that as the cause.
+            done = work => done.map_err(|error| if *stopping.borrow() { stopping_error() } else { error }),
         }
     }
 
-    /// For `etcdctl snapshot save`.
+    /// Returns the source that serves `etcdctl snapshot save`.
     pub fn for_clients(&self) -> BackupSource {
         let source = self.clone();
         Arc::new(move || source.stream(None))

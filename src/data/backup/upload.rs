@@ -1,7 +1,7 @@
-//! Brings backups to S3-compatible storage, and lists and deletes them there.
+//! Uploads backups to S3-compatible storage, and lists and deletes them there.
 //!
-//! The server that has made the newest scheduled backup brings it. It looks first what the storage
-//! has, so one that was cut off or switched off meanwhile catches up.
+//! The server that created the newest scheduled backup uploads it. It first checks what the bucket
+//! contains, so it catches up after having been disconnected or powered off.
 
 use std::cell::Cell;
 use std::io::{self, Read as _};
@@ -19,9 +19,9 @@ use k3s_server_base::timings::Timings;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
 
-use super::catalog::{self, Catalog, Done, Entry, Place};
+use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
 use super::s3::{Bucket, BucketError, apart};
-use super::schedule::{LOOK_EVERY, compare_every};
+use super::schedule::{CHECK_INTERVAL, compare_every};
 use super::service::{BackupService, Step};
 use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
 use super::{name, retention};
@@ -29,10 +29,10 @@ use crate::etcd_file::label;
 use k3s_server_base::task_health;
 use k3s_server_k3s::objects::secret;
 
-/// What K3s calls the holder of these backups.
+/// The node name that K3s shows for backups in S3.
 const S3_HOLDER: &str = "s3";
 
-/// What a command asks of S3.
+/// An S3 operation that a command requested.
 #[derive(Debug)]
 pub(super) enum Task {
     Put(PathBuf),
@@ -41,53 +41,53 @@ pub(super) enum Task {
         names: Vec<String>,
         reason: &'static str,
     },
-    /// Without a number, `etcd-s3-retention` counts.
+    /// Apply the retention. If no count is given, `etcd-s3-retention` is used.
     Prune {
         series: String,
         retention: Option<usize>,
     },
 }
 
-/// Looks for as long as it is polled.
+/// Uploads this server's scheduled backups until the future is dropped.
 pub async fn run(service: BackupService) {
     let options = service.options();
     if options.schedule.is_none() || !options.s3.is_on() {
         return task_health::idle(std::future::pending()).await;
     }
     let clock = Arc::clone(&service.node().env().clock);
-    let look_every = LOOK_EVERY.min(Timings::of_process().backup_settle);
-    let (mut brought, mut told) = (None, None);
+    let check_interval = CHECK_INTERVAL.min(Timings::of_process().backup_settle);
+    let (mut uploaded, mut logged) = (None, None);
     loop {
-        task_health::rest(&*clock, look_every).await;
+        task_health::rest(&*clock, check_interval).await;
         task_health::allow(super::ROUND_MAX);
-        // The scheduler warns of a directory that cannot be listed.
+        // Ignore errors: the scheduler already warns about a directory that cannot be listed.
         let files = service.directory().list().unwrap_or_default();
         let is_own = |file: &&BackupFile| {
             file.series == options.name
                 && name::series(&file.name, &[service.server()]) == Some(&file.series)
         };
         let newest = retention::newest(files.iter().filter(is_own));
-        let result = match newest.filter(|file| Some(&file.name) != brought.as_ref()) {
-            Some(file) => bring_scheduled(&service, file.clone()).await,
+        let result = match newest.filter(|file| Some(&file.name) != uploaded.as_ref()) {
+            Some(file) => upload_scheduled(&service, file.clone()).await,
             None => Ok(()),
         };
         let Err(error) = result else {
-            (brought, told) = (newest.map(|file| file.name.clone()), None);
+            (uploaded, logged) = (newest.map(|file| file.name.clone()), None);
             service.trouble(Step::Upload, None);
             continue;
         };
-        let text = format!("the newest backup is not in S3: {error}");
-        if told.as_ref() != Some(&text) {
+        let text = format!("the newest backup could not be uploaded to S3: {error}");
+        if logged.as_ref() != Some(&text) {
             announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
         }
-        told = Some(text);
-        service.trouble(Step::Upload, told.clone());
+        logged = Some(text);
+        service.trouble(Step::Upload, logged.clone());
         task_health::rest(&*clock, compare_every(&service)).await;
     }
 }
 
-/// Brings a scheduled backup of this server, unless the storage has it or a later one.
-async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<(), BucketError> {
+/// Uploads one of this server's scheduled backups, unless the bucket already has it or a newer one.
+async fn upload_scheduled(service: &BackupService, file: BackupFile) -> Result<(), BucketError> {
     let (path, wall) =
         (service.directory().path().join(&file.name), service.node().env().clock.wall());
     let (name, no_flags) = (file.name.clone(), S3Texts::default());
@@ -95,11 +95,12 @@ async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<()
         let entries = folder.entries()?;
         let mut there = folder.series(&entries, &file.series)?;
         if there.iter().any(|one| one.ours() && one.name == file.name) {
-            // A power cut may have come between the upload and this.
+            // Prune again, in case a power cut came between the upload and the pruning.
             folder.prune(&there, &file.series, folder.retention, &file.name).warn();
             return Ok(true);
         }
-        // After a restore on a new card, one from a wrong clock may have the higher serial.
+        // After a restore on a new card, a backup made with a wrong clock may have the higher
+        // serial.
         let is_later = |one: &BackupFile| {
             file.serial < one.serial && retention::made_before(one, wall).is_some()
         };
@@ -110,12 +111,12 @@ async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<()
         if put.is_ok() {
             tracing::info!(
                 { fields::CODE } = "backup-uploaded",
-                "brought the backup {} to S3",
+                "uploaded the backup {} to S3",
                 file.name
             );
             there.push(file.clone());
         }
-        // Also if that has failed: the bucket may be full.
+        // Prune even if the upload failed, because the bucket may be full.
         folder.prune(&there, &file.series, folder.retention, &file.name).warn();
         put.map(|_| true)
     });
@@ -125,7 +126,7 @@ async fn bring_scheduled(service: &BackupService, file: BackupFile) -> Result<()
     Ok(())
 }
 
-/// Does in S3 what a command asks for, if backups go there.
+/// Performs a command's operation in S3, if S3 is enabled.
 pub(super) async fn carry_out(
     service: &BackupService,
     task: Task,
@@ -134,7 +135,7 @@ pub(super) async fn carry_out(
     let done = in_folder(service, asked, move |folder| match task {
         Task::Put(path) => {
             let entries = match folder.entries() {
-                // A key that may only write.
+                // The access key may have write permission only.
                 Err(BucketError::Refused { code, .. }) if code == "AccessDenied" => Vec::new(),
                 entries => entries?,
             };
@@ -157,8 +158,8 @@ pub(super) async fn carry_out(
     Ok(done.await?.unwrap_or_default())
 }
 
-/// Works in the storage of this configuration and of what a command says besides. `None`: backups
-/// stay on the cards.
+/// Runs `work` on the configured S3 folder, with the command's settings in `asked` taking
+/// precedence. Returns `None` if S3 is not enabled.
 async fn in_folder<T: Send + 'static>(
     service: &BackupService,
     asked: &S3Texts,
@@ -177,19 +178,19 @@ async fn in_folder<T: Send + 'static>(
     let (s3, node, catalog) = (texts.read()?, service.node().clone(), service.catalog().clone());
     let done = apart(move || {
         let bucket = Bucket::open(&s3)?;
-        let place = Place { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
+        let place = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
         work(&Folder { bucket, place, catalog, node, retention: s3.retention })
     });
     done.await.map(Some)
 }
 
-/// The backups in a folder of a bucket. It waits for the storage.
+/// The backups in one folder of a bucket. All methods block.
 struct Folder {
     bucket: Bucket,
-    place: Place,
+    place: BackupLocation,
     catalog: Arc<Catalog>,
     node: Node,
-    /// `etcd-s3-retention`
+    /// The value of `etcd-s3-retention`.
     retention: usize,
 }
 
@@ -200,30 +201,32 @@ impl Folder {
         Ok(entries)
     }
 
-    /// Reads which cluster has made each of these.
+    /// Reads the label of each entry to find out which cluster made it.
     fn describe<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,
     ) -> Result<Vec<BackupFile>, BucketError> {
         let describe = |entry: &Entry| {
-            // Each further object would wait for a silent storage again.
-            let silent = Cell::new(None);
+            // Stop at a transient error, because every further object would time out as well.
+            let transient_error = Cell::new(None);
             let open = |from| -> io::Result<Box<dyn io::Read>> {
                 let download = self.bucket.get(&entry.name, from).map_err(|error| {
                     let text = error.to_string();
-                    silent.set(Some(error).filter(BucketError::passes));
+                    transient_error.set(Some(error).filter(BucketError::is_transient));
                     io::Error::other(text)
                 });
                 Ok(Box::new(download?))
             };
             let read = || label::read(entry.bytes, &open);
             let file = self.catalog.describe(&self.place, entry, read);
-            silent.take().map_or_else(|| Ok(file.unwrap_or_else(|| self.place.file(entry))), Err)
+            transient_error
+                .take()
+                .map_or_else(|| Ok(file.unwrap_or_else(|| self.place.file(entry))), Err)
         };
         entries.map(describe).collect()
     }
 
-    /// This cluster's backups of a series.
+    /// Returns this cluster's backups in `series`.
     fn series(&self, entries: &[Entry], series: &str) -> Result<Vec<BackupFile>, BucketError> {
         let may_be = |one: &&Entry| one.name.starts_with(series) && name::made(&one.name).is_some();
         let mut files = self.describe(entries.iter().filter(may_be))?;
@@ -236,7 +239,7 @@ impl Folder {
         Done::deleting(files, |file| catalog::delete(file, reason, || remove(&file.name)))
     }
 
-    /// Deletes all but the newest `count` of a series, and never the one that was `just_made`.
+    /// Deletes all but the newest `count` backups of a series, and never deletes `just_made`.
     fn prune(&self, files: &[BackupFile], series: &str, count: usize, just_made: &str) -> Done {
         let mut surplus = retention::surplus(files.iter(), series, count);
         surplus.remove(just_made);
@@ -244,25 +247,32 @@ impl Folder {
         self.delete(surplus, &retention::reason(series, count))
     }
 
-    /// Brings a file there, unless one of `entries` has its name.
+    /// Uploads a file, unless one of `entries` already has its name.
     fn put(&self, path: &Path, entries: &[Entry]) -> Result<BackupFile, BucketError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if entries.iter().any(|entry| entry.name == name) {
             return Err(BucketError::Unusable(format!(
-                "{} is there already, and is not overwritten; give each cluster its own etcd-s3-folder",
+                "{} already exists and will not be overwritten; give each cluster its own \
+                 etcd-s3-folder",
                 self.bucket.location(&name)
             )));
         }
         let env = self.node.env();
         let file = env.disk.open(path, Open::Read)?;
         let bytes = file.len()?;
-        self.bucket.put(&name, bytes, &mut |at, out| read_behind(&self.node, &*file, at, out))?;
+        self.bucket
+            .put(&name, bytes, &mut |at, out| read_yielding_to_wal(&self.node, &*file, at, out))?;
         Ok(self.place.file(&Entry { name, bytes, changed: env.clock.wall() }))
     }
 }
 
-/// The log comes first, here too.
-fn read_behind(node: &Node, file: &dyn DiskFile, at: u64, out: &mut [u8]) -> io::Result<()> {
+/// Reads from a backup file in pieces, and pauses while the WAL is waiting for the card.
+fn read_yielding_to_wal(
+    node: &Node,
+    file: &dyn DiskFile,
+    at: u64,
+    out: &mut [u8],
+) -> io::Result<()> {
     let mut at = at;
     for piece in out.chunks_mut(PIECE_BYTES) {
         let mut waited = Duration::ZERO;
@@ -276,8 +286,8 @@ fn read_behind(node: &Node, file: &dyn DiskFile, at: u64, out: &mut [u8]) -> io:
     Ok(())
 }
 
-/// Brings a backup from S3 to a directory, for a restore. `None`: there is none of this name. A
-/// download that fails leaves no file.
+/// Downloads a backup from S3 into a directory, for a restore. Returns `None` if there is no backup
+/// of that name. A failed download leaves no file behind.
 pub async fn fetch(
     config: &Config,
     env: &Env,
@@ -295,7 +305,7 @@ pub async fn fetch(
         env.disk.sync_dir(into)?;
         Ok(Some(path))
     };
-    // It may not have been created; the error that counts is the first one.
+    // Ignore a cleanup error, because the file may never have been created.
     fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
 }
 
@@ -314,7 +324,7 @@ fn download(
     let free = disk.free_bytes(into)?;
     if free < entry.bytes {
         let (needed, free) = ((entry.bytes >> 20) + 1, free >> 20);
-        let text = format!("{name} needs {needed} MiB on this card, and {free} MiB are free");
+        let text = format!("{name} needs {needed} MiB on this card, but only {free} MiB are free");
         return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
     }
     let (mut from, file) = (bucket.get(name, 0)?, disk.open(out, Open::Create)?);

@@ -1,15 +1,16 @@
-//! Writes a backup to a file without getting in the way of the log.
+//! Writes a backup to a file without delaying the WAL.
 //!
-//! Both may be on one card, and a card that has megabytes to write lets an fsync wait. So a backup
-//! goes there and is read back in small pieces, each followed by a pause ([`pause`]); while an
-//! fsync of the log waits, no piece begins.
+//! Both may be on the same card, and an fsync has to wait while the card has megabytes to write. A
+//! backup is therefore written and read back in small pieces, each followed by a [`pause`], and no
+//! piece starts while a WAL fsync is waiting.
 //!
 //! # Invariants
 //!
-//! - A file has its name only when it is whole and durable, and the card has given it back.
-//! - What is not whole is removed: at once, or after a power cut by a later backup. Until then it
-//!   is `NAME.CLUSTER.SERVER.unfinished`, with both ids, which no other writer uses.
-//! - Memory does not grow with the datastore.
+//! - A file gets its final name only when it is complete, durable, and has been read back from the
+//!   card.
+//! - An incomplete file is deleted immediately or, after a power cut, by a later backup. Until then
+//!   its name is `NAME.CLUSTER.SERVER.unfinished`, with both ids, which no other writer uses.
+//! - Memory use does not depend on the size of the datastore.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -24,30 +25,31 @@ use super::archive::Archive;
 use super::name::{self, UNFINISHED};
 use crate::etcd_file::label::BackupStamp;
 
-/// No server works on an unfinished file that has not changed for so long.
+/// The time without a change after which an unfinished file counts as abandoned.
 const ABANDONED: Duration = Duration::from_hours(1);
 
-/// What goes to the card at once: an fsync of the log waits some 3 ms for it.
+/// The number of bytes written at a time. One piece delays a WAL fsync by about 3 ms.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
-/// Room that a backup leaves on its file system: the datastore comes first.
+/// The free space that a backup must leave on its file system for the datastore.
 pub(super) const FREE_BYTES_MIN: u64 = 128 << 20;
 
-/// Longest pause after a piece, so that a card that hangs once does not cost minutes.
+/// The longest pause after a piece, so that a single stall of the card does not cost minutes.
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Between two looks at a log that waits for its card.
+/// The interval for polling whether the WAL is still waiting for the card.
 pub(super) const STALL_POLL: Duration = Duration::from_millis(2);
 
-/// How long the log has the card for itself after a piece that took so long.
+/// Returns how long to leave the card to the WAL after a piece that took `took`.
 ///
-/// In a cluster a client notices this card only while another one pauses, which is some percent of
-/// the time. With a fifth of the card for the backup, less than one write in a hundred meets both.
+/// In a cluster, a client notices this card only while another card stalls, which is a few percent
+/// of the time. If the backup uses a fifth of the card's time, fewer than one write in a hundred is
+/// affected by both.
 fn pause(took: Duration, is_log_written: bool) -> Duration {
     (took * if is_log_written { 4 } else { 1 }).min(PAUSE_MAX)
 }
 
-/// What the bytes become on their way.
+/// The encoding of the backup file: plain or zip.
 enum Packing {
     Plain(Vec<u8>),
     Zip(Box<Archive>),
@@ -77,7 +79,8 @@ impl Packing {
     }
 }
 
-/// The name of a file until it is whole. Dropping it removes what still has this name.
+/// The temporary path of a file that is being written. Dropping it deletes the file, unless it has
+/// been renamed.
 struct Unfinished<'a> {
     env: &'a Env,
     path: PathBuf,
@@ -93,23 +96,24 @@ impl<'a> Unfinished<'a> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        // It was renamed, or the card has a fault that the caller tells.
+        // Ignore errors: either the file was renamed, or the card has a fault that the caller
+        // reports.
         self.env.disk.remove(&self.path).ok();
     }
 }
 
-/// Where a backup is to be.
+/// The destination of a backup.
 #[derive(Clone, Copy)]
 pub(super) struct Target<'a> {
     pub(super) path: &'a Path,
-    /// Only this server writes to its directory.
+    /// Whether only this server writes to the directory.
     pub(super) is_private: bool,
 }
 
-/// Removes the backups of this cluster that a power cut has left unfinished.
+/// Deletes this cluster's backups that a power cut left unfinished.
 fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Result<()> {
     let (env, cluster) = (node.env(), node.status().cluster.to_string());
-    // An earlier release gave them no ids.
+    // Earlier releases did not put ids into these names.
     let is_ours = |rest: &str| {
         rest.rsplit('.').nth(1) == Some(&cluster) || (is_private && name::made(rest).is_some())
     };
@@ -122,14 +126,14 @@ fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Resu
         let age = env.clock.wall().duration_since(changed).unwrap_or_else(|ahead| ahead.duration());
         if ABANDONED < age {
             env.disk.remove(&path)?;
-            tracing::info!("deleted {}: a backup that was never finished", path.display());
+            tracing::info!("deleted the unfinished backup {}", path.display());
         }
     }
     Ok(())
 }
 
-/// Writes a backup of the node's store to a new file, packed if there is a stamp for the archive.
-/// Durable when this returns its length. Blocks: for a thread of its own.
+/// Writes a backup to a new file, and returns its length once it is durable. The file is a zip
+/// archive if `packed` gives the stamp for its comment. Blocks, so it must run on its own thread.
 pub(super) async fn write(
     node: &Node,
     mut backup: BackupStream,
@@ -147,12 +151,15 @@ pub(super) async fn write(
 
 fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
     if env.disk.exists(path)? {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "there is a backup of this name"));
+        return Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "a backup with this name already exists",
+        ));
     }
     Ok(())
 }
 
-/// Makes a new file of up to `bytes`, which `fill` fills.
+/// Creates a new file of at most `bytes` bytes, whose content `fill` writes. Returns its length.
 pub(super) async fn into_file(
     node: &Node,
     Target { path, is_private }: Target<'_>,
@@ -162,12 +169,13 @@ pub(super) async fn into_file(
     let (env, directory) = (node.env(), path.parent().unwrap_or(Path::new(".")));
     ensure_free(env, path)?;
     if let Err(error) = remove_abandoned(node, directory, is_private) {
-        tracing::debug!(%error, "unfinished backups stay in {}", directory.display());
+        tracing::debug!(%error, "could not delete unfinished backups in {}", directory.display());
     }
     let free = env.disk.free_bytes(directory)?;
     if free < bytes.saturating_add(FREE_BYTES_MIN) {
         let text = format!(
-            "the backup needs up to {} MiB, and {} MiB are free, of which {} stay free for the datastore",
+            "the backup needs up to {} MiB, but only {} MiB are free, of which {} MiB are \
+             reserved for the datastore",
             (bytes >> 20) + 1,
             free >> 20,
             FREE_BYTES_MIN >> 20
@@ -185,14 +193,14 @@ pub(super) async fn into_file(
     out.flush().await?;
     file.sync().await?;
     out.read_back().await?;
-    // Minutes may have passed, in a directory that others write to.
+    // Check again: minutes may have passed, and other servers may write to the directory.
     ensure_free(env, path)?;
     env.disk.rename(&unfinished.path, path)?;
     env.disk.sync_dir(directory)?;
     Ok(out.at)
 }
 
-/// The datastore's file, and its SHA-256 behind it, as etcd's tools expect it.
+/// Writes the database file followed by its SHA-256, as etcd's tools expect.
 async fn fill(
     out: &mut Out<'_>,
     backup: &mut BackupStream,
@@ -216,17 +224,17 @@ async fn fill(
     out.put(&packing.finish()?).await
 }
 
-/// The file, and the log that comes first.
+/// A writer for a backup file that gives the WAL priority on the card.
 pub(super) struct Out<'a> {
     env: &'a Env,
     node: &'a Node,
     file: &'a dyn DiskFile,
     at: u64,
-    /// What is no whole piece yet.
+    /// The buffered bytes that do not fill a piece yet.
     pending: Vec<u8>,
-    /// Of everything that was written.
+    /// The checksum of everything written so far.
     sum: Sha256,
-    /// What the log had written when the last piece was done.
+    /// The WAL's count of written bytes at the end of the last piece.
     logged: u64,
 }
 
@@ -241,8 +249,9 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// The log comes first. Says when a piece begins.
-    async fn give_way(&self) -> Instant {
+    /// Waits while the WAL is waiting for the card, and returns the time at which the next piece
+    /// starts.
+    async fn yield_to_wal(&self) -> Instant {
         let clock = &*self.env.clock;
         let begin = clock.now();
         while self.node.wal().stalled_for().is_some() && clock.now() < begin + PAUSE_MAX {
@@ -251,34 +260,34 @@ impl Out<'_> {
         clock.now()
     }
 
-    /// After the piece that began then.
+    /// Pauses after a piece that started at `begin`.
     async fn rest(&mut self, begin: Instant) {
         let before = std::mem::replace(&mut self.logged, self.node.wal().bytes_written());
         let clock = &*self.env.clock;
         clock.sleep(pause(clock.now() - begin, before < self.logged)).await;
     }
 
-    /// A card that keeps something else than it was given shows it now, and not when the backup is
-    /// needed.
+    /// Reads the file back and compares its checksum, so that a card that corrupts data is detected
+    /// now rather than when the backup is needed.
     async fn read_back(&mut self) -> io::Result<()> {
         let (mut found, mut piece, mut from) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
         while from < self.at {
             let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
-            let begin = self.give_way().await;
+            let begin = self.yield_to_wal().await;
             self.file.read_uncached_at(&mut piece[..length], from)?;
             found.update(&piece[..length]);
             from += length as u64;
             self.rest(begin).await;
         }
         if found.finalize() != std::mem::take(&mut self.sum).finalize() {
-            let text = "the card gives back something else than was written to it";
+            let text = "the data read back from the card differs from what was written";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(())
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        let begin = self.give_way().await;
+        let begin = self.yield_to_wal().await;
         self.sum.update(&self.pending);
         self.file.write_at(&self.pending, self.at)?;
         self.file.write_out().await?;

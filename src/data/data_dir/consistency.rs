@@ -1,17 +1,16 @@
-//! Checks that log, state and identity in a data directory belong to the same node and the same
-//! point in time.
+//! Checks that the log, the state and the identity in a data directory belong to the same node and
+//! the same point in time.
 //!
-//! A part that was lost, copied or restored alone looks healthy by itself. To go on with it would
-//! forget acknowledged writes, or a vote, unnoticed.
+//! A part that was lost, copied or restored on its own looks healthy in isolation. Starting with it
+//! would silently lose acknowledged writes or a vote.
 //!
 //! # Invariants
 //!
-//! - The log is durable before the state is ([`k3s_server_raft`] flushes it before a
-//!   checkpoint), so it never ends earlier.
-//! - The log forgets only what the state has durably, so the state never ends before the log
-//!   begins.
-//! - A refusal has written nothing: with the lost part put back, the node starts. The log is read
-//!   once more for that, from the page cache.
+//! - The log is made durable before the state ([`k3s_server_raft`] flushes it before a checkpoint),
+//!   so the log never ends before the state.
+//! - The log is purged only up to the durable state, so the state never ends before the log begins.
+//! - A failed check has written nothing, so the node starts once the lost part is put back. To
+//!   achieve that, the log is read one extra time, from the page cache.
 
 use std::io;
 use std::path::Path;
@@ -26,43 +25,44 @@ use k3s_server_raft as raft;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
 use k3s_server_store::wal::{self, HardState, inspect};
 
-/// How the parts of a data directory contradict each other.
+/// A contradiction between the parts of a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Inconsistency {
     /// There is no log at all.
     #[error("there is no log, but the state has applied entry {applied}")]
     LogMissing {
-        /// The state's last entry.
+        /// The last entry applied to the state.
         applied: LogId,
     },
-    /// Entries that the state has are missing at the log's end, and then others may be.
+    /// The log lacks entries that the state has applied, so later entries may be missing too.
     #[error("the log ends {}, but the state has applied entry {applied}", at(*last))]
     LogTooShort {
-        /// The log's end.
+        /// The last entry in the log.
         last: Option<LogId>,
-        /// The state's last entry.
+        /// The last entry applied to the state.
         applied: LogId,
     },
-    /// Entries between the two are missing.
+    /// The entries between the end of the state and the start of the log are missing.
     #[error("the log begins after entry {purged}, but the state ends {}", at(*applied))]
     StateTooOld {
-        /// The last entry that the log has forgotten.
+        /// The last entry purged from the log.
         purged: LogId,
-        /// The state's last entry.
+        /// The last entry applied to the state.
         applied: Option<LogId>,
     },
-    /// The state is another cluster's.
-    #[error("the state is of cluster {found}, expected {expected}, as node.json says")]
+    /// The state belongs to another cluster.
+    #[error("the state belongs to cluster {found}, but node.json names cluster {expected}")]
     Cluster {
-        /// In the state.
+        /// The cluster id in the state.
         found: ClusterId,
-        /// In `node.json`.
+        /// The cluster id in `node.json`.
         expected: ClusterId,
     },
 }
 
 impl Inconsistency {
-    /// Whether a part of this node is missing, and not another one's in its place.
+    /// Returns whether data of this node is missing, as opposed to having been replaced by another
+    /// cluster's.
     pub(crate) const fn is_loss(&self) -> bool {
         match self {
             Self::LogMissing { .. } | Self::LogTooShort { .. } | Self::StateTooOld { .. } => true,
@@ -75,7 +75,7 @@ fn at(id: Option<LogId>) -> String {
     id.map_or_else(|| "before its first entry".to_owned(), |id| format!("at entry {id}"))
 }
 
-/// Why a node cannot start with these parts.
+/// The reason why the consistency check failed.
 #[derive(Debug)]
 pub(super) enum CheckError {
     Store(StoreError),
@@ -96,8 +96,8 @@ impl From<Inconsistency> for CheckError {
     }
 }
 
-/// Refuses parts that do not belong together, before anything is written; gives a new state its
-/// cluster.
+/// Checks that the parts belong together, before anything is written. Then stores the cluster id in
+/// a new state.
 pub(super) fn check(
     env: &Env,
     path: &Path,
@@ -111,8 +111,8 @@ pub(super) fn check(
     }
     let applied = view.applied();
     if has_log(env, path)? {
-        // What cannot be read, and what is another node's, is told in detail by the opening that
-        // follows.
+        // Skip a log that is unreadable or belongs to another node: opening it reports that in
+        // detail.
         let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
         if let Ok(log) = inspect::verify(&*env.disk, &log_dir(path))
             && log.damage.is_none()
@@ -133,7 +133,7 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Whether there is a log, in whatever condition.
+/// Returns whether a log exists, even a damaged one.
 fn has_log(env: &Env, path: &Path) -> Result<bool, CheckError> {
     let dir = log_dir(path);
     if !env.disk.exists(&dir).map_err(CheckError::Log)? {
@@ -143,15 +143,16 @@ fn has_log(env: &Env, path: &Path) -> Result<bool, CheckError> {
     Ok(files.iter().any(|file| file.extension().is_some_and(|extension| extension == "wal")))
 }
 
-/// Whether this node is the only voter, as far as the state knows.
+/// Returns whether this node is the only voter according to the state.
 pub(super) fn is_alone(view: &ReadTxn, identity: Identity) -> bool {
-    // A membership that cannot be read is reported by Raft, which needs it.
+    // Raft reports an unreadable membership when it needs it.
     let voters = raft::storage::stored::voters(view).unwrap_or_default();
     voters.len() == 1 && voters.contains(&identity.node)
 }
 
-/// With other voters, a snapshot may have come from them and the log's own end with it got lost in
-/// a crash.
+/// Compares the state's last applied entry with the log's range. A log that ends too early is an
+/// error only for a single voter: with peers, the state may come from a snapshot, and the matching
+/// log record may have been lost in a crash.
 fn contradiction(applied: Option<LogId>, log: &HardState, alone: bool) -> Option<Inconsistency> {
     let index = |id: Option<LogId>| id.map(|id| id.index);
     if let Some(purged) = log.purged
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_of_one_node_fit() {
+    fn matching_log_and_state_are_accepted() {
         for (applied, log) in [
             (None, log(None, None)),
             (None, log(None, Some(5))),
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_before_the_state_lost_something() {
+    fn log_that_ends_before_the_state_is_rejected_for_a_single_voter() {
         let (applied, last) = (id(6), Some(id(5)));
         let found = contradiction(Some(applied), &log(None, Some(5)), true);
         assert_eq!(found, Some(Inconsistency::LogTooShort { last, applied }));
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_ends_before_the_log_begins_lost_something() {
+    fn state_that_ends_before_the_log_begins_is_rejected() {
         for applied in [None, Some(id(4))] {
             for alone in [false, true] {
                 let found = contradiction(applied, &log(Some(5), Some(9)), alone);

@@ -1,9 +1,9 @@
-//! `wal verify`, `wal dump` and what `check` reads: look into a node's log without touching it.
+//! Reads a node's log without modifying it, for `wal verify`, `wal dump` and `check`.
 //!
-//! The log holds requests, not what came of them. To name the revision each write got, the dump
-//! applies them again, to a store of its own in a temporary directory: from the beginning if the
-//! log still has it, else from a copy of the node's last checkpoint. For entries before that the
-//! state remembers it (`mvcc::marks`), for a quarter of a million of them; still older ones are
+//! The log holds requests but not their results. To show the revision of each write, the dump
+//! replays them into a temporary store: from the beginning if the log still has it, and otherwise
+//! from a copy of the node's last checkpoint. For entries before that checkpoint, the state
+//! remembers the revisions of the last quarter of a million (`mvcc::marks`); older entries are
 //! shown without a revision.
 
 use std::collections::BTreeSet;
@@ -26,42 +26,41 @@ use k3s_server_store::command::Encoded;
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
 use k3s_server_store::wal::{WalOpenError, inspect};
 
-/// Why a log could not be shown.
+/// An error while inspecting a log.
 #[derive(Debug, Error)]
 pub enum ToolError {
     /// The log cannot be read, or is damaged.
     #[error(transparent)]
     Log(#[from] WalOpenError),
-    /// The log is damaged: `wal verify` prints where, and this is its result.
+    /// The log is damaged. `wal verify` has already printed where.
     #[error("the log is damaged")]
     Damaged,
-    /// Nothing was found.
+    /// The directory contains no log.
     #[error("{}: found no log, expected the directory of a node (`db-dir`)", .0.display())]
     None(PathBuf),
-    /// An entry holds what this release does not know.
+    /// An entry cannot be decoded by this release.
     #[error("entry {id}: {what}")]
     Entry {
-        /// The entry.
         id: LogId,
-        /// What is wrong with it.
+        /// The description of the problem.
         what: String,
     },
     /// The temporary store failed.
-    #[error("applying the log again: {0}")]
+    #[error("cannot replay the log: {0}")]
     Store(#[from] StoreError),
-    /// Output or a temporary file failed.
+    /// Writing the output or a temporary file failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// The log of a data directory; a log directory itself is taken too.
+/// Returns the log directory inside a data directory, or `directory` itself if it has none.
 fn log_of(directory: &Path) -> PathBuf {
     let inside = log_dir(directory);
     if inside.is_dir() { inside } else { directory.to_owned() }
 }
 
-/// The same for an operator who wants to see a log: nothing at all is not a log in which nothing is
-/// wrong.
+/// Returns the log directory like [`log_of`], but fails if it holds no log, so that a missing log
+/// is not reported as a healthy one.
 fn existing_log(directory: &Path) -> Result<PathBuf, ToolError> {
     let log = log_of(directory);
     if !inspect::is_there(&*host::env().disk, &log)? {
@@ -70,7 +69,7 @@ fn existing_log(directory: &Path) -> Result<PathBuf, ToolError> {
     Ok(log)
 }
 
-/// Checks every frame and prints what is there, down to the first damage.
+/// Verifies every frame, and prints a summary or the first damage found.
 pub fn verify(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), ToolError> {
     let report = inspect::verify(&*host::env().disk, &existing_log(directory)?)?;
     if json {
@@ -132,13 +131,14 @@ fn verify_text(report: &inspect::LogReport, out: &mut dyn Write) -> io::Result<(
     match &report.cut {
         Some(cut) => writeln!(
             out,
-            "torn tail: {} at {}, {}; the next start cuts it, nothing acknowledged is in it",
+            "torn tail: {} at {}, {}; it holds no acknowledged write, and the next start \
+             truncates it",
             cut.path.display(),
             cut.offset,
             cut.defect
         ),
         None if report.clean => writeln!(out, "closed cleanly"),
-        None => writeln!(out, "not closed: the node runs, or crashed"),
+        None => writeln!(out, "not closed: the node is running, or it crashed"),
     }
 }
 
@@ -157,7 +157,8 @@ pub fn dump(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), Too
         if let EntryContent::Voters(ids) = &content {
             voters.clone_from(ids);
         }
-        // The only voter commits what it has; with peers, only what the log says is certain.
+        // A single voter commits every entry that it has. With peers, only the log's commit mark is
+        // certain.
         let alone = voters.len() == 1;
         if !alone && committed.is_none_or(|committed| committed.index < entry.id.index) {
             break;
@@ -170,8 +171,8 @@ pub fn dump(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), Too
     Ok(())
 }
 
-/// The critical flags that a stopped node has on disk, if it has any
-/// (`critical_flags::ClusterFlags::decode`). Reads a copy.
+/// Returns the encoded critical flags of a stopped node, if it has any (see
+/// `critical_flags::ClusterFlags::decode`). Works on a copy of the state.
 pub fn recorded_flags(directory: &Path) -> Result<Option<bytes::Bytes>, ToolError> {
     let env = host::env();
     let mut replay = Replay::prepare(&env, directory, false)?;
@@ -218,20 +219,19 @@ fn print(
     Ok(())
 }
 
-/// Applies the log again, somewhere else.
+/// A temporary store into which the log is replayed.
 struct Replay {
     store: Store,
-    /// What the store began with; entries up to here are in it already.
+    /// The last entry that the store already contained when it was opened.
     base: Option<LogId>,
-    /// The voters at the base.
+    /// The voters as of `base`.
     voters: BTreeSet<k3s_server_base::types::NodeId>,
     dir: PathBuf,
 }
 
 impl Drop for Replay {
     fn drop(&mut self) {
-        // It is in the system's temporary directory; what cannot be removed now goes at the next
-        // boot.
+        // Ignore errors: the system's temporary directory is cleaned at the next boot.
         drop(fs::remove_dir_all(&self.dir));
     }
 }
@@ -257,8 +257,8 @@ impl Replay {
         Ok(Self { store, base, voters, dir })
     }
 
-    /// The revision after this entry; `None` if it lies before what the replay began with, and is
-    /// not remembered.
+    /// Applies an entry and returns the resulting revision. Returns `None` if the entry precedes
+    /// the replay and its revision is no longer remembered.
     fn apply(&mut self, id: LogId, encoded: &Encoded) -> Result<Option<Revision>, ToolError> {
         if self.base.is_some_and(|base| id.index <= base.index) {
             return Ok(self.store.read()?.revision_after(id.index)?);
@@ -283,7 +283,8 @@ mod tests {
         LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
     }
 
-    /// Every third deletes what is not there, and so makes no revision.
+    /// Returns a put, except that every third command deletes a missing key and so creates no
+    /// revision.
     fn command(index: u64) -> Command {
         let key = format!("key{index}").into();
         if index.is_multiple_of(3) {
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_without_a_log_is_no_log_without_damage() {
+    fn missing_log_is_an_error_rather_than_a_healthy_log() {
         let dir = tempfile::tempdir().unwrap();
         for directory in [dir.path().to_owned(), dir.path().join("nowhere")] {
             for show in [verify, dump] {
@@ -348,10 +349,10 @@ mod tests {
         verify(dir.path(), false, &mut Vec::new()).unwrap();
     }
 
-    /// Everything before the state's last checkpoint was null once the log no longer began at its
-    /// beginning.
+    /// Regression test: once the log had been purged, entries before the state's last checkpoint
+    /// were dumped with a null revision.
     #[test]
-    fn every_write_has_its_revision_though_the_log_begins_in_the_middle() {
+    fn dump_shows_every_revision_even_after_the_log_was_purged() {
         let dir = tempfile::tempdir().unwrap();
         let (purged, applied, last) = (10, 300, 320);
         let mut revisions = wait(write_state(&dir.path().join(STATE), applied));

@@ -1,18 +1,18 @@
-//! A node's data directory: it is opened, checked, inspected and repaired here, and nowhere else.
+//! Opens, checks, inspects and repairs a node's data directory. No other module does.
 //!
 //! # Shape
 //!
-//! - `open`: the one order in which the files of [`k3s_server_base::layout`] are opened.
-//!   `consistency`: whether log, state and identity belong together. `tuning`: what follows from
-//!   the medium.
-//! - `start_over`: when a lone node may start a damaged log over. `repair`: the command for what a
-//!   start refuses.
-//! - `scrub`: finds damage before its data is needed. `stamp`: when it was last checked.
-//! - `inspect`: `wal verify`, `wal dump` and what `check` reads.
+//! - `open` opens the files of [`k3s_server_base::layout`] in a crash-safe order. `consistency`
+//!   checks that the log, state and identity belong together. `tuning` derives timings from the
+//!   storage medium.
+//! - `start_over` decides when a single voter may replace a damaged log. `repair` is the command
+//!   for the cases that startup rejects.
+//! - `scrub` finds damage before the data is needed. `stamp` stores when that was last done.
+//! - `inspect` implements `wal verify`, `wal dump` and the reads of `check`.
 //!
 //! # Not here
 //!
-//! The formats of log and state (`wal`, `mvcc`), and the node that runs on them (`server`).
+//! The formats of the log and the state (`wal`, `mvcc`), and the node that runs on them (`server`).
 
 mod consistency;
 mod inspect;

@@ -1,4 +1,4 @@
-//! Opens what a node keeps on disk, in the one order in which a crash in between does no harm.
+//! Opens a node's files, in an order that makes a crash at any point harmless.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,85 +27,64 @@ use k3s_server_store::mvcc::ballast::{Sizes, SpaceGuard, SpaceState};
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
 use k3s_server_store::wal::{self, Old, Recovery, Wal};
 
-/// Why a data directory cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    /// It cannot be made or entered.
+    /// The directory cannot be created or accessed.
     #[error("cannot use the data directory {path}: {source}")]
-    Directory {
-        /// The directory.
-        path: String,
-        /// The kernel's answer.
-        source: io::Error,
-    },
-    /// Another process runs on it.
+    Directory { path: String, source: io::Error },
+    /// Another process has locked the directory.
     #[error("the data directory {path} is in use by another process")]
-    InUse {
-        /// The directory.
-        path: String,
-    },
-    /// What this process writes there its owner could not read.
-    #[error("the data directory {path} belongs to {owner}, and this process runs as root")]
-    Foreign {
-        /// The directory.
-        path: String,
-        /// Its owner.
-        owner: String,
-    },
+    InUse { path: String },
+    /// The process runs as root, so the directory's owner could not read the files that it would
+    /// create.
+    #[error("the data directory {path} belongs to {owner}, but this process is running as root")]
+    Foreign { path: String, owner: String },
     /// This node's identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Something else has its name.
+    /// The path exists but is not a directory.
     #[error("{path} is a file, expected a directory")]
-    NotADirectory {
-        /// The path.
-        path: String,
-    },
+    NotADirectory { path: String },
     /// The state cannot be opened.
     #[error("{STATE}: {0}")]
     Store(#[from] StoreError),
     /// The log cannot be opened.
     #[error(transparent)]
     Wal(#[from] wal::WalOpenError),
-    /// The log is damaged, and this node cannot go on without what is missing in it.
+    /// The log is damaged, and the node cannot continue without the missing entries.
     #[error("write-ahead log: {damage}; {why}")]
     Damaged {
-        /// The directory.
         path: String,
-        /// Where.
+        /// The location and kind of the damage.
         damage: Box<wal::Damage>,
-        /// What keeps it from going on.
+        /// The reason why the log cannot be replaced automatically.
         why: NoStartOver,
     },
-    /// Written, or about to be written, in a format that this release does not read.
+    /// The data uses, or is about to use, a format that this release cannot read.
     #[error(
-        "the data in {path} is in format {found}{}, release {} reads up to {}",
+        "the data in {path} is in format {found}{}, but release {} supports formats only up to {}",
         raised_by(release), versions::own().name, versions::own().format
     )]
     Newer {
-        /// The directory.
         path: String,
-        /// Its format.
+        /// The data's format version.
         found: u32,
-        /// The release that raised it, if that is known.
+        /// The release that raised the format version, or empty if unknown.
         release: String,
     },
-    /// Files of a node are there, but not the one that says whose they are.
-    #[error("{path} holds {found} but no node.json, which says whose it is")]
+    /// The directory has a node's data but no identity file.
+    #[error(
+        "{path} contains {found} but no node.json, which identifies the node that it belongs to"
+    )]
     Orphan {
-        /// The directory.
         path: String,
-        /// What was found.
+        /// The name of the file or directory that was found.
         found: &'static str,
     },
-    /// Log, state and identity are not one node's, of one time.
+    /// The log, state and identity do not belong to the same node and point in time.
     #[error("the parts of the data directory {path} do not belong together: {mismatch}")]
-    Mismatch {
-        /// The directory.
-        path: String,
-        /// What contradicts what.
-        mismatch: Inconsistency,
-    },
+    Mismatch { path: String, mismatch: Inconsistency },
 }
 
 impl From<CarryOutError> for DataDirError {
@@ -118,7 +97,8 @@ impl From<CarryOutError> for DataDirError {
 }
 
 impl DataDirError {
-    /// Whether a newer release wrote it: starting this one again changes nothing.
+    /// Returns whether the data was written by a newer release, in which case restarting cannot
+    /// help.
     pub const fn is_newer(&self) -> bool {
         matches!(
             self,
@@ -129,17 +109,19 @@ impl DataDirError {
         )
     }
 
-    /// What the operator can do.
+    /// Returns the suggested fix.
     pub fn remedy(&self) -> String {
         match self {
             Self::Directory { path, .. } => format!(
-                "make {path} writable for the user that runs k3s-server, or set `db-dir` to a directory that is"
+                "make {path} writable for the user that runs k3s-server, or set `db-dir` to a \
+                 writable directory"
             ),
             Self::Foreign { owner, .. } => {
                 format!("run it as that user: runuser -u {owner} -- k3s-server ...")
             }
             Self::InUse { .. } => {
-                "stop the other process (`systemctl status k3s-server`), or set another `db-dir`".to_owned()
+                "stop the other process (see `systemctl status k3s-server`), or set a different \
+                 `db-dir`".to_owned()
             }
             Self::NotADirectory { path } => {
                 format!("set `db-dir` to a directory, or move the file {path} away")
@@ -147,7 +129,9 @@ impl DataDirError {
             Self::Identity(IdentityError::Io { .. })
             | Self::Store(StoreError::Io(_) | StoreError::Open(StateOpenError::Io(_)))
             | Self::Wal(wal::WalOpenError::Io { .. }) => {
-                "`k3s-server check`, run as root, names a file of the wrong owner and the command that helps; if it finds none, look whether the card is full or read-only, and at `journalctl -k -g mmc`"
+                "run `k3s-server check` as root, which finds files with the wrong owner and \
+                 prints the fix; if it finds none, check whether the card is full or \
+                 read-only, and see `journalctl -k -g mmc`"
                     .to_owned()
             }
             Self::Store(StoreError::Format { .. })
@@ -162,23 +146,29 @@ impl DataDirError {
                     .to_owned()
             }
             Self::Store(_) => {
-                "with other servers running, remove this node from the cluster and join it again; alone, restore a backup"
+                "if other servers are running, remove this node from the cluster and join it \
+                 again; on a single server, restore a backup"
                     .to_owned()
             }
             Self::Wal(wal::WalOpenError::Identity { .. }) | Self::Mismatch { .. } => {
-                "a part was lost, copied from another node or restored alone; put the whole directory back as it was at one time; with other servers running, remove this node and join it again"
+                "one part was lost, copied from another node or restored on its own; restore \
+                 the whole directory from one point in time or, if other servers are \
+                 running, remove this node and join it again"
                     .to_owned()
             }
             Self::Wal(wal::WalOpenError::Corrupt(_))
             | Self::Damaged { why: NoStartOver::OtherVoters, .. } => {
-                "nothing was changed; `k3s-server wal verify` shows the damage; with other servers running, remove this node and join it again"
+                "nothing was changed; `k3s-server wal verify` shows the damage; if other \
+                 servers are running, remove this node and join it again"
                     .to_owned()
             }
             Self::Damaged { why: NoStartOver::EmptyState | NoStartOver::State(_), .. } => {
                 "nothing was changed; restore the last backup".to_owned()
             }
             Self::Damaged { path, why: NoStartOver::Lost(_), .. } => format!(
-                "nothing was changed; restore the last backup, or go on without these entries: `k3s-server wal repair --accept-data-loss {path}`, which keeps the damaged log aside"
+                "nothing was changed; restore the last backup, or continue without these \
+                 entries with `k3s-server wal repair --accept-data-loss {path}`, which \
+                 keeps the damaged log in a separate directory"
             ),
         }
     }
@@ -186,28 +176,28 @@ impl DataDirError {
 
 /// An open data directory.
 pub struct DataDir {
-    /// Where it is.
     pub path: PathBuf,
     /// This node's identity.
     pub identity: Identity,
-    /// Whether this start made the directory's contents.
+    /// Whether the state was newly created by this start.
     pub created: bool,
-    /// Watches the room on the card.
+    /// The monitor of the card's free space.
     pub space: SpaceGuard,
     /// The state machine's store.
     pub store: Store,
-    /// The log.
+    /// The write-ahead log.
     pub wal: Wal,
-    /// What opening the log found.
+    /// The result of the log's crash recovery.
     pub recovery: Recovery,
-    /// Set once the order to rejoin is on the card. Several tasks may find a reason at one moment.
+    /// A cell that is set once the request to rejoin is durable. Several tasks may decide to rejoin
+    /// at the same time.
     pub(crate) rejoining: Arc<OnceCell<()>>,
-    /// To be dropped when everything above is closed.
+    /// The directory lock, which must be dropped after all other fields are closed.
     pub lock: DataDirLock,
 }
 
 impl DataDir {
-    /// Tells what opening the data directory found.
+    /// Logs whether the datastore was created or found, and whether a torn write was truncated.
     pub fn announce(&self) {
         let (cluster, node) = (self.identity.cluster, self.identity.node);
         if self.created {
@@ -216,7 +206,7 @@ impl DataDir {
                 { fields::CLUSTER } = %cluster,
                 { fields::NODE } = %node,
                 { fields::PATH } = %self.path.display(),
-                "new datastore for cluster {cluster}, this is node {node}"
+                "created a new datastore for cluster {cluster}; this is node {node}"
             );
         } else {
             announce!(
@@ -225,13 +215,14 @@ impl DataDir {
                 { fields::NODE } = %node,
                 { fields::PATH } = %self.path.display(),
                 { fields::INDEX } = self.wal.hard_state().last.map_or(0, |last| last.index.get()),
-                "found the datastore of cluster {cluster}, this is node {node}"
+                "found the datastore of cluster {cluster}; this is node {node}"
             );
         }
         if let Some(cut) = &self.recovery.cut {
             announce!(
                 EventId::TornTailCut,
-                "the last write before a crash was torn ({} at {}); nothing acknowledged was in it",
+                "the last write before a crash was incomplete and has been discarded ({} at \
+                 {}); it contained no acknowledged data",
                 cut.path.display(),
                 cut.offset
             );
@@ -239,21 +230,20 @@ impl DataDir {
     }
 }
 
-/// Keeps other processes off a data directory.
+/// An exclusive lock on a data directory, released on drop.
 pub struct DataDirLock(#[allow(dead_code, reason = "held, not used")] Box<dyn Send + Sync>);
 
-/// A data directory that is ours and is not open yet.
+/// A data directory that is locked but not yet open.
 pub struct LockedDataDir {
-    /// Where it is.
     pub path: PathBuf,
     lock: DataDirLock,
-    /// Before anything is written: a card that is full gets the ballast back, and even counting a
-    /// start needs a block.
+    /// The free space monitor. It starts before anything is written, because on a full card it
+    /// releases the ballast, and even counting a start needs one block.
     space: SpaceGuard,
 }
 
 impl LockedDataDir {
-    /// Makes the directory if need be, and keeps other processes off it.
+    /// Creates the directory if necessary, and locks it.
     pub fn take(env: &Env, path: &Path) -> Result<Self, DataDirError> {
         let lock = lock(env, path)?;
         let sizes = Sizes { ballast: Timings::of_process().ballast_bytes, ..Sizes::default() };
@@ -262,7 +252,7 @@ impl LockedDataDir {
         Ok(Self { path: path.to_owned(), lock, space })
     }
 
-    /// This node's identity; `None` in a new directory.
+    /// Loads this node's identity, or returns `None` for a new directory.
     pub fn identity(&self, env: &Env) -> Result<Option<Identity>, DataDirError> {
         let path = &self.path;
         if let Some(identity) = Identity::load(env, path)? {
@@ -270,7 +260,7 @@ impl LockedDataDir {
         }
         let disk_error = |source| directory_error(path, source);
         let log = log_dir(path);
-        // A node that has left its cluster leaves the directory of its log behind, empty.
+        // A node that has left its cluster leaves an empty log directory behind.
         let has_log = env.disk.exists(&log).map_err(disk_error)?
             && !env.disk.list(&log).map_err(disk_error)?.is_empty();
         let has_state = env.disk.exists(&path.join(STATE)).map_err(disk_error)?;
@@ -282,8 +272,8 @@ impl LockedDataDir {
         Ok(None)
     }
 
-    /// Opens log and state, or makes them. Repeating it after a crash at any point finishes the
-    /// job.
+    /// Opens or creates the log and the state. After a crash at any point, calling it again
+    /// completes the work.
     pub async fn open(
         self,
         env: &Env,
@@ -298,7 +288,8 @@ impl LockedDataDir {
         let options = mvcc::StoreOptions { cache_bytes, drain: DrainOn::Thread };
         let store = Store::open(env, &path.join(STATE), &options)?;
         store.set_room_low(*space.space().borrow() == SpaceState::Low);
-        consistency::check(env, &path, &store, identity).map_err(|error| unfit(&path, error))?;
+        consistency::check(env, &path, &store, identity)
+            .map_err(|error| check_error(&path, error))?;
         let Tuning { linger, fill_pause, .. } = *tuning;
         let slots_min = Timings::of_process().wal_slots_min;
         let options =
@@ -307,7 +298,7 @@ impl LockedDataDir {
         refuse_newer(&path, &store, &wal)?;
         raft::reconcile(&wal, store.read()?.applied())?;
         writer.spawn_thread().map_err(|source| directory_error(&path, source))?;
-        // What keeps the card from it, full or broken, is told by the store.
+        // Ignore errors: the store itself reports a full or failing card.
         drop(store.settled().await);
         let rejoining = Arc::default();
         Ok(DataDir { path, identity, created, space, store, wal, recovery, rejoining, lock })
@@ -315,12 +306,12 @@ impl LockedDataDir {
 }
 
 fn raised_by(release: &str) -> String {
-    if release.is_empty() { String::new() } else { format!(" (raised with release {release})") }
+    if release.is_empty() { String::new() } else { format!(" (raised by release {release})") }
 }
 
-/// Refuses what this release cannot go on with, before it takes part in anything.
+/// Rejects data in a newer format, before the node takes part in the cluster.
 fn refuse_newer(path: &Path, store: &Store, wal: &Wal) -> Result<(), DataDirError> {
-    // Data that cannot be read is reported where it is needed.
+    // Unreadable data is reported by the code that needs it.
     let Ok(tail) = stored::tail(&store.read()?, wal) else { return Ok(()) };
     let FormatRecord { format: found, release } = tail.format;
     if found <= versions::own().format {
@@ -329,7 +320,7 @@ fn refuse_newer(path: &Path, store: &Store, wal: &Wal) -> Result<(), DataDirErro
     Err(DataDirError::Newer { path: path.display().to_string(), found, release })
 }
 
-/// Opens the log; a damaged one starts over, if nothing is lost by that.
+/// Opens the log. A damaged log is replaced with a new one if that loses nothing.
 async fn open_log(
     env: &Env,
     path: &Path,
@@ -359,7 +350,7 @@ async fn open_log(
     Ok(Wal::open(env, &dir, owner, options).await?)
 }
 
-fn unfit(path: &Path, error: CheckError) -> DataDirError {
+fn check_error(path: &Path, error: CheckError) -> DataDirError {
     match error {
         CheckError::Store(error) => DataDirError::Store(error),
         CheckError::Log(source) => {
@@ -400,9 +391,9 @@ mod tests {
     use k3s_server_base::env::Open;
     use k3s_server_base::testkit::{self, FaultDisk, ManualClock, wait};
 
-    /// Images and logs fill a card also while the server is stopped.
+    /// Images and logs can fill a card even while the server is stopped.
     #[test]
-    fn start_on_a_full_card_has_the_room_of_the_ballast_before_it_writes_anything() {
+    fn start_on_a_full_card_releases_the_ballast_before_writing() {
         let dir = Path::new("/db");
         let disk = FaultDisk::with_dir(dir);
         let env = testkit::env(&disk, &ManualClock::new(), 1);

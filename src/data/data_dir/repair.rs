@@ -1,9 +1,10 @@
-//! `wal repair`: starts a damaged log over, also where that gives up acknowledged writes, if the
-//! operator says so.
+//! Implements `wal repair`, which replaces a damaged log even if that loses acknowledged writes,
+//! provided that the operator agrees.
 //!
-//! Only for a node that is the only voter, and stopped. What nothing is lost by, a start does by
-//! itself ([`super::start_over`]); this is for what it refuses. Nothing is changed before what will
-//! be lost has been printed and accepted, and the damaged log is moved aside, not removed.
+//! It works only on a stopped node that is the only voter. Startup repairs a log automatically if
+//! nothing is lost ([`super::start_over`]); this command handles the remaining cases. Nothing is
+//! changed until the loss has been printed and accepted, and the damaged log is moved to another
+//! directory rather than deleted.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -18,25 +19,19 @@ use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
 use k3s_server_store::wal::{self, Lost, Old, inspect};
 
-/// Why a log was not repaired. Nothing was changed, unless it says so.
+/// The reason why a log was not repaired. Nothing was changed unless the message says so.
 #[derive(Debug, Error)]
 pub enum RepairError {
-    /// A node runs on the directory.
+    /// A running node has locked the directory.
     #[error("{} is in use by another process", path.display())]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// There is no node here.
-    #[error("{} holds no node: there is no node.json", path.display())]
-    NoNode {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// Acknowledged writes would be given up, and the operator has not agreed to that.
+    InUse { path: PathBuf },
+    /// The directory has no node identity.
+    #[error("{} is not the data directory of a node: it has no node.json", path.display())]
+    NoNode { path: PathBuf },
+    /// Acknowledged writes would be lost, and the operator has not accepted that.
     #[error("acknowledged writes would be lost; nothing was changed")]
     NotAccepted,
-    /// It would be unsafe, or there is nothing to go on with.
+    /// A repair would be unsafe, or there is no usable state to continue from.
     #[error("{0}; nothing was changed")]
     NoStartOver(#[from] NoStartOver),
     /// The node's identity cannot be read.
@@ -48,22 +43,24 @@ pub enum RepairError {
     /// The state cannot be opened.
     #[error("{STATE}: {0}")]
     Store(#[from] StoreError),
-    /// A file, or the output.
+    /// Accessing a file or writing the output failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl RepairError {
-    /// What the operator can do, where there is something.
+    /// Returns the suggested fix, if there is one.
     pub fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::InUse { .. } => Some("stop it first: `systemctl stop k3s-server`"),
-            Self::NoNode { .. } => Some("give the directory that `db-dir` names"),
+            Self::NoNode { .. } => Some("pass the directory that `db-dir` is set to"),
             Self::NotAccepted => Some(
-                "restore a backup that has them; or give them up for good with `--accept-data-loss`",
+                "restore a backup that contains them, or discard them permanently with \
+                 `--accept-data-loss`",
             ),
             Self::NoStartOver(NoStartOver::OtherVoters) => Some(
-                "remove this node from the cluster and join it again; the others have everything",
+                "remove this node from the cluster and join it again; the other servers have \
+                 all the data",
             ),
             Self::NoStartOver(_) => Some("restore the last backup"),
             Self::Identity(_) | Self::Log(_) | Self::Store(_) | Self::Io(_) => None,
@@ -108,7 +105,7 @@ async fn repair_in(
     })?;
     let report = inspect::verify(&*env.disk, &log_dir(path))?;
     if report.damage.is_none() {
-        writeln!(out, "the log is whole; nothing was changed")?;
+        writeln!(out, "the log is intact; nothing was changed")?;
         return Ok(());
     }
     let options =
@@ -133,9 +130,9 @@ async fn repair_with(
     if plan.salvage.lost.is_some() && !accept_data_loss {
         return Err(RepairError::NotAccepted);
     }
-    let aside = aside(env, path)?;
-    start_over::carry_out(env, path, store, identity, &plan, Old::MoveTo(&aside)).await?;
-    writeln!(out, "done; the damaged log is in {}", aside.display())?;
+    let damaged_log_dir = damaged_log_dir(env, path)?;
+    start_over::carry_out(env, path, store, identity, &plan, Old::MoveTo(&damaged_log_dir)).await?;
+    writeln!(out, "done; the damaged log was moved to {}", damaged_log_dir.display())?;
     Ok(())
 }
 
@@ -159,12 +156,12 @@ fn print(plan: &StartOverPlan, out: &mut dyn Write) -> io::Result<()> {
     }
 }
 
-/// A directory that is not there yet.
-fn aside(env: &Env, path: &Path) -> io::Result<PathBuf> {
+/// Returns an unused directory name for the damaged log.
+fn damaged_log_dir(env: &Env, path: &Path) -> io::Result<PathBuf> {
     for number in 1_u32.. {
-        let aside = path.join(format!("{DAMAGED_LOG}{number}"));
-        if !env.disk.exists(&aside)? {
-            return Ok(aside);
+        let damaged_log_dir = path.join(format!("{DAMAGED_LOG}{number}"));
+        if !env.disk.exists(&damaged_log_dir)? {
+            return Ok(damaged_log_dir);
         }
     }
     Err(io::ErrorKind::AlreadyExists.into())

@@ -1,26 +1,25 @@
-//! Reads the whole state and the closed log once a week, so that bit rot is found while other
-//! servers have copies.
+//! Reads the whole state and the closed log segments once a week, to find bit rot while other
+//! servers still have copies.
 //!
-//! Damage in data that is never read goes unnoticed until that is the last copy. A checksum is only
-//! worth something if it is looked at.
+//! Without this, damage in data that is never read would go unnoticed until it was the last copy.
 //!
 //! # Shape
 //!
-//! [`Schedule`] (pure) says how long to wait, from what is known of the last scrub and of both
-//! clocks. [`run`] waits, reads slowly, tells, and writes down when: in a small file beside the
-//! log, once a week.
+//! [`Schedule`] computes how long to wait from the last scrub and both clocks, without I/O. [`run`]
+//! waits, reads slowly, logs the result, and records the time in a small file next to the log, once
+//! a week.
 //!
 //! # Invariants
 //!
-//! - Never faster than [`limits::SCRUB_BYTES_PER_SECOND`], and never in the first minutes of a
-//!   start.
-//! - Damage is reported, with its place. It stops nothing: most blocks are not needed now, and a
-//!   read of a damaged one fails by itself. `recovery::resync` has the node resynchronised, if the
-//!   other members can do that.
+//! - A scrub never reads faster than [`limits::SCRUB_BYTES_PER_SECOND`], and never runs in the
+//!   first minutes after startup.
+//! - Damage is reported with its location, but does not stop the server: most blocks are not needed
+//!   now, and reading a damaged one fails anyway. `recovery::resync` resyncs the node if the other
+//!   members can provide the data.
 //!
 //! # Not here
 //!
-//! What is checked, and how: `mvcc::backend`, `wal::scrub`.
+//! The checks themselves: `mvcc::backend`, `wal::scrub`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -44,31 +43,32 @@ use k3s_server_base::types::unix_seconds;
 use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
 use k3s_server_store::wal::{Wal, WalOpenError};
 
-/// Longest sleep: the wall clock may be set meanwhile.
-const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+/// The longest single sleep, because the wall clock may be set at any time.
+const MAX_SLEEP: Duration = Duration::from_secs(3_600);
 
-/// Damaged places that are named one by one; a card that is dying has thousands.
+/// The maximum number of damaged locations that are logged individually. A failing card has
+/// thousands.
 const NAMED_MAX: usize = 16;
 
-/// With their number, this takes the place of the time on record after a check that found damage.
-/// The next start shows it until it has checked again, which it does without waiting for a week.
+/// The prefix of the count that is recorded instead of the time after a scrub found damage. After a
+/// restart, the count is shown until the next scrub, which runs without waiting for a week.
 const DAMAGED: &str = "damaged=";
 
-/// What is read at once.
+/// The number of bytes read at a time.
 const STEP_BYTES: u64 = SCRUB_BLOCKS as u64 * limits::WAL_BLOCK_BYTES;
 
-/// When the last scrub was completed.
+/// The time at which the last scrub completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Last {
-    /// No check is on record.
+    /// No scrub is on record.
     Never,
-    /// By the wall clock, before this start.
+    /// The last scrub ran before this process started, at this wall-clock time.
     At(SystemTime),
-    /// In this process.
-    Here(Instant),
+    /// The last scrub ran in this process.
+    InThisProcess(Instant),
 }
 
-/// The decision.
+/// The inputs for deciding when the next scrub is due.
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     started: Instant,
@@ -77,42 +77,42 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// How long to wait; zero: now.
+    /// Returns the time until the next scrub, or zero if it is due.
     fn wait(&self, now: Instant, wall: SystemTime) -> Duration {
         let Timings { scrub_interval: interval, scrub_settle: settle, .. } = self.timings;
         let up = now.saturating_duration_since(self.started);
         let settled = settle.saturating_sub(up);
         match self.last {
             Last::Never => settled,
-            Last::Here(at) => interval.saturating_sub(now.saturating_duration_since(at)),
+            Last::InThisProcess(at) => interval.saturating_sub(now.saturating_duration_since(at)),
             Last::At(at) => match wall.duration_since(at) {
                 Ok(age) => interval.saturating_sub(age).max(settled),
-                // The wall clock is not set, or was wrong then: only this start's own time counts.
+                // The wall clock is unset or was wrong at the last scrub, so use only the uptime.
                 Err(_) => interval.saturating_sub(up),
             },
         }
     }
 }
 
-/// What the metrics page shows of it.
+/// The scrub's counters, for the metrics page.
 #[derive(Debug, Default)]
 pub struct ScrubProgress {
     running: AtomicU64,
     completed: AtomicU64,
     read_bytes: AtomicU64,
     damaged: AtomicU64,
-    /// Seconds since 1970.
+    /// The time of the last scrub, in Unix seconds.
     last: AtomicU64,
 }
 
 impl ScrubProgress {
-    /// Damaged places that the last check has found.
+    /// Returns the number of damaged locations that the last scrub found.
     pub fn damaged(&self) -> u64 {
         self.damaged.load(Ordering::Relaxed)
     }
 }
 
-/// For the metrics page.
+/// The collector that exports [`ScrubProgress`] as metrics.
 #[derive(Clone, Debug)]
 pub struct ScrubMetrics(pub Arc<ScrubProgress>);
 
@@ -123,67 +123,65 @@ impl Collector for ScrubMetrics {
         page.counters(&[
             (
                 "k3s_server_scrub_completed",
-                "Times that the whole state and the closed log were read from the card and checked",
+                "Number of completed scrubs, which verify the whole state and the closed log \
+                 segments",
                 value(&self.0.completed),
             ),
             (
                 "k3s_server_scrub_read_bytes",
-                "Bytes read from the card to check them",
+                "Bytes read from the card by scrubs",
                 value(&self.0.read_bytes),
             ),
         ])?;
         page.gauges(&[
             (
                 "k3s_server_scrub_running",
-                "Whether the card is being checked. 1 is yes, 0 is no",
+                "Whether a scrub is running. 1 is yes, 0 is no",
                 value(&self.0.running),
             ),
             (
                 "k3s_server_scrub_damaged",
-                "Damaged places that the last check of the card has found",
+                "Number of damaged locations found by the last scrub",
                 value(&self.0.damaged),
             ),
             (
                 "k3s_server_scrub_last_timestamp_seconds",
-                "When the card was last checked, in seconds since 1970, 0 if never",
+                "Time of the last scrub in seconds since 1970, or 0 if there was none",
                 value(&self.0.last),
             ),
         ])
     }
 }
 
-/// What is scrubbed, and where that is remembered.
+/// The inputs and outputs of the scrub task.
 pub struct Scrubber {
-    /// The host.
     pub env: Env,
-    /// The state.
     pub store: Store,
-    /// The log.
     pub wal: Wal,
     /// The data directory.
     pub path: PathBuf,
-    /// Where the metrics page reads how far the check is.
+    /// The counters that the metrics page reads.
     pub progress: Arc<ScrubProgress>,
-    /// How often, and how long to wait.
+    /// The scrub interval and the delay after startup.
     pub timings: Timings,
-    /// Damaged places that the last scrub found; `recovery::resync` acts on them.
+    /// The number of damaged locations that the last scrub found. `recovery::resync` acts on it.
     pub damaged: watch::Sender<u64>,
 }
 
-/// What one scrub came to.
+/// The result of one scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Found {
+struct ScrubResult {
     state_bytes: u64,
     log_bytes: u64,
     damaged: u64,
 }
 
-/// Scrubs whenever it is due. Ends when the store is closed.
+/// Runs a scrub whenever one is due, until the store is closed.
 pub async fn run(scrubber: Scrubber) {
     let clock = Arc::clone(&scrubber.env.clock);
     let last = match stamp::read(&scrubber.env, &record(&scrubber.path)) {
         Ok(Some(at)) => Last::At(at),
-        // A record that cannot be read costs one scrub.
+        // An unreadable record only causes one extra scrub.
         Ok(None) | Err(_) => Last::Never,
     };
     if let Last::At(at) = last {
@@ -196,23 +194,23 @@ pub async fn run(scrubber: Scrubber) {
     while !scrubber.store.is_closed() {
         let wait = schedule.wait(clock.now(), clock.wall());
         if !wait.is_zero() {
-            task_health::rest(&*clock, wait.min(LOOK_EVERY)).await;
+            task_health::rest(&*clock, wait.min(MAX_SLEEP)).await;
             continue;
         }
         let result = scrubber.scrub().await;
-        schedule.last = Last::Here(clock.now());
+        schedule.last = Last::InThisProcess(clock.now());
         match result {
             Ok(found) => scrubber.complete(&found).await,
-            // The store is closed or failed, and has reported the reason.
-            Err(error) => tracing::debug!(%error, "the scrub was cut short"),
+            // The store is closed or has failed, and has reported the reason itself.
+            Err(error) => tracing::debug!(%error, "the scrub was interrupted"),
         }
     }
 }
 
 impl Scrubber {
-    async fn scrub(&self) -> Result<Found, StoreError> {
+    async fn scrub(&self) -> Result<ScrubResult, StoreError> {
         self.progress.running.store(1, Ordering::Relaxed);
-        let mut found = Found::default();
+        let mut found = ScrubResult::default();
         let result = match self.scrub_state(&mut found).await {
             Ok(()) => self.scrub_log(&mut found).await,
             Err(error) => Err(error),
@@ -221,7 +219,7 @@ impl Scrubber {
         result.map(|()| found)
     }
 
-    async fn scrub_state(&self, found: &mut Found) -> Result<(), StoreError> {
+    async fn scrub_state(&self, found: &mut ScrubResult) -> Result<(), StoreError> {
         let mut next = Some(0);
         while let Some(from) = next {
             let store = self.store.clone();
@@ -233,7 +231,7 @@ impl Scrubber {
                         EventId::StateDamaged,
                         { fields::PATH } = %self.store.path().display(),
                         { fields::REASON } = %failure,
-                        "found when the card was checked: {failure}"
+                        "the scrub found damage in the state: {failure}"
                     );
                 }
             }
@@ -245,7 +243,7 @@ impl Scrubber {
         Ok(())
     }
 
-    async fn scrub_log(&self, found: &mut Found) -> Result<(), StoreError> {
+    async fn scrub_log(&self, found: &mut ScrubResult) -> Result<(), StoreError> {
         let mut scrub = self.wal.scrub();
         loop {
             let step;
@@ -274,29 +272,30 @@ impl Scrubber {
             EventId::LogCorrupt,
             { fields::PATH } = %self.wal.dir().display(),
             { fields::REASON } = %error,
-            "found when the card was checked: {error}"
+            "the scrub found damage in the log: {error}"
         );
     }
 
-    /// Gives the card to others for as long as reading so much is to take.
+    /// Counts `bytes` as read, and sleeps long enough to keep to the rate limit.
     async fn pace(&self, bytes: u64) {
         self.progress.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         let millis = bytes * 1_000 / limits::SCRUB_BYTES_PER_SECOND;
         task_health::idle(self.env.clock.sleep(Duration::from_millis(millis))).await;
     }
 
-    /// Tells and remembers that everything was read.
-    async fn complete(&self, found: &Found) {
+    /// Logs and records the result of a completed scrub.
+    async fn complete(&self, found: &ScrubResult) {
         let wall = self.env.clock.wall();
         self.progress.completed.fetch_add(1, Ordering::Relaxed);
         self.progress.damaged.store(found.damaged, Ordering::Relaxed);
         self.progress.last.store(unix_seconds(wall), Ordering::Relaxed);
-        let Found { state_bytes, log_bytes, damaged } = *found;
+        let ScrubResult { state_bytes, log_bytes, damaged } = *found;
         announce!(
             EventId::ScrubCompleted,
             { fields::BYTES } = state_bytes + log_bytes,
             { fields::COUNT } = damaged,
-            "checked the card: {} KiB of state and {} KiB of log, {damaged} damaged places",
+            "scrub finished: checked {} KiB of state and {} KiB of log, and found {damaged} \
+             damaged locations",
             state_bytes / 1024,
             log_bytes / 1024
         );
@@ -309,13 +308,13 @@ impl Scrubber {
             }
         };
         if let Err(error) = written {
-            // Then the next start scrubs once more than it must.
-            tracing::warn!(%error, "cannot write down when the card was checked");
+            // The only consequence is one extra scrub after the next start.
+            tracing::warn!(%error, "cannot record the time of the scrub");
         }
     }
 }
 
-/// Away from the threads that serve all clients.
+/// Runs `work` on a blocking thread, so that it does not delay clients.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StoreError> {
@@ -347,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn card_is_checked_a_week_after_the_last_time_and_never_right_after_a_start() {
+    fn scrub_is_due_a_week_after_the_last_and_never_right_after_startup() {
         let started = Instant::now();
         let now = wall(1_800_000_000);
         let timings = Timings::usual();
@@ -359,12 +358,12 @@ mod tests {
             (Last::At(now - HOUR), SETTLE, now, WEEK - HOUR),
             (Last::At(now - 2 * WEEK), Duration::ZERO, now, SETTLE),
             (Last::At(now - 2 * WEEK), SETTLE * 2, now, Duration::ZERO),
-            // A board without a clock: 1970 again, until it is set.
+            // A Pi has no real-time clock, so it is 1970 again until the time is set.
             (Last::At(now - 2 * WEEK), HOUR, wall(5), WEEK - HOUR),
             (Last::At(now - 2 * WEEK), WEEK, wall(5), Duration::ZERO),
-            // In this process only its own time counts, wherever the wall clock jumps.
-            (Last::Here(started + HOUR), HOUR * 2, wall(5), WEEK - HOUR),
-            (Last::Here(started + HOUR), HOUR + WEEK, now + 9 * WEEK, Duration::ZERO),
+            // Within one process only monotonic time counts, however the wall clock jumps.
+            (Last::InThisProcess(started + HOUR), HOUR * 2, wall(5), WEEK - HOUR),
+            (Last::InThisProcess(started + HOUR), HOUR + WEEK, now + 9 * WEEK, Duration::ZERO),
         ] {
             assert_eq!(wait(last, up, wall), expected, "{last:?} {up:?}");
         }
@@ -388,7 +387,7 @@ mod tests {
         Scrubber { env, store, wal, path, progress: Arc::default(), timings, damaged }
     }
 
-    /// What no compression changes.
+    /// Returns an incompressible value.
     fn value_of(n: u64) -> Vec<u8> {
         Random::new(n).noise(3_000)
     }
@@ -413,7 +412,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bits_flipped_in_cold_places_are_found_and_serving_goes_on() {
+    async fn flipped_bits_in_cold_data_are_found_without_stopping_the_store() {
         let disk = FaultDisk::with_dir(Path::new("/db"));
         let scrubber = scrubber(&disk).await;
         fill(&scrubber).await;
@@ -430,7 +429,10 @@ mod tests {
 
         assert_eq!((found.damaged, found.state_bytes), (2, whole.state_bytes));
         assert!(scrubber.store.read().is_ok() && scrubber.wal.failed().is_none());
-        assert!(tokio::time::timeout(HOUR, failed).await.is_err(), "a scrub stops nothing");
+        assert!(
+            tokio::time::timeout(HOUR, failed).await.is_err(),
+            "damage found by a scrub does not fail the store"
+        );
         scrubber.complete(&found).await;
         let versions = Versions { server: "", cluster: "", daemon: "" };
         let mut metrics = Metrics::new(versions, UNIX_EPOCH);
@@ -450,11 +452,11 @@ mod tests {
         let progress = Arc::<ScrubProgress>::default();
         let restarted = run(Scrubber { progress: Arc::clone(&progress), ..scrubber });
         assert!(tokio::time::timeout(Duration::from_secs(1), restarted).await.is_err());
-        assert_eq!(progress.damaged(), 2, "a restart mends nothing");
+        assert_eq!(progress.damaged(), 2, "the damage count survives a restart");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_takes_its_time_comes_once_a_week_and_is_remembered_across_starts() {
+    async fn scrub_is_rate_limited_weekly_and_recorded() {
         let disk = FaultDisk::with_dir(Path::new("/db"));
         let first = scrubber(&disk).await;
         fill(&first).await;
@@ -482,7 +484,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn record_of_the_last_scrub_that_is_nonsense_is_none() {
+    async fn corrupt_scrub_record_is_ignored() {
         let disk = FaultDisk::with_dir(Path::new("/db"));
         let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
         let dir = Path::new("/db");

@@ -1,23 +1,22 @@
-//! Lets the only voter go on with a damaged log, if the state has everything that the damage may
-//! hide.
+//! Lets a single voter recover from a damaged log, if the state contains everything that the damage
+//! may hide.
 //!
-//! A damaged log may have forgotten a vote, or entries that it acknowledged. A node with peers must
-//! not go on with it: they have what it lost, and it joins again under a new id. A single voter has
-//! no peer to ask; but no peer relies on its promises either, and everything up to its last
-//! checkpoint stands in the state a second time. So it starts its log over after the checkpoint,
-//! with the entries that follow, if every one of them can still be read.
+//! A damaged log may have lost a vote or acknowledged entries. A node with peers must not continue
+//! with it: the peers have what it lost, so it rejoins under a new id. A single voter has no peer
+//! to ask, but no peer relies on its promises either, and everything up to its last checkpoint is
+//! also in the state. It therefore starts a new log after the checkpoint, with the entries that
+//! follow, provided that all of them are still readable.
 //!
 //! # Invariants
 //!
-//! - Nothing is started over unless the whole state, block by block and record by record, is what
-//!   was written.
-//! - The state is durable before the log that led to it goes.
-//! - The new vote's term is above every term that can be read in the old log.
+//! - A log is replaced only after every block and record of the state has been verified.
+//! - The state is durable before the old log is removed.
+//! - The term of the new vote is higher than every readable term in the old log.
 //!
 //! # Not here
 //!
-//! What a damaged log still proves: `wal::salvage`. How a log is replaced without a moment in
-//! between: `wal::start_over`.
+//! Reading what is left of a damaged log: `wal::salvage`. Replacing a log atomically:
+//! `wal::start_over`.
 
 use std::path::Path;
 
@@ -34,19 +33,22 @@ use k3s_server_raft::storage::stored::{EntryContent, content};
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::{self, Beginning, LogEntry, Lost, Old, Salvage};
 
-/// Why a node cannot go on with a damaged log.
+/// The reason why a node cannot recover from a damaged log on its own.
 #[derive(Debug, Error)]
 pub enum NoStartOver {
-    /// They have what it lost.
-    #[error("this node is not the only voter, and may have forgotten what it promised the others")]
+    /// There are other voters, which have what this node lost.
+    #[error(
+        "this node is not the only voter, and may have lost a vote or entries that the other \
+         servers rely on"
+    )]
     OtherVoters,
-    /// There is nothing that could stand in for the log.
-    #[error("the state is empty, so nothing stands in for what is damaged")]
+    /// The state is empty, so it cannot replace the log.
+    #[error("the state is empty, so it cannot replace the damaged entries")]
     EmptyState,
-    /// What should stand in for the log is damaged too.
-    #[error("the state, which could stand in for it, is damaged too: {0}")]
+    /// The state is damaged too.
+    #[error("the state, which could replace the damaged entries, is damaged too: {0}")]
     State(StoreError),
-    /// Acknowledged entries would be missing.
+    /// Acknowledged entries would be lost.
     #[error("{}", lost(.0))]
     Lost(Lost),
 }
@@ -55,23 +57,23 @@ fn lost(lost: &Lost) -> String {
     let first = lost.first;
     match lost.last_seen {
         Some(last) => format!(
-            "entry {first} and what follows it, up to entry {last} at least, cannot be read and is not in the state"
+            "the entries from {first} to at least {last} cannot be read and are not in the state"
         ),
         None => {
-            format!("entry {first} and what may follow it cannot be read and is not in the state")
+            format!("entry {first} and any later entries cannot be read and are not in the state")
         }
     }
 }
 
-/// What can be done about a damaged log.
+/// The plan for replacing a damaged log: what the state covers, and what can be salvaged.
 #[derive(Debug)]
 pub struct StartOverPlan {
-    /// The last entry that the state has.
+    /// The last entry applied to the state.
     pub(crate) covered: LogId,
     pub(crate) salvage: Salvage,
 }
 
-/// Looks at a damaged log and at the state. Changes nothing.
+/// Inspects a damaged log and the state, and plans the recovery. Changes nothing.
 pub fn plan(
     env: &Env,
     path: &Path,
@@ -97,7 +99,7 @@ pub fn plan(
     Ok(Ok(StartOverPlan { covered, salvage }))
 }
 
-/// Whether another node votes from this entry on; also if that cannot be told.
+/// Returns whether this entry makes another node a voter, or cannot be decoded.
 fn names_others(entry: &LogEntry, identity: Identity) -> bool {
     match content(&entry.payload) {
         Ok(EntryContent::Voters(voters)) => voters.iter().any(|voter| *voter != identity.node),
@@ -110,7 +112,7 @@ pub const fn owner(identity: Identity) -> wal::LogIdentity {
     wal::LogIdentity { cluster: identity.cluster, node: identity.node }
 }
 
-/// Starts the log over as planned, whatever is lost by it.
+/// Replaces the log according to `plan`, even if the plan loses entries.
 pub async fn carry_out(
     env: &Env,
     path: &Path,
@@ -119,8 +121,8 @@ pub async fn carry_out(
     plan: &StartOverPlan,
     old: Old<'_>,
 ) -> Result<(), CarryOutError> {
-    // What was read of the state may have been in the page cache only, left by a process that was
-    // killed.
+    // Sync the state first: what was read may exist only in the page cache, left by a killed
+    // process.
     store.checkpoint()?.durable().await?;
     let term = Term::new(plan.salvage.term.get() + 1);
     let beginning = Beginning {
@@ -133,10 +135,10 @@ pub async fn carry_out(
     Ok(())
 }
 
-/// Why a planned repair was not made. The old log is still there.
+/// The reason why a planned repair failed. The old log is still in place.
 #[derive(Debug, Error)]
 pub enum CarryOutError {
-    /// The state did not become durable.
+    /// The state could not be made durable.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The new log could not be written.
@@ -144,7 +146,7 @@ pub enum CarryOutError {
     Wal(#[from] wal::WalOpenError),
 }
 
-/// Says what was done.
+/// Logs that the log was replaced.
 pub(crate) fn announce_started_over(path: &Path, plan: &StartOverPlan) {
     let (covered, kept) = (plan.covered.index, plan.salvage.entries.len());
     for damage in &plan.salvage.damage {
@@ -153,12 +155,14 @@ pub(crate) fn announce_started_over(path: &Path, plan: &StartOverPlan) {
             { fields::PATH } = %log_dir(path).display(),
             { fields::INDEX } = covered.get(),
             { fields::REASON } = %damage,
-            "the log was damaged ({damage}), but the state has everything up to entry {covered}: the log starts over after it, with the {kept} entries that follow; nothing was lost"
+            "the log was damaged ({damage}), but the state has everything up to entry \
+             {covered}: started a new log after that entry with the {kept} entries that \
+             follow; no data was lost"
         );
     }
 }
 
-/// Says that nothing can be done here.
+/// Logs that the log is damaged and cannot be recovered locally.
 pub(crate) fn announce_damaged(path: &Path, damage: &wal::Damage, why: &NoStartOver) {
     announce!(
         EventId::LogCorrupt,

@@ -1,12 +1,14 @@
 //! Detects the storage medium, and derives the write timings from it.
 //!
 //! # Shape
-//! [`medium_of`] looks the block device up in sysfs; [`tuning`] is a table. A value the operator
-//! set wins over the table.
+//!
+//! [`medium_of`] looks up the block device in sysfs, and [`tuning`] maps the medium to timings. A
+//! value that the operator set takes precedence.
 //!
 //! # Invariants
-//! No row weakens durability: an acknowledged write is on a quorum's media in each of them. They
-//! differ in how long work may wait.
+//!
+//! No medium weakens durability: an acknowledged write is always durable on a quorum. The timings
+//! differ only in how long work may be delayed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,37 +22,43 @@ use k3s_server_base::types::ByteCount;
 use k3s_server_raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server_settings::config::StorageMedium;
 
-/// What a block device is made of, as far as that can be known.
+/// The detected type of a block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DetectedMedium {
-    /// SD card, eMMC, or a USB stick: few writes, and pauses.
+    /// An SD card, eMMC or USB stick, which wears out quickly and stalls.
     Card,
-    /// An SSD or a disk.
+    /// An SSD or a hard disk.
     Drive,
-    /// Behind something that hides it.
+    /// A device whose type is hidden, for example by virtualization.
     Unknown,
 }
 
-/// How long work may wait for company.
+/// The times for which writes may be delayed so that they can be batched.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A write that only renews leases.
+    /// The time for which a lease renewal waits to share an fsync with other writes.
     pub linger: Duration,
-    /// The filling of log segments, between two pieces, while clients write.
+    /// The pause between pieces when new log segments are zero-filled while clients write.
     pub fill_pause: Duration,
-    /// Making the state durable.
+    /// The policy for when the state is made durable.
     pub checkpoint: CheckpointPolicy,
 }
 
-/// What to run with: `said` and `linger` by the operator, `found` on the host.
-pub fn tuning(said: StorageMedium, found: DetectedMedium, linger: Option<Duration>) -> Tuning {
-    let medium = match said {
+/// Returns the timings to use. `configured` and `linger` come from the configuration, and `found`
+/// from detection.
+pub fn tuning(
+    configured: StorageMedium,
+    found: DetectedMedium,
+    linger: Option<Duration>,
+) -> Tuning {
+    let medium = match configured {
         StorageMedium::Auto => found,
         StorageMedium::Sd => DetectedMedium::Card,
         StorageMedium::Ssd => DetectedMedium::Drive,
     };
     let (linger_ms, fill_pause_ms) = match medium {
-        // A renewal has ten seconds; a second of company saves two flushes of three.
+        // A lease renewal has ten seconds to complete, and waiting one second saves two of three
+        // flushes.
         DetectedMedium::Card => (1_000, 500),
         DetectedMedium::Drive => (50, 5),
         DetectedMedium::Unknown => (250, 500),
@@ -65,7 +73,7 @@ pub fn tuning(said: StorageMedium, found: DetectedMedium, linger: Option<Duratio
     }
 }
 
-/// What holds `dir`, which exists.
+/// Detects the medium that holds `dir`, which must exist.
 pub fn medium_of(dir: &Path) -> DetectedMedium {
     let Ok(metadata) = fs::metadata(dir) else { return DetectedMedium::Unknown };
     let device = metadata.dev();
@@ -73,7 +81,8 @@ pub fn medium_of(dir: &Path) -> DetectedMedium {
     device_at(Path::new("/sys"), &PathBuf::from("dev/block").join(number))
 }
 
-/// What the entry `path` below `sysfs` is. A layer, such as encryption, is what is under it.
+/// Classifies the device at `path` below `sysfs`. A layered device, such as dm-crypt, is classified
+/// by the device under it.
 fn device_at(sysfs: &Path, path: &Path) -> DetectedMedium {
     let Ok(entry) = fs::canonicalize(sysfs.join(path)) else { return DetectedMedium::Unknown };
     let device = match entry.parent() {
@@ -103,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    /// A sysfs with one device at 8:1; `attributes` are files of the whole device.
+    /// Builds a sysfs with one device at 8:1. `attributes` are files of the whole device.
     fn sysfs(
         device: &str,
         partition: Option<&str>,
@@ -130,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_operator_says_wins_over_what_is_found() {
-        let linger = |said, found, set| tuning(said, found, set).linger.as_millis();
+    fn configured_medium_overrides_the_detected_one() {
+        let linger = |configured, found, set| tuning(configured, found, set).linger.as_millis();
 
         assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Card, None), 1_000);
         assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Drive, None), 50);
@@ -172,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hides_its_device_is_unknown() {
+    fn virtual_device_is_unknown() {
         assert_eq!(found("vda", Some("vda1"), &[]), DetectedMedium::Unknown);
         assert_eq!(found("loop0", None, &[]), DetectedMedium::Unknown);
         let root = sysfs("mmcblk0", None, &[]);

@@ -1,21 +1,22 @@
-//! Lays out the store as etcd's own database file: which buckets there are, and how their keys are
-//! spelled.
+//! Writes the store as an etcd database file, and defines its buckets and the encoding of their
+//! keys.
 //!
-//! etcd keeps one bbolt file per member: every revision of every key in bucket `key`, and around it
-//! small buckets with what the member knows of its cluster. `etcdctl snapshot save` stores that
-//! file with its SHA-256 behind it, and `etcdutl snapshot restore` makes a new member of it.
+//! etcd keeps one bbolt file per member. The bucket `key` holds every revision of every key, and
+//! several small buckets hold the cluster's metadata. `etcdctl snapshot save` stores that file
+//! followed by its SHA-256, and `etcdutl snapshot restore` creates a new member from it.
 //!
 //! # Shape
 //!
-//! An [`EtcdFile`] borrows the facts and a [`Revisions`] source. [`EtcdFile::plan`] walks the
-//! source once and yields the size, [`EtcdFile::write`] walks it again. Revisions are handed over
-//! one at a time; leases, alarms and members are few and come as slices.
+//! An [`EtcdFile`] borrows the metadata and a [`Revisions`] source. [`EtcdFile::plan`] walks the
+//! source once to compute the size, and [`EtcdFile::write`] walks it again. Revisions are passed
+//! one at a time; leases, alarms and members are few, and are passed as slices.
 //!
 //! # Invariants
 //!
-//! - Keys of bucket `key` are (main, sub) in big-endian, so byte order is revision order.
-//! - Every bucket that any etcd from 3.4 on expects is there, empty if need be.
-//! - No auth data and no v2 store: we have neither, and etcd reads their absence as "off".
+//! - Keys of the bucket `key` are (main, sub) in big-endian, so byte order is revision order.
+//! - Every bucket that any etcd since 3.4 expects is present, even if it is empty.
+//! - There is no auth data and no v2 store. We have neither, and etcd treats their absence as
+//!   "disabled".
 
 use std::io::Write;
 
@@ -31,34 +32,34 @@ use k3s_server_store::mvcc::LeaseRecord;
 /// One write of one key, as bucket `key` stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionRow<'a> {
-    /// The transaction.
+    /// The revision of the transaction.
     pub main: Revision,
-    /// Which write of the transaction.
+    /// The position of the write within the transaction.
     pub sub: i64,
     /// Whether the write deleted the key.
     pub tombstone: bool,
-    /// An encoded `mvccpb.KeyValue`; of a tombstone, one with nothing but the key.
+    /// An encoded `mvccpb.KeyValue`. For a tombstone, only its key is set.
     pub key_value: &'a [u8],
 }
 
-/// Hands out every stored revision, in (main, sub) order, and the same ones each time.
+/// A source of all stored revisions, in (main, sub) order. Every walk must yield the same rows.
 pub trait Revisions {
-    /// Calls `visit` for each. An error from `visit` ends the walk and is returned.
+    /// Calls `visit` for each row. An error from `visit` ends the walk and is returned.
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError>;
 }
 
-/// Everything that goes into the file.
+/// The complete content of an etcd database file.
 pub struct EtcdFile<'a> {
-    /// The history.
+    /// The history of all keys.
     pub revisions: &'a dyn Revisions,
-    /// History below this is gone; 0 before the first compaction.
+    /// The revision up to which the history is compacted, or 0 before the first compaction.
     pub compacted: Revision,
     /// The last applied entry.
     pub applied: LogIndex,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: Term,
     /// Live leases, in any order.
     pub leases: &'a [LeaseRecord],
@@ -66,14 +67,14 @@ pub struct EtcdFile<'a> {
     pub alarms: &'a [(NodeId, i32)],
     /// The cluster's members.
     pub members: &'a [Member],
-    /// The etcd version whose file this is, such as `3.6.0`; 3.5 and older ignore it.
+    /// The etcd storage version to declare, such as `3.6.0`. etcd 3.5 and older ignore it.
     pub version: &'a str,
-    /// Rows of our own bucket ([`origin`]); none: it is left out.
+    /// The rows of our own bucket ([`origin`]). The bucket is omitted if there are none.
     pub origin: &'a [origin::OriginRow],
 }
 
 impl EtcdFile<'_> {
-    /// Walks the content once, for its size.
+    /// Walks the content once to compute the file's layout and size.
     pub fn plan(&self) -> Result<PageLayout, WriteError> {
         PageLayout::measure(|file| self.fill(file))
     }
@@ -140,7 +141,7 @@ impl EtcdFile<'_> {
         rows
     }
 
-    /// raft's membership, in the words of etcd's raft library.
+    /// Returns the membership as JSON, in the format of etcd's Raft library.
     fn membership_json(&self) -> String {
         let ids = |learner: bool| -> Vec<String> {
             self.members
@@ -176,7 +177,7 @@ fn revision_key(main: Revision, sub: i64) -> [u8; KEY_BYTES] {
 }
 
 impl RevisionRow<'_> {
-    /// The row's key: 17 bytes, and a mark behind them if the write was a delete.
+    /// Returns the row's key: 17 bytes, followed by a marker if the write was a delete.
     fn key(&self) -> Vec<u8> {
         let mut key = revision_key(self.main, self.sub).to_vec();
         if self.tombstone {
@@ -202,13 +203,12 @@ fn member_json(member: &Member) -> Vec<u8> {
 /// `leasepb.Lease`, which only ever appears in this file.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StoredLease {
-    /// Its id.
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Seconds granted.
+    /// The granted time to live, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// Seconds left at the last checkpoint; 0 if there was none.
+    /// The seconds left at the last lease checkpoint, or 0 if there was none.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_small_buckets_are_spelled_as_etcd_spells_them() {
+    fn metadata_buckets_are_encoded_as_in_etcd() {
         struct Nothing;
         impl Revisions for Nothing {
             fn walk(

@@ -1,15 +1,15 @@
-//! Reads etcd's database file: every revision since the last compaction, and what the member knew
-//! around it.
+//! Reads an etcd database file: every revision since the last compaction, and the member's
+//! metadata.
 //!
-//! Bucket `key` has the revisions under (main, sub) in big-endian, a deletion marked with a `t`.
-//! `meta` says how far the log was taken in (`consistent_index`, `term`) and what was compacted. A
-//! compaction that a kill cut short is scheduled there and not finished; etcd finishes it at its
-//! next start, so it counts as done.
+//! The bucket `key` holds the revisions under (main, sub) in big-endian, with a `t` appended for a
+//! deletion. `meta` records the last applied log entry (`consistent_index`, `term`) and the
+//! compacted revision. A compaction that was interrupted is recorded as scheduled but not finished;
+//! etcd would finish it at its next start, so it counts as done.
 //!
 //! # Invariants
 //!
-//! - Memory holds one page of changes and the path to it, whatever the file's size.
-//! - Changes come in the order of their revisions, or there is an error.
+//! - Memory holds only one page of changes and the path to it, regardless of the file's size.
+//! - Changes are returned in revision order, or else there is an error.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,70 +29,53 @@ use k3s_server_base::types::{LeaseId, LogIndex, NodeId, Term};
 use k3s_server_raft::Member;
 use k3s_server_store::mvcc::{KeyChange, LeaseRecord, WrittenValue};
 
-/// Changes are handed over in pages of about so many bytes, whatever the file's size.
+/// The approximate size of one page of changes.
 pub const PAGE_BYTES: usize = 1 << 20;
 
-/// And of at most so many changes.
+/// The maximum number of changes in one page.
 pub const PAGE_CHANGES: usize = 4096;
 
 const EXPECTED: &str = "a database file or snapshot of etcd 3";
 
-/// Why a file of etcd's cannot be read. It was not changed.
+/// An error while reading an etcd file. The file was not modified.
 #[derive(Debug, Error)]
 pub enum DatabaseReadError {
-    /// The file system said no.
+    /// The file could not be read.
     #[error("{}: {source}", path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What it said.
-        source: io::Error,
-    },
-    /// The B+tree is not whole.
+    Io { path: PathBuf, source: io::Error },
+    /// The bbolt structure is corrupt.
     #[error("{}: {source}", path.display())]
-    Bolt {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        source: bolt::BoltReadError,
-    },
-    /// It is a file of another kind, or damaged.
+    Bolt { path: PathBuf, source: bolt::BoltReadError },
+    /// The file is of another kind, or its content is corrupt.
     #[error("{}: found {found}, expected {expected}", path.display())]
-    Foreign {
-        /// The file.
-        path: PathBuf,
-        /// What is there.
-        found: String,
-        /// What should be.
-        expected: &'static str,
-    },
+    Foreign { path: PathBuf, found: String, expected: &'static str },
 }
 
 impl DatabaseReadError {
-    /// Of a file that the file system does not give.
+    /// Returns a function that wraps an I/O error with `path`.
     pub fn io(path: &Path) -> impl Fn(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { path: path.clone(), source }
     }
 }
 
-/// What a datastore says of itself.
+/// The metadata of a source datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseFacts {
-    /// Its newest revision.
+    /// The newest revision.
     pub revision: i64,
     /// The last compacted revision, if history was ever compacted.
     pub compacted: Option<i64>,
-    /// The highest revision of a change that will be handed over, to say how far the reading is.
+    /// The revision of the last change that will be read, used to show progress.
     pub last: i64,
-    /// Its leases; `None` if all it knows is the length that each key's lease was granted for,
-    /// which is the lease's id then.
+    /// The leases, or `None` if the source stores only each key's time to live, which then serves
+    /// as the lease id.
     pub leases: Option<Vec<LeaseRecord>>,
-    /// The last entry of its log that the changes contain, where it has a log.
+    /// The last log entry that the changes include, if the source has a log.
     pub applied: Option<(Term, LogIndex)>,
     /// Raised alarms: (member, etcd's alarm type).
     pub alarms: Vec<(u64, i32)>,
-    /// Names of the cluster's members, where it has any.
+    /// The names of the cluster's members, if the source has any.
     pub members: Vec<String>,
 }
 
@@ -108,7 +91,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// Opens a file. `path` is what errors call it.
+    /// Opens a database file. `path` is used only in error messages.
     pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, DatabaseReadError> {
         let bolt = |source| DatabaseReadError::Bolt { path: path.to_owned(), source };
         let reader = Reader::open(file).map_err(bolt)?;
@@ -148,22 +131,22 @@ impl Database {
         Ok(Self { path: path.to_owned(), keys, cursor, facts, origin, members })
     }
 
-    /// What it says of itself.
+    /// Returns the database's metadata.
     pub const fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }
 
-    /// Which cluster of ours it comes from, if one of ours has made it.
+    /// Returns the k3s-server cluster that the file comes from, if k3s-server wrote it.
     pub const fn origin(&self) -> Option<&BackupOrigin> {
         self.origin.as_ref()
     }
 
-    /// The cluster's members when the file was written.
+    /// Returns the cluster's members at the time that the file was written.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The next changes; none at the end.
+    /// Returns the next page of changes, which is empty at the end.
     pub fn page(&mut self) -> Result<Vec<KeyChange>, DatabaseReadError> {
         let (mut page, mut bytes) = (Vec::new(), 0);
         while bytes < PAGE_BYTES && page.len() < PAGE_CHANGES {
@@ -178,7 +161,7 @@ impl Database {
         Ok(page)
     }
 
-    /// Begins again with the first change.
+    /// Restarts reading at the first change.
     pub fn rewind(&mut self) {
         self.cursor = self.keys.cursor();
     }
@@ -203,7 +186,7 @@ impl Database {
     }
 }
 
-/// Main and sub revision, and whether the key was deleted.
+/// Parses a key into its main revision, its sub revision, and whether it marks a deletion.
 fn position(key: &[u8]) -> Option<(i64, u32, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -241,7 +224,7 @@ fn lease(value: &[u8]) -> Option<LeaseRecord> {
     })
 }
 
-/// The rows of the bucket `members`.
+/// Reads the bucket `members`.
 pub(super) fn members(file: &Reader) -> Result<Vec<Member>, bolt::BoltReadError> {
     rows(file.bucket("members")?, |_, value| member(&value))
 }

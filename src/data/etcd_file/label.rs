@@ -1,15 +1,15 @@
-//! Finds out which cluster has made a file, without reading all of it.
+//! Determines which cluster made a backup file, without reading all of it.
 //!
-//! A name proves nothing: K3s and other clusters use the same ones. The proof is the cluster's id
-//! in the file ([`origin`]). Our writer puts all small buckets behind the keys, so the first and
-//! the last pages are enough, on a disk as in S3.
+//! The name proves nothing, because K3s and other clusters use the same names. The proof is the
+//! cluster id inside the file ([`origin`]). Our writer puts the relevant small buckets after the
+//! keys, so reading the first and last pages is enough, both on a disk and in S3.
 //!
 //! # Format
 //!
 //! A backup that a server writes to a file has two more rows in that bucket: `serial` (8 bytes,
-//! big-endian) and `server`. A zip archive repeats them in its comment, as
-//! `k3s-server backup CLUSTER SERIAL SERVER` with decimal numbers. An archive without this comment
-//! is unpacked in memory, a piece at a time.
+//! big-endian) and `server`. A zip archive repeats them in its comment, as `k3s-server backup
+//! CLUSTER SERIAL SERVER` with decimal numbers. An archive without this comment is decompressed in
+//! memory, one piece at a time.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
@@ -28,32 +28,33 @@ const SERVER: &[u8] = b"server";
 
 const COMMENT: &str = "k3s-server backup ";
 
-/// Holds the longest comment.
+/// The number of trailing bytes that contain even the longest archive comment.
 const COMMENT_BYTES: u64 = 512;
 
-/// Both meta pages.
+/// The number of leading bytes that contain both meta pages.
 const HEAD_BYTES: u64 = 8 << 10;
 
-/// The end of a file that is tried first, and the one that holds 100,000 leases.
+/// The number of trailing bytes that are read first. [`TAIL_BYTES_MAX`] is the fallback, which is
+/// enough for 100,000 leases.
 const TAIL_BYTES: u64 = 64 << 10;
 const TAIL_BYTES_MAX: usize = 4 << 20;
 
-/// The fixed part of a file's header in an archive. It ends with two lengths of what follows.
+/// The size of the fixed part of a zip file header. It ends with the lengths of the name and the
+/// extra field.
 const ZIP_HEADER_BYTES: usize = 30;
 
-/// What a server writes into a backup about itself.
+/// The metadata that a server writes into a backup to identify it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupStamp {
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Higher than that of each earlier backup, whatever the clock says.
+    /// A number that is higher than that of every earlier backup, regardless of the clock.
     pub serial: u64,
-    /// The server's name.
+    /// The name of the server that created the backup.
     pub server: String,
 }
 
 impl BackupStamp {
-    /// To be written beside those of [`BackupOrigin::rows`].
+    /// Returns the rows to write in addition to [`BackupOrigin::rows`].
     pub fn rows(&self) -> [origin::OriginRow; 2] {
         [
             (SERIAL.to_vec(), self.serial.to_be_bytes().to_vec()),
@@ -61,7 +62,7 @@ impl BackupStamp {
         ]
     }
 
-    /// The comment of an archive.
+    /// Encodes the stamp as a zip archive comment.
     pub fn comment(&self) -> String {
         format!("{COMMENT}{} {} {}", self.cluster.get(), self.serial, self.server)
     }
@@ -74,19 +75,19 @@ impl BackupStamp {
     }
 }
 
-/// What a file is.
+/// The classification of a file in a backup directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupLabel {
-    /// A backup of a cluster of k3s-server.
+    /// A backup of a k3s-server cluster.
     Cluster {
-        /// Which one.
         cluster: ClusterId,
-        /// That of its [`BackupStamp`], if it has one.
+        /// The serial number from the file's [`BackupStamp`], if it has one.
         serial: Option<u64>,
-        /// One of these has made it: the server of its stamp, or else the members of that time.
+        /// The servers that may have created it: the one in its stamp, or else all members at that
+        /// time.
         servers: Vec<String>,
     },
-    /// A snapshot of etcd or K3s, or a backup that is cut short.
+    /// An etcd or K3s snapshot, or a truncated backup.
     Snapshot,
     /// Any other file.
     NoBackup,
@@ -98,10 +99,10 @@ impl From<BackupStamp> for BackupLabel {
     }
 }
 
-/// Opens a file's bytes from an offset on.
+/// A callback that opens a file for reading at the given offset.
 pub type ContentReader<'a> = dyn Fn(u64) -> io::Result<Box<dyn Read + 'a>> + 'a;
 
-/// Reads the label of a file that has so many bytes. An error is one of `content`.
+/// Classifies a file of `bytes` bytes. Fails only if `content` does.
 pub fn read(bytes: u64, content: &ContentReader<'_>) -> io::Result<BackupLabel> {
     if bytes == 0 {
         return Ok(BackupLabel::NoBackup);
@@ -133,7 +134,8 @@ fn first(from: impl Read, bytes: u64) -> io::Result<Vec<u8>> {
     from.take(bytes).read_to_end(&mut out).map(|_| out)
 }
 
-/// The label of a file whose first page shows that we have not written it.
+/// Classifies a file by its first page, or returns `None` if k3s-server wrote it and more must be
+/// read.
 fn of_head(head: &[u8]) -> Option<BackupLabel> {
     match bolt::written_by(head) {
         None => Some(BackupLabel::NoBackup),
@@ -142,7 +144,8 @@ fn of_head(head: &[u8]) -> Option<BackupLabel> {
     }
 }
 
-/// Reads the first file of an archive. The `zip` crate would have to seek for its length.
+/// Classifies the first file in a zip archive. The `zip` crate is not used, because it would need
+/// to seek.
 fn unpack(mut archive: impl Read) -> io::Result<BackupLabel> {
     let mut header = [0; ZIP_HEADER_BYTES];
     archive.read_exact(&mut header)?;
@@ -232,7 +235,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::new(0xc1);
 
-    /// So many writes of 100 kB.
+    /// A history with the given number of 100 kB writes.
     struct Writes(i64);
 
     impl Revisions for Writes {
@@ -286,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_without_a_stamp_names_its_cluster_and_the_members_of_its_time() {
+    fn backup_without_a_stamp_yields_its_cluster_and_members() {
         let expected =
             BackupLabel::Cluster { cluster: CLUSTER, serial: None, servers: vec!["cellar".into()] };
         for (writes, leases) in [(0, 0), (3, 5_000), (60, 1)] {
@@ -314,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn other_files_prove_no_cluster() {
+    fn other_files_are_not_attributed_to_a_cluster() {
         let whole = backup(3, 0, &origin());
-        assert_eq!(label(&whole[..whole.len() / 2]), BackupLabel::Snapshot, "cut short");
+        assert_eq!(label(&whole[..whole.len() / 2]), BackupLabel::Snapshot, "truncated");
         assert_eq!(label(&backup(3, 0, &[])), BackupLabel::Snapshot);
         assert_eq!(label(&zipped(&backup(3, 0, &[]))), BackupLabel::Snapshot);
         let comment = stamp().comment().into_bytes();

@@ -1,20 +1,19 @@
-//! Turns the store into the file that etcd's own tools restore from, and reads such files back.
+//! Converts the store to the file format that etcd's tools restore from, and reads such files.
 //!
-//! An owner must not be locked in: `etcdctl snapshot save` against us yields what it yields against
-//! etcd, a bbolt file with etcd's buckets, so `etcdutl snapshot restore` and a plain etcd can take
-//! over from a backup.
+//! Users must not be locked in. `etcdctl snapshot save` produces the same kind of file as it does
+//! with etcd, a bbolt file with etcd's buckets, so `etcdutl snapshot restore` and a stock etcd can
+//! take over from a backup.
 //!
 //! # Shape
 //!
-//! [`bolt`] knows pages, trees and checksums and nothing of etcd. [`buckets`] knows which buckets
-//! etcd keeps and how their keys and values are spelled, and feeds them to the writer from
-//! iterators. [`database`] reads such a file, and [`snapshot`] opens a backup of one, packed or
-//! not. [`origin`] adds which cluster it was, for a restore, and [`label`] reads that from the
-//! ends of a file.
+//! [`bolt`] handles pages, trees and checksums, and knows nothing about etcd. [`buckets`] defines
+//! etcd's buckets and their encoding, and feeds them to the writer. [`database`] reads such a file,
+//! and [`snapshot`] opens a backup of one, compressed or not. [`origin`] adds the cluster's
+//! identity for restores, and [`label`] reads that from the two ends of a file.
 //!
 //! # Not here
 //!
-//! The gRPC stream that carries the file (`etcd`), and the logical stream between our own nodes
+//! The gRPC stream that carries the file (`etcd`), and the snapshot stream between our own nodes
 //! (`raft`).
 
 pub mod bolt;

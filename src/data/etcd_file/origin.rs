@@ -1,13 +1,13 @@
-//! What a backup says of the cluster that it comes from, in a bucket of our own that etcd's tools
-//! pass over: who its servers were, its critical flags, and its authority, sealed with the token.
+//! The description of the source cluster in a backup: its servers, its critical flags, and its CA,
+//! encrypted with the token. It is stored in a bucket of our own, which etcd's tools ignore.
 //!
-//! With it a new card continues the cluster: the same token line opens it, certificates go on being
-//! valid, and servers that were left behind are told so.
+//! With it, a server on a new card can continue the cluster: the same token works, certificates
+//! stay valid, and servers that missed the restore can be told so.
 //!
 //! # Format
 //!
-//! Bucket `k3s-server`, version 1: `format`, `cluster`, `authority` if it could be sealed, and a
-//! row `record/NAME` for each record that is replicated beside the keys.
+//! Bucket `k3s-server`, version 1: `format`, `cluster`, `authority` if the CA could be encrypted,
+//! and a row `record/NAME` for each record that is replicated alongside the keys.
 
 use bytes::Bytes;
 
@@ -20,27 +20,26 @@ pub const BUCKET: &str = "k3s-server";
 const FORMAT: &[u8] = b"1";
 const RECORD: &[u8] = b"record/";
 
-/// A row of the bucket.
+/// A key and value in the bucket.
 pub type OriginRow = (Vec<u8>, Vec<u8>);
 
-/// The cluster that a backup was made of.
+/// The cluster that a backup was taken from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupOrigin {
-    /// Its id.
     pub cluster: ClusterId,
-    /// Its authority, sealed (`token::sealed`).
+    /// The cluster's CA, encrypted with the token (`token::sealed`).
     pub authority: Option<Vec<u8>>,
     /// Replicated records by name.
     pub records: Vec<(String, Bytes)>,
 }
 
 impl BackupOrigin {
-    /// A replicated record.
+    /// Looks up a replicated record by name.
     pub fn record(&self, name: &str) -> Option<Bytes> {
         self.records.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    /// As it is written.
+    /// Encodes the origin as bucket rows.
     pub fn rows(&self) -> Vec<OriginRow> {
         let mut rows: Vec<OriginRow> = vec![
             (b"format".to_vec(), FORMAT.to_vec()),
@@ -53,7 +52,8 @@ impl BackupOrigin {
         rows
     }
 
-    /// Reads it; `None` in a file of etcd's or K3s' own, and in one of a later format.
+    /// Reads the origin from a file. Returns `None` for a file written by etcd or K3s, or in a
+    /// later format.
     pub fn read(file: &Reader) -> Result<Option<Self>, BoltReadError> {
         let Some(bucket) = file.bucket(BUCKET)? else { return Ok(None) };
         let (mut origin, mut known) = (Self::default(), false);

@@ -1,11 +1,11 @@
-//! Opens a backup of an etcd: its database file with a SHA-256 behind it, as `etcdctl snapshot
-//! save` and K3s write it, alone or as the only file of a zip archive.
+//! Opens an etcd snapshot: a database file followed by its SHA-256, as written by `etcdctl snapshot
+//! save` and K3s, either plain or as the only file in a zip archive.
 //!
 //! # Invariants
 //!
-//! - A backup whose checksum is there and wrong is refused, and so is an archive that unpacks to
-//!   something else than it says.
-//! - Nothing is unpacked for which there is no room.
+//! - A snapshot with a wrong checksum is rejected, and so is an archive whose content does not
+//!   match its headers.
+//! - An archive is extracted only if there is enough free space.
 
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -19,24 +19,24 @@ use zip::result::ZipError;
 use super::database::{Database, DatabaseReadError};
 use k3s_server_base::env::{DiskFile, Env, Open};
 
-/// A database file has whole pages; what stands behind them is its checksum.
+/// A database file's length is a multiple of this, so any remainder is its checksum.
 const PAGE_BYTES: u64 = 512;
 const SUM_BYTES: usize = 32;
 const SUM: u64 = SUM_BYTES as u64;
 
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// What an archive begins with.
+/// The magic bytes at the start of a zip archive.
 pub(super) const ZIP: &[u8] = b"PK\x03\x04";
 
-/// What unpacking makes of damage; everything else is the card's fault.
+/// The error kinds that indicate a corrupt archive. Any other kind is an error of the card.
 pub(super) const DAMAGE: [ErrorKind; 3] =
     [ErrorKind::InvalidData, ErrorKind::InvalidInput, ErrorKind::UnexpectedEof];
 
-const EXPECTED: &str = "a snapshot of an etcd: `.db`, or `.zip` with one in it";
+const EXPECTED: &str = "an etcd snapshot (a `.db` file, or a `.zip` that contains one)";
 
-/// Checks a backup and opens what is in it. `path` is what errors call it. An archive is unpacked
-/// to `unpacked`, which the caller removes; what an earlier attempt has left there is replaced.
+/// Verifies a snapshot and opens its database. `path` is used only in error messages. An archive is
+/// extracted to `unpacked`, replacing any leftover file, and the caller must delete it afterwards.
 pub fn open(
     env: &Env,
     path: &Path,
@@ -59,11 +59,10 @@ fn foreign(path: &Path, found: impl Into<String>) -> DatabaseReadError {
 fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadError> {
     let length = file.len().map_err(DatabaseReadError::io(path))?;
     match length % PAGE_BYTES {
-        // A database file as it is on disk, without a checksum: its pages are checked as they are
-        // read.
+        // A plain database file has no checksum. Its pages are validated as they are read.
         0 if 0 < length => return Ok(()),
         SUM if SUM < length => {}
-        _ => return Err(foreign(path, format!("{length} bytes, which is no whole snapshot"))),
+        _ => return Err(foreign(path, format!("a truncated or invalid file of {length} bytes"))),
     }
     let mut from = Part::new(Arc::clone(file), 0..length - SUM);
     let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
@@ -77,7 +76,7 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadEr
     let mut expected = [0; SUM_BYTES];
     file.read_at(&mut expected, length - SUM).map_err(DatabaseReadError::io(path))?;
     if sum.finalize().as_slice() != expected {
-        return Err(foreign(path, "content that its own SHA-256 does not match: it is damaged"));
+        return Err(foreign(path, "a damaged file that does not match its SHA-256"));
     }
     Ok(())
 }
@@ -112,8 +111,9 @@ fn unpack(
     let free = env.disk.free_bytes(unpacked).map_err(&to_io)?;
     if free < size {
         let (free, size) = (free >> 20, size.div_ceil(1 << 20));
-        let said = format!("{free} MiB are free, expected {size} MiB to unpack {}", path.display());
-        return Err(to_io(io::Error::new(ErrorKind::StorageFull, said)));
+        let message =
+            format!("extracting {} needs {size} MiB, but only {free} MiB are free", path.display());
+        return Err(to_io(io::Error::new(ErrorKind::StorageFull, message)));
     }
     let (mut chunk, mut written) = (vec![0; CHUNK_BYTES], 0);
     loop {
@@ -122,7 +122,10 @@ fn unpack(
             break;
         }
         if size < written + count as u64 {
-            return Err(foreign(path, "a damaged zip archive (more in it than it says)"));
+            return Err(foreign(
+                path,
+                "a damaged zip archive (its content is longer than declared)",
+            ));
         }
         to.write_at(&chunk[..count], written).map_err(&to_io)?;
         written += count as u64;
@@ -130,7 +133,7 @@ fn unpack(
     Ok(to)
 }
 
-/// A range of a file, as a stream. It seeks by the offsets of the file.
+/// A reader for a byte range of a file. Seek positions are relative to the whole file.
 pub(crate) struct Part {
     file: Arc<dyn DiskFile>,
     offset: u64,
@@ -180,14 +183,14 @@ pub(crate) mod tests {
     use k3s_server_base::types::{LogIndex, Revision, Term};
     use k3s_server_store::mvcc::KeyChange;
 
-    /// What `etcdctl snapshot save` puts behind the pages.
+    /// Appends the checksum, as `etcdctl snapshot save` does.
     pub(crate) fn with_sum(mut database: Vec<u8>) -> Vec<u8> {
         let sum = Sha256::digest(&database);
         database.extend_from_slice(&sum);
         database
     }
 
-    /// As K3s packs it: in one go, so that the sizes stand behind the data.
+    /// Compresses `content` as K3s does: streaming, with the sizes after the data.
     pub(crate) fn zipped(content: &[u8]) -> Vec<u8> {
         archive(&[("on-demand-pi-1-1700000000", content)])
     }
@@ -204,7 +207,7 @@ pub(crate) mod tests {
         bytes
     }
 
-    /// One key, written once.
+    /// A history with one write to one key.
     struct OneKey;
 
     impl Revisions for OneKey {
@@ -245,7 +248,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn packed_or_not_it_has_the_same_changes() {
+    fn compressed_and_plain_snapshots_have_the_same_changes() {
         let changes = opened(&saved()).unwrap();
         assert_eq!((changes.len(), &changes[0].key[..]), (1, b"k".as_slice()));
         assert_eq!(changes[0].written.as_ref().unwrap().value, vec![b'v'; 3_000]);
@@ -266,25 +269,29 @@ pub(crate) mod tests {
         refused(
             &flipped(saved(), 20_000),
             expect![
-                "backup.db: found content that its own SHA-256 does not match: it is damaged, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+                "backup.db: found a damaged file that does not match its SHA-256, expected an \
+                 etcd snapshot (a `.db` file, or a `.zip` that contains one)"
             ],
         );
         refused(
             &flipped(zipped(&saved()), 100),
             expect![
-                "backup.db: found a damaged zip archive (i/o error: corrupt deflate stream), expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+                "backup.db: found a damaged zip archive (i/o error: corrupt deflate stream), \
+                 expected an etcd snapshot (a `.db` file, or a `.zip` that contains one)"
             ],
         );
         refused(
             &saved()[..20_001],
             expect![
-                "backup.db: found 20001 bytes, which is no whole snapshot, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+                "backup.db: found a truncated or invalid file of 20001 bytes, expected an etcd \
+                 snapshot (a `.db` file, or a `.zip` that contains one)"
             ],
         );
         refused(
             b"",
             expect![
-                "backup.db: found 0 bytes, which is no whole snapshot, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+                "backup.db: found a truncated or invalid file of 0 bytes, expected an etcd \
+                 snapshot (a `.db` file, or a `.zip` that contains one)"
             ],
         );
         refused(
@@ -294,7 +301,8 @@ pub(crate) mod tests {
         refused(
             &archive(&[("a", b"1"), ("b", b"2")]),
             expect![
-                "backup.db: found a zip archive with 2 files, expected a snapshot of an etcd: `.db`, or `.zip` with one in it"
+                "backup.db: found a zip archive with 2 files, expected an etcd snapshot (a \
+                 `.db` file, or a `.zip` that contains one)"
             ],
         );
     }

@@ -1,8 +1,9 @@
-//! Decides whether a cluster may be bootstrapped on a host that has a K3s.
+//! Decides whether a new cluster may be bootstrapped on a host that already has K3s.
 //!
-//! An empty cluster beside a datastore looks to its owner like the loss of everything. So nothing
-//! is bootstrapped before root, who may read K3s' files, has said that there is nothing to import,
-//! or the owner has asked for an empty cluster by name.
+//! To the operator, an empty cluster next to an existing datastore looks like total data loss. A
+//! cluster is therefore bootstrapped only after the root process, which can read K3s' files, has
+//! confirmed that there is nothing to import, or after the operator has explicitly asked for an
+//! empty cluster.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -14,35 +15,38 @@ use super::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::{Config, StartMode};
 
-/// The key by which an owner asks for an empty cluster beside a datastore of K3s.
+/// The configuration key with which the operator asks for an empty cluster despite an existing K3s
+/// datastore.
 pub const EMPTY: &str = "cluster-init-empty";
 
-/// Why nothing is bootstrapped beside a datastore whose import was not asked for.
+/// Returns the error for an existing K3s datastore whose import was not requested.
 pub(super) fn not_asked(found: &SourceDatastore) -> ImportRefusal {
     ImportRefusal {
         why: format!(
-            "K3s has its {} in {}, and a new cluster beside it would be empty",
+            "K3s has an existing {} in {}, and a new cluster would start without that data",
             found.kind.words(),
             found.path.display()
         ),
         fix: format!(
-            "with `cluster-init: true` the first start imports it; for an empty cluster, write `{EMPTY}: true`"
+            "set `cluster-init: true` to import it at the first start, or `{EMPTY}: true` to \
+             start an empty cluster"
         ),
         again: false,
     }
 }
 
-/// Looks at what was said before this start; if nothing was, at K3s' files.
+/// Checks that a cluster may be bootstrapped, using the result that the import recorded before this
+/// start or, if there is none, K3s' files.
 pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(());
     }
-    let said = stage::load(env, dir).map_err(refusal_of)?;
-    decide(said, || find::look(&config.data_dir), &config.data_dir)
+    let recorded = stage::load(env, dir).map_err(refusal_of)?;
+    decide(recorded, || find::look(&config.data_dir), &config.data_dir)
 }
 
-/// What the first start of the unit begins with, which imports before it bootstraps; `None`: with
-/// an empty datastore, as far as this user may see.
+/// Describes the data that the unit's first start will use, given that it imports before it
+/// bootstraps. Returns `None` if it will start empty, as far as this user can see.
 pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(None);
@@ -51,16 +55,16 @@ pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>,
         Ok(Some(ImportStage::Nothing)) => return Ok(None),
         Ok(Some(ImportStage::Converted(_))) => {
             return Ok(Some(
-                "the first start goes on with K3s' data, which is imported".to_owned(),
+                "the first start will use the data that was imported from K3s".to_owned(),
             ));
         }
-        // The next import goes on from there, or starts over.
+        // The next import either resumes from this stage or starts over.
         Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
     match find::look(&config.data_dir) {
         Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Found => {
             Ok(Some(format!(
-                "the first start imports the {} of K3s in {}",
+                "the first start will import K3s' {} from {}",
                 found.kind.words(),
                 found.path.display()
             )))
@@ -71,10 +75,11 @@ pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>,
     }
 }
 
-/// What helps where an etcd was set aside and there is nothing instead of it.
+/// Returns the suggested fix for when K3s' etcd was moved away but the imported data is missing.
 pub(super) fn give_back() -> String {
     format!(
-        "`k3s-server import --back` gives it back to K3s; for an empty cluster, write `{EMPTY}: true`"
+        "run `k3s-server import --back` to return it to K3s, or set `{EMPTY}: true` to start an \
+         empty cluster"
     )
 }
 
@@ -87,25 +92,27 @@ fn refusal_of(error: ImportError) -> ImportRefusal {
 }
 
 fn decide(
-    said: Option<ImportStage>,
+    recorded: Option<ImportStage>,
     look: impl FnOnce() -> io::Result<ImportCandidates>,
     data_dir: &Path,
 ) -> Result<(), ImportRefusal> {
     let by_hand = || {
         format!(
-            "run `k3s-server import` as root, which imports it or says that there is nothing; \
-             for an empty cluster, write `{EMPTY}: true`"
+            "run `k3s-server import` as root, which imports the data or confirms that there is \
+             none; to start an empty cluster, set `{EMPTY}: true`"
         )
     };
-    match said {
+    match recorded {
         Some(ImportStage::Nothing) => return Ok(()),
         Some(ImportStage::Refused(refusal) | ImportStage::Copied(_, Some(refusal))) => {
             return Err(refusal);
         }
         Some(ImportStage::Copied(_, None) | ImportStage::Converted(_)) => {
             return Err(ImportRefusal {
-                why: "an import of K3s' data was begun and is not finished".to_owned(),
-                fix: "start the unit again (`systemctl restart k3s-server`), or run `k3s-server import` as root: it goes on where it was".to_owned(),
+                why: "an import of K3s' data was started but has not finished".to_owned(),
+                fix: "run `systemctl restart k3s-server`, or `k3s-server import` as root, to \
+                     resume the import"
+                    .to_owned(),
                 again: true,
             });
         }
@@ -119,7 +126,7 @@ fn decide(
         }
         Ok(ImportCandidates::SetAside(path)) => Err(ImportRefusal {
             why: format!(
-                "an import has set {} aside, and what it made of it is not here",
+                "an earlier import moved K3s' etcd to {}, but the imported data is missing",
                 path.display()
             ),
             fix: give_back(),
@@ -127,15 +134,18 @@ fn decide(
         }),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(ImportRefusal {
             why: format!(
-                "there is a K3s in {}, and this user may not see whether it has a datastore",
+                "K3s is installed in {}, but this user lacks the permission to check it for a \
+                 datastore",
                 data_dir.display()
             ),
             fix: by_hand(),
             again: false,
         }),
         Err(error) => Err(ImportRefusal {
-            why: format!("cannot look for a datastore of K3s in {}: {error}", data_dir.display()),
-            fix: format!("make it readable, or write `{EMPTY}: true` for an empty cluster"),
+            why: format!("cannot check {} for a K3s datastore: {error}", data_dir.display()),
+            fix: format!(
+                "make the directory readable, or set `{EMPTY}: true` to start an empty cluster"
+            ),
             again: true,
         }),
     }
@@ -151,9 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_founded_beside_a_datastore_that_is_not_ruled_out() {
-        let decide = |said, look: fn() -> io::Result<ImportCandidates>| {
-            decide(said, look, Path::new("/k3s"))
+    fn bootstrap_is_refused_unless_an_existing_datastore_is_ruled_out() {
+        let decide = |recorded, look: fn() -> io::Result<ImportCandidates>| {
+            decide(recorded, look, Path::new("/k3s"))
         };
         let refusal =
             || ImportRefusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };
@@ -166,7 +176,10 @@ mod tests {
         let refused = decide(None, || found(DatastoreKind::Etcd)).unwrap_err();
         assert!(refused.why.contains("embedded etcd in /k3s/db"), "{}", refused.why);
         let hidden = decide(None, || Err(ErrorKind::PermissionDenied.into())).unwrap_err();
-        assert!(hidden.why.contains("may not see") && hidden.fix.contains(EMPTY), "{hidden:?}");
+        assert!(
+            hidden.why.contains("lacks the permission") && hidden.fix.contains(EMPTY),
+            "{hidden:?}"
+        );
         assert!(
             decide(None, || Ok(ImportCandidates::SetAside("/k3s/etcd.before-k3s-server".into())))
                 .is_err()

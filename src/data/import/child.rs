@@ -1,5 +1,5 @@
-//! The process that owns the data directory: reads from the pipes that it was started with, and
-//! answers on them.
+//! The entry point of the unprivileged import process, which runs as the owner of the data
+//! directory and talks to its parent over standard input and output.
 
 use std::io::{self, BufRead as _, Write};
 use std::path::Path;
@@ -14,34 +14,34 @@ use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_cluster::client::block_on;
 use k3s_server_store::mvcc::DrainOn;
 
-/// How often progress is told.
-const TOLD_EVERY: Duration = Duration::from_secs(2);
+/// The interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Does the owner's part.
+/// Runs the unprivileged part of an import into `dir`.
 pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
     let (input, env) = (io::stdin(), host::env());
     let (mut words, mut quota) = (input.lock(), String::new());
     words.read_line(&mut quota)?;
     let quota = serde_json::from_str(&quota).map_err(io::Error::from)?;
-    let (phases, mut told) = (Phases::from_environment(), None::<Instant>);
+    let (phases, mut last_report) = (Phases::from_environment(), None::<Instant>);
     let mut progress = |progress: ImportProgress| {
         let now = env.clock.now();
-        if told.is_none_or(|before| before + TOLD_EVERY <= now) {
+        if last_report.is_none_or(|before| before + PROGRESS_INTERVAL <= now) {
             let text = progress.to_string();
-            phases.set(StartupPhase::Opening, format!("importing the data of K3s: {text}"));
-            // The sender of a file tells that itself. If it listens no more, the next question
-            // fails.
+            phases.set(StartupPhase::Opening, format!("importing K3s' data: {text}"));
+            // The parent reports copy progress itself. Ignore write errors: if the parent is gone,
+            // the next request fails.
             if !matches!(progress, ImportProgress::Copying { .. }) {
                 protocol::say(&mut io::stdout(), &text).ok();
             }
-            told = Some(now);
+            last_report = Some(now);
         }
     };
-    let mut taker =
+    let mut importer =
         Importer { env: &env, dir, drain: DrainOn::Thread, quota, progress: &mut progress };
-    let mut questions = io::stdout();
-    let mut root_side = RootSide { words: &mut words, asks: &mut questions };
-    let answer = match block_on(taker.take(&mut root_side))? {
+    let mut requests = io::stdout();
+    let mut root_side = RootSide { words: &mut words, asks: &mut requests };
+    let answer = match block_on(importer.take(&mut root_side))? {
         Ok(taken) => Answer::Done(taken),
         Err(error) => Answer::Failed(ImportRefusal {
             why: error.to_string(),

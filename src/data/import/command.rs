@@ -1,4 +1,4 @@
-//! `k3s-server import`: what an owner does by hand.
+//! Implements the manual forms of `k3s-server import`: import, dry run and `--back`.
 
 use std::io::Write;
 use std::path::Path;
@@ -7,17 +7,17 @@ use super::bootstrap_guard::EMPTY;
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report::{self, DryRun};
-use super::root_side::{ImportCommandError, import, refused, with_taker};
+use super::root_side::{ImportCommandError, import, refused, run_child};
 use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::ImportOutcome;
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::Config;
 
-/// Attempts to read a datastore that K3s is using.
-const LOOKS: u32 = 3;
+/// The number of attempts to read a datastore that K3s is using.
+const READ_ATTEMPTS: u32 = 3;
 
-/// Imports a datastore, K3s' own if none is named.
+/// Imports the datastore at `source`, or K3s' own if none is given.
 pub(super) fn by_hand(
     config: &Config,
     source: Option<&Path>,
@@ -35,11 +35,11 @@ pub(super) fn by_hand(
                 (import(config, &places, &datastore, word)?, Some(datastore))
             }
             ImportCandidates::Nothing => {
-                with_taker(config, &ReplyHeader::Nothing, &mut [])?;
+                run_child(config, &ReplyHeader::Nothing, &mut [])?;
                 return Ok(report::nothing(&places, out)?);
             }
             ImportCandidates::SetAside(_) => {
-                (with_taker(config, &ReplyHeader::SetAside, &mut [])?, None)
+                (run_child(config, &ReplyHeader::SetAside, &mut [])?, None)
             }
             ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
         },
@@ -48,10 +48,10 @@ pub(super) fn by_hand(
         return Err(ImportCommandError::Refused(refusal));
     }
     report::taken(&taken, datastore.as_ref(), out)?;
-    Ok(writeln!(out, "`systemctl start k3s-server` goes on with it")?)
+    Ok(writeln!(out, "run `systemctl start k3s-server` to start with the imported data")?)
 }
 
-/// Imports, measures, and keeps nothing.
+/// Performs a trial import, reports its size and duration, and discards the result.
 pub(super) fn dry_run(
     config: &Config,
     source: Option<&Path>,
@@ -65,8 +65,8 @@ pub(super) fn dry_run(
         }
         ImportCandidates::SetAside(path) => {
             return Err(refused(
-                format!("an import has set {} aside already", path.display()),
-                "`k3s-server import --back` gives it back to K3s",
+                format!("an earlier import has already moved K3s' etcd to {}", path.display()),
+                "run `k3s-server import --back` to return it to K3s",
                 false,
             ));
         }
@@ -76,9 +76,9 @@ pub(super) fn dry_run(
     let mut odd = datastore.odd.clone();
     odd.extend(objection.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
     if runs {
-        odd.push("K3s runs: stop it before the import (`systemctl stop k3s`)".to_owned());
+        odd.push("K3s is running: stop it before the import (`systemctl stop k3s`)".to_owned());
     }
-    // An etcd that runs rewrites its file all the time: no copy of it would be whole.
+    // A running etcd rewrites its file constantly, so no copy of it would be consistent.
     let seen = if runs && datastore.kind == DatastoreKind::Etcd {
         None
     } else {
@@ -91,15 +91,15 @@ fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, Im
     let dir = config.db_dir.display();
     if config.db_dir.join(identity::FILE).exists() {
         return Err(refused(
-            format!("{dir} has a datastore already"),
-            format!("to import in its place, stop k3s-server and move {dir} away"),
+            format!("{dir} already contains a datastore"),
+            format!("to replace it with an import, stop k3s-server and move {dir} away"),
             false,
         ));
     }
     if config.boolean(EMPTY) {
         return Err(refused(
             format!("the configuration asks for an empty cluster with `{EMPTY}: true`"),
-            format!("remove `{EMPTY}` to import"),
+            format!("remove `{EMPTY}` from the configuration to import"),
             false,
         ));
     }
@@ -117,54 +117,55 @@ fn measure(
     runs: bool,
 ) -> Result<Option<DryRun>, ImportCommandError> {
     let clock = host::env().clock;
-    for attempt in 1..=LOOKS {
+    for attempt in 1..=READ_ATTEMPTS {
         let LockedSource { offer, mut files, lock } =
             source_locks::hold(datastore, &config.node_name, !runs)?;
         let begin = clock.now();
-        let taken = with_taker(config, &ReplyHeader::Look(offer.clone()), &mut files);
+        let taken = run_child(config, &ReplyHeader::Look(offer.clone()), &mut files);
         let took = clock.now() - begin;
         drop(lock);
-        // SQLite writes to its main file now and then only. Where that stood still, the copy is
-        // whole.
-        let stood_still = source_locks::stamp(&datastore.path)? == offer.files[0].stamp;
+        // SQLite writes to its main file only occasionally. If that file did not change, the copy
+        // is consistent.
+        let is_unchanged = source_locks::stamp(&datastore.path)? == offer.files[0].stamp;
         match taken {
-            Ok(ImportOutcome::Seen(summary)) if !runs || stood_still => {
+            Ok(ImportOutcome::Seen(summary)) if !runs || is_unchanged => {
                 return Ok(Some(DryRun { summary, copied: offer.bytes(), took }));
             }
             Ok(ImportOutcome::Refused(refusal)) => {
                 return Err(ImportCommandError::Refused(refusal));
             }
-            Err(error) if !runs || (stood_still && attempt == LOOKS) => return Err(error),
+            Err(error) if !runs || (is_unchanged && attempt == READ_ATTEMPTS) => return Err(error),
             Ok(_) | Err(_) => {}
         }
     }
     Ok(None)
 }
 
-/// Gives K3s its old datastore back.
+/// Returns the old datastore to K3s.
 pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
     let lock = config.db_dir.join("lock");
     if lock.exists() && env.disk.lock(&lock).is_err() {
         let fix = "stop it first: `systemctl disable --now k3s-server`";
-        return Err(refused("k3s-server runs", fix, true));
+        return Err(refused("k3s-server is running", fix, true));
     }
     if places.has_etcd()? {
         return Err(refused(
-            format!("K3s has an etcd in {} already", places.etcd().display()),
-            "move it away first, if the older one is wanted",
+            format!("K3s already has an etcd in {}", places.etcd().display()),
+            "move it away first if you want the older one back",
             false,
         ));
     }
     if places.give_back(&env)? {
         writeln!(out, "{} is K3s' datastore again", places.etcd().display())?;
     } else {
-        writeln!(out, "no etcd was set aside; an SQLite datastore stays where it was")?;
+        writeln!(out, "there is no etcd to move back; an SQLite datastore is never moved")?;
     }
     writeln!(
         out,
-        "K3s goes on with what it had before the import: remove `datastore-endpoint` from its configuration and start it\n\
-         what was written since then stays in {}; to import again, move that directory away",
+        "to run K3s with its data from before the import, remove `datastore-endpoint` from its \
+         configuration and start it\ndata written since the import remains in {}; to import \
+         again, move that directory away",
         config.db_dir.display()
     )?;
     Ok(())

@@ -1,8 +1,8 @@
-//! Holds a filled store against the datastore that it came from, record by record.
+//! Compares the imported store with its source datastore, record by record.
 //!
-//! Both are read in the order of their revisions. Every change of the source must be in the store
-//! as it is, unless compaction has made it obsolete; and the store must have nothing else. Beside
-//! that a SHA-256 over what each side gave must be the same.
+//! Both are read in revision order. Every change in the source must be in the store unchanged,
+//! unless compaction has made it obsolete, and the store must contain nothing else. In addition, a
+//! SHA-256 over the records of each side must match.
 
 use sha2::{Digest, Sha256};
 
@@ -12,10 +12,10 @@ use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{KeyChange, ReadTxn, Store, StoreView, WrittenValue};
 
-/// Read from the store at a time.
+/// The number of bytes read from the store at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Compares the imported store with its source. `at` hears the revision that was reached.
+/// Compares the imported store with its source. `at` is called with the revision reached so far.
 pub(super) fn compare(
     store: &Store,
     source: &mut dyn ImportSource,
@@ -50,12 +50,14 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// The store does not keep which change of a revision it was, but their order.
+/// Compares two changes, ignoring the sub revision. The store keeps only the order of changes
+/// within a revision.
 fn is_same(here: &KeyChange, there: &KeyChange) -> bool {
     (here.revision, &here.key, &here.written) == (there.revision, &there.key, &there.written)
 }
 
-/// Whether compaction forgets this change: the key had a later one by then, or did not exist.
+/// Returns whether compaction removes this change, because the key had been overwritten or deleted
+/// by the compacted revision.
 fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ImportError> {
     let compacted = view.compacted_raw();
     if compacted < change.revision {
@@ -83,11 +85,11 @@ fn digest(sum: &mut Sha256, change: Option<&KeyChange>) {
     }
 }
 
-/// The store's changes, one after the other.
+/// An iterator over the store's changes.
 struct Stored<'a> {
     view: &'a ReadTxn,
     changes: std::vec::IntoIter<KeyChange>,
-    /// Where to read on.
+    /// The revision at which to continue reading, or `None` at the end.
     from: Option<Revision>,
 }
 

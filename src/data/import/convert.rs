@@ -1,13 +1,13 @@
-//! Makes the store's file out of a datastore of K3s, and holds the one against the other before
-//! a server relies on it.
+//! Converts a K3s datastore into the store's file, and verifies the result against the source
+//! before a server relies on it.
 //!
-//! Changes are taken over in their order, with their revisions; then what the datastore had
-//! compacted is compacted, every record is compared with the source, and the entries that the
-//! source has only in its log are applied.
+//! Changes are copied in order, with their revisions. The store is then compacted as far as the
+//! source was, every record is compared with the source, and the entries that the source has only
+//! in its log are applied.
 //!
-//! The result is what a single server has after a checkpoint: a state that says up to which entry
-//! it goes, and a membership of one. The log begins after that entry ([`super::stage`]), so servers
-//! that join later get their data from the state.
+//! The result is what a single server has after a checkpoint: a state that records its last applied
+//! entry, and a membership of one. The log begins after that entry ([`super::stage`]), so servers
+//! that join later receive their data as a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -32,92 +32,93 @@ use k3s_server_store::mvcc::{
     DrainOn, KeyChange, KeyRange, LeaseRecord, Store, StoreError, StoreOptions, StoreView, Takeover,
 };
 
-/// Page cache of the file while it is filled: changes come in order, keys do not.
+/// The size of the page cache while the file is filled. Changes arrive in revision order, so key
+/// order is random.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// How often progress is told.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+/// The interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What came over.
+/// Statistics about the imported data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Keys that exist.
+    /// The number of existing keys.
     pub keys: u64,
-    /// Changes that can be read, the newest of each key included.
+    /// The number of changes in the history, including the newest of each key.
     pub changes: u64,
     /// The newest revision.
     pub revision: i64,
     /// The last compacted revision, if there was a compaction.
     pub compacted: Option<i64>,
-    /// Leases that keys hang on.
+    /// The number of leases that have keys attached.
     pub leases: u64,
-    /// Keys that hang on a lease which the datastore does not know: they stay for ever, as they
-    /// would have there.
+    /// The number of keys attached to a lease that the source does not have. They never expire,
+    /// just as in the source.
     pub orphans: u64,
-    /// Entries that the datastore had in its log only.
+    /// The number of entries that the source had only in its log.
     pub from_log: u64,
-    /// Length of the new state's file.
+    /// The size of the new state file.
     pub bytes: u64,
-    /// Names of the datastore's members, where it has any.
+    /// The names of the source's members, if it has any.
     pub members: Vec<String>,
-    /// Why the datastore's last writes may be missing.
+    /// A warning that the source's last writes may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubt: Option<String>,
-    /// The quota for which its history was dropped, if it was.
+    /// The quota that forced the history to be compacted, if that happened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shrunk_for: Option<u64>,
 }
 
-/// What follows the data of a backup in a cluster that has gone further since.
+/// The adjustments for restoring a backup into a cluster that has advanced since.
 #[derive(Debug, Default)]
 pub struct Succession {
     /// The highest term that a server may have seen.
     pub term: Term,
     /// The highest revision that clients may have seen.
     pub revision: Revision,
-    /// Leaves the other servers behind.
+    /// The commands that remove the other servers from the restored cluster.
     pub left: Vec<Command>,
 }
 
-/// Whose the new state is.
+/// The node that the new state will belong to.
 #[derive(Debug)]
 pub struct TargetNode<'a> {
-    /// The server.
     pub identity: Identity,
-    /// What the cluster shall call it until it says more itself.
+    /// The member's name until the server publishes its own details.
     pub name: &'a str,
-    /// For a backup that takes the place of newer data.
+    /// The adjustments to apply if a backup replaces newer data.
     pub succession: Option<&'a Succession>,
 }
 
-/// By so much a restored datastore is ahead of its backup: more writes than any cluster makes
-/// between a backup and its use. As `etcdutl snapshot restore --bump-revision`.
+/// The number of revisions by which a restored datastore is advanced, like `etcdutl snapshot
+/// restore --bump-revision`. It exceeds the writes that any cluster makes between a backup and its
+/// restore.
 const AHEAD: i64 = 1_000_000_000;
 
-/// Fills a new file.
+/// Converts `source` into a new state file at `path`. Returns its last applied entry and a summary.
 pub async fn convert(
     env: &Env,
     path: &Path,
     drain: DrainOn,
     source: &mut dyn ImportSource,
-    heir: &TargetNode<'_>,
+    target: &TargetNode<'_>,
     progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<(LogId, Summary), ImportError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
-    let filled = fill(env, &store, source, heir, progress).await;
+    let filled = fill(env, &store, source, target, progress).await;
     let closed = store.close().await;
     let filled = filled?;
     closed?;
     Ok(filled)
 }
 
-/// Whether a state of this length takes writes for a while.
+/// Returns whether a state of this size leaves enough of the quota for further writes.
 pub(super) fn fits(bytes: u64, quota: Option<u64>) -> bool {
     quota.is_none_or(|quota| bytes < quota / 10 * 9)
 }
 
-/// Drops the history of a new state that is too large with it. Kubernetes reads none that is older
-/// than minutes, and lists again where a watch finds it compacted.
+/// Compacts the whole history of a new state that would otherwise be too large. Kubernetes reads
+/// only the last few minutes of history, and lists again if a watch finds it compacted.
 pub(super) async fn shrink(
     env: &Env,
     path: &Path,
@@ -127,7 +128,7 @@ pub(super) async fn shrink(
 ) -> Result<Summary, ImportError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let shrunk = async {
-        forget(&store, Revision::new(before.revision))?;
+        compact_to(&store, Revision::new(before.revision))?;
         store.defragment().await?;
         store.checkpoint()?.durable().await?;
         store.verify()?;
@@ -147,16 +148,16 @@ async fn fill(
     env: &Env,
     store: &Store,
     source: &mut dyn ImportSource,
-    heir: &TargetNode<'_>,
+    target: &TargetNode<'_>,
     progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<(LogId, Summary), ImportError> {
-    let TargetNode { identity, name, succession } = *heir;
+    let TargetNode { identity, name, succession } = *target;
     let facts = source.facts().clone();
-    let mut told = env.clock.now();
-    let mut tell = |progress_of: fn(u8) -> ImportProgress, revision: i64| {
+    let mut last_report = env.clock.now();
+    let mut report = |progress_of: fn(u8) -> ImportProgress, revision: i64| {
         let now = env.clock.now();
-        if told + TELL_EVERY <= now {
-            told = now;
+        if last_report + PROGRESS_INTERVAL <= now {
+            last_report = now;
             progress(progress_of(percent(revision, facts.last)));
         }
     };
@@ -166,16 +167,16 @@ async fn fill(
         let Some(last) = page.last().map(|change| change.revision) else { break };
         store.eased().await?;
         take_over(store, &mut takeover, &page)?;
-        tell(ImportProgress::Converting, last);
+        report(ImportProgress::Converting, last);
     }
     store.write(|txn| takeover.settle(txn))?;
     compact(store, &facts)?;
-    compare::compare(store, source, &mut |revision| tell(ImportProgress::Comparing, revision))?;
+    compare::compare(store, source, &mut |revision| report(ImportProgress::Comparing, revision))?;
     keep_leases(store, &facts)?;
     let (mut applied, from_log) = replay(store, source, &facts, identity.node).await?;
     if let Some(succession) = succession {
         applied.term = applied.term.max(succession.term);
-        go_ahead(store, applied, succession).await?;
+        bump_revision(store, applied, succession).await?;
     }
     let summary = Summary { doubt: source.doubt(), ..summary(store, from_log, facts.members)? };
     store.write(|txn| {
@@ -223,25 +224,28 @@ fn take_over(
     }
 }
 
-/// Forgets what the datastore had forgotten, or was about to.
+/// Advances the store to the source's revision, and compacts it as far as the source was or was
+/// scheduled to be.
 fn compact(store: &Store, facts: &DatabaseFacts) -> Result<(), ImportError> {
     store.write(|txn| {
         txn.reach(Revision::new(facts.revision));
         Ok(())
     })?;
     if let Some(to) = facts.compacted {
-        forget(store, Revision::new(to))?;
+        compact_to(store, Revision::new(to))?;
     }
     Ok(())
 }
 
-/// Refused where nothing is left to forget, and then it need not.
-fn forget(store: &Store, upto: Revision) -> Result<(), StoreError> {
+/// Compacts up to `upto`. A rejection is ignored, because it means that there is nothing left to
+/// compact.
+fn compact_to(store: &Store, upto: Revision) -> Result<(), StoreError> {
     store.write(|txn| txn.compact(upto).map(drop))
 }
 
-/// Takes the revision where no client has been, and says so to those who remember older ones.
-async fn go_ahead(
+/// Advances the revision beyond any that a client has seen, and compacts, so that clients with
+/// older revisions get an error and list again.
+async fn bump_revision(
     store: &Store,
     applied: LogId,
     succession: &Succession,
@@ -252,8 +256,8 @@ async fn go_ahead(
         txn.reach(ahead);
         Ok(())
     })?;
-    forget(store, ahead)?;
-    // Most of the file is free now.
+    compact_to(store, ahead)?;
+    // Most of the file is free space after the compaction.
     store.defragment().await?;
     for command in &succession.left {
         store.write(|txn| apply::apply(txn, applied, command).map(drop))?;
@@ -261,7 +265,7 @@ async fn go_ahead(
     Ok(())
 }
 
-/// All leases that the datastore has; where it has none, those that its keys hang on.
+/// Copies the source's leases. If the source stores none, creates those that its keys refer to.
 fn keep_leases(store: &Store, facts: &DatabaseFacts) -> Result<(), StoreError> {
     let leases = match &facts.leases {
         Some(leases) => leases.clone(),
@@ -277,7 +281,7 @@ const fn of_length(secs: i64) -> LeaseRecord {
     LeaseRecord { id: LeaseId::new(secs), ttl_secs: secs, remaining_secs: 0 }
 }
 
-/// Leases that keys hang on, and how many keys.
+/// Returns the leases that have keys attached, with the number of keys for each.
 fn used(store: &Store) -> Result<BTreeMap<i64, u64>, StoreError> {
     let view = store.read()?;
     let mut used = BTreeMap::new();
@@ -290,7 +294,8 @@ fn used(store: &Store) -> Result<BTreeMap<i64, u64>, StoreError> {
     Ok(used)
 }
 
-/// Applies what the datastore has in its log only. Returns the last entry, and how many there were.
+/// Applies the entries that the source has only in its log. Returns the last entry and the number
+/// applied.
 async fn replay(
     store: &Store,
     source: &mut dyn ImportSource,
@@ -340,7 +345,7 @@ fn summary(store: &Store, from_log: u64, members: Vec<String>) -> Result<Summary
     })
 }
 
-/// A membership of this server alone, as the state machine keeps it.
+/// Encodes a membership with this server as the only member, in the state machine's format.
 fn alone(at: LogId, node: NodeId, name: &str) -> Vec<u8> {
     let id = node.get();
     let member = wire::Member { id, name: name.to_owned(), ..wire::Member::default() };

@@ -1,12 +1,14 @@
-//! Reads K3s' embedded etcd: its database file, and the log that is ahead of it.
+//! Reads K3s' embedded etcd: its database file, and the log entries that the file does not include
+//! yet.
 //!
-//! What follows in the log are requests. They are applied as this program applies its own, which
-//! is held against a real etcd.
+//! Those entries are requests. They are applied by this program's own state machine, which is
+//! tested against a real etcd.
 //!
 //! # Invariants
 //!
-//! - Every entry of the log counts, committed or not as far as this member knows: it may have been
-//!   acknowledged, and the only member of a cluster commits all of them at its next start.
+//! - Every log entry is applied, whether or not this member knows it to be committed. It may have
+//!   been acknowledged, and the only member of a cluster would commit all of them at its next
+//!   start.
 
 use prost::Message;
 
@@ -18,10 +20,10 @@ use k3s_server_base::types::{LogIndex, Term};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::KeyChange;
 
-/// Entries of kind 0 hold a request.
+/// The entry type that holds a request.
 const KIND_REQUEST: i32 = 0;
 
-/// What of `etcdserverpb.InternalRaftRequest` changes keys and leases.
+/// The fields of `etcdserverpb.InternalRaftRequest` that change keys and leases.
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(message, optional, tag = "4")]
@@ -64,14 +66,14 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Of a database file and the log that belongs to it.
+    /// Combines a database file with its log files.
     pub(super) fn new(database: Database, log: Vec<LogFile>) -> Result<Self, SourceReadError> {
         let log = Tail::open(log, applied(&database))?;
         Ok(Self { database, log })
     }
 }
 
-/// The last entry that a database file has.
+/// Returns the index of the last entry that a database file includes.
 pub(super) fn applied(database: &Database) -> u64 {
     database.facts().applied.map_or(0, |(_, index)| index.get())
 }
@@ -98,7 +100,7 @@ impl ImportSource for Etcd {
         let Some(Entry { kind, term, index, data }) = self.log.next_entry()? else {
             return Ok(None);
         };
-        // A request that this does not know changes no keys: members, users, versions.
+        // Any other request changes no keys; it concerns members, users or versions.
         let request =
             data.filter(|_| kind == KIND_REQUEST).and_then(|data| Request::decode(data).ok());
         let command = request.and_then(Request::command);

@@ -1,8 +1,8 @@
-//! Finds the datastore that K3s would go on with, and what is odd about it.
+//! Finds the datastore that K3s would use, and anything unusual about it.
 //!
-//! K3s decides by files: an etcd's `member/wal` wins over everything, then `state.db` counts. A
-//! directory `state.dqlite` was the datastore of releases before 1.19; none since reads it, and
-//! none has ever converted it.
+//! K3s decides by which files exist: an etcd's `member/wal` takes precedence over everything,
+//! followed by `state.db`. The directory `state.dqlite` was the datastore of releases before 1.19;
+//! no later release reads it, and none ever converted it.
 
 use std::fs;
 use std::io;
@@ -15,77 +15,77 @@ use k3s_server_k3s as k3s;
 use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 
-/// Where a K3s that is not run by root keeps its data; here that of a root who told it to.
-const ROOTS_OWN: &str = "/root/.rancher/k3s";
-/// Below K3s' `data-dir`.
+/// The data directory that rootless K3s uses, here for the root user.
+const ROOTLESS_DATA_DIR: &str = "/root/.rancher/k3s";
+/// The datastore directory, relative to K3s' `data-dir`.
 const DB: &str = "server/db";
-/// What an etcd is called that K3s is not to go on with.
-const SET_ASIDE: &str = "etcd.before-k3s-server";
+/// The name to which an etcd directory is renamed so that K3s no longer uses it.
+const MOVED_ETCD: &str = "etcd.before-k3s-server";
 
-/// What there is.
+/// The result of searching for a K3s datastore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImportCandidates {
-    /// No datastore.
+    /// There is no datastore.
     Nothing,
-    /// One to import.
+    /// There is a datastore that can be imported.
     Datastore(SourceDatastore),
-    /// An import has set an etcd aside, and nothing has taken its place.
+    /// An earlier import moved the etcd to this path, and K3s has no other etcd.
     SetAside(PathBuf),
-    /// One that cannot be imported.
+    /// There is, or may be, a datastore that cannot be imported.
     Refused(ImportRefusal),
 }
 
 /// A datastore to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceDatastore {
-    /// Its kind.
     pub kind: DatastoreKind,
-    /// `state.db`, the directory `etcd`, or a snapshot.
+    /// The path of `state.db`, of the `etcd` directory, or of a snapshot.
     pub path: PathBuf,
-    /// Whether its owner has chosen it: it is not the one that K3s would go on with.
+    /// Whether the operator named this datastore instead of the one that K3s would use.
     pub chosen: bool,
-    /// What its owner should know.
+    /// Warnings for the operator.
     pub odd: Vec<String>,
 }
 
 impl SourceDatastore {
-    /// Of a K3s, with nothing odd about it.
+    /// Describes K3s' own datastore, without warnings.
     pub(super) const fn new(kind: DatastoreKind, path: PathBuf) -> Self {
         Self { kind, path, chosen: false, odd: Vec::new() }
     }
 }
 
-/// Where K3s keeps its datastore, and where an import puts the old one.
+/// The paths of K3s' datastore, and of the old etcd after an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportPaths {
     db: PathBuf,
 }
 
 impl ImportPaths {
-    /// Below K3s' `data-dir`.
+    /// Returns the paths below K3s' `data-dir`.
     pub fn of(data_dir: &Path) -> Self {
         Self { db: data_dir.join(DB) }
     }
 
-    /// The embedded etcd.
+    /// Returns the directory of the embedded etcd.
     pub fn etcd(&self) -> PathBuf {
         self.db.join("etcd")
     }
 
-    /// The directory of all of them.
+    /// Returns the directory that contains all of K3s' datastores.
     pub fn db(&self) -> &Path {
         &self.db
     }
 
-    /// Whether K3s would go on with an etcd, whatever it is told.
+    /// Returns whether K3s has an embedded etcd, which it would use regardless of its
+    /// configuration.
     pub fn has_etcd(&self) -> io::Result<bool> {
         fs::exists(self.etcd().join("member/wal"))
     }
 
-    /// The etcd that was set aside last.
-    fn aside(&self) -> io::Result<Option<PathBuf>> {
+    /// Returns the etcd directory that was most recently moved away.
+    fn last_moved_etcd(&self) -> io::Result<Option<PathBuf>> {
         let mut last = None;
-        for path in self.asides() {
+        for path in self.moved_etcd_paths() {
             if !fs::exists(&path)? {
                 break;
             }
@@ -94,14 +94,14 @@ impl ImportPaths {
         Ok(last)
     }
 
-    fn asides(&self) -> impl Iterator<Item = PathBuf> {
-        let numbered = (2_u32..).map(|number| format!("{SET_ASIDE}-{number}"));
-        std::iter::once(SET_ASIDE.to_owned()).chain(numbered).map(|name| self.db.join(name))
+    fn moved_etcd_paths(&self) -> impl Iterator<Item = PathBuf> {
+        let numbered = (2_u32..).map(|number| format!("{MOVED_ETCD}-{number}"));
+        std::iter::once(MOVED_ETCD.to_owned()).chain(numbered).map(|name| self.db.join(name))
     }
 
-    /// Takes the etcd out of K3s' way, and returns its new place.
+    /// Renames the etcd directory so that K3s no longer uses it, and returns the new path.
     pub(super) fn set_aside(&self, env: &Env) -> io::Result<PathBuf> {
-        for path in self.asides() {
+        for path in self.moved_etcd_paths() {
             if !fs::exists(&path)? {
                 env.disk.rename(&self.etcd(), &path)?;
                 env.disk.sync_dir(&self.db)?;
@@ -111,16 +111,16 @@ impl ImportPaths {
         Err(io::ErrorKind::AlreadyExists.into())
     }
 
-    /// Gives K3s the etcd back that was set aside last; `false` if there is none.
+    /// Moves the most recently renamed etcd directory back. Returns `false` if there is none.
     pub(super) fn give_back(&self, env: &Env) -> io::Result<bool> {
         self.forget_join(env)?;
-        let Some(aside) = self.aside()? else { return Ok(false) };
-        env.disk.rename(&aside, &self.etcd())?;
+        let Some(last_moved_etcd) = self.last_moved_etcd()? else { return Ok(false) };
+        env.disk.rename(&last_moved_etcd, &self.etcd())?;
         env.disk.sync_dir(&self.db)?;
         Ok(true)
     }
 
-    /// Notes that the etcd is to make room when this board is a member of a cluster.
+    /// Marks the etcd directory to be renamed once this server has joined a cluster.
     pub(super) fn note_join(&self, env: &Env) -> io::Result<()> {
         if !self.is_join_noted()? {
             env.disk.open(&self.join_note(), Open::Create)?;
@@ -129,13 +129,12 @@ impl ImportPaths {
         Ok(())
     }
 
-    /// Whether [`Self::note_join`] was called, and neither has the etcd gone nor its owner chosen
-    /// otherwise.
+    /// Returns whether the marker of [`Self::note_join`] exists.
     pub(super) fn is_join_noted(&self) -> io::Result<bool> {
         fs::exists(self.join_note())
     }
 
-    /// The opposite of [`Self::note_join`].
+    /// Removes the marker of [`Self::note_join`].
     pub(super) fn forget_join(&self, env: &Env) -> io::Result<()> {
         if self.is_join_noted()? {
             env.disk.remove(&self.join_note())?;
@@ -145,7 +144,7 @@ impl ImportPaths {
     }
 
     fn join_note(&self) -> PathBuf {
-        self.db.join(format!("{SET_ASIDE}.when-joined"))
+        self.db.join(format!("{MOVED_ETCD}.when-joined"))
     }
 
     fn sqlite(&self) -> PathBuf {
@@ -156,22 +155,24 @@ impl ImportPaths {
         self.db.join("state.dqlite")
     }
 
-    /// Looks. An error means that this user may not.
+    /// Searches this directory for a datastore. An error usually means that this user lacks
+    /// permission.
     pub fn look(&self) -> io::Result<ImportCandidates> {
         if let Some(refusal) = self.dangling_link() {
             return Ok(ImportCandidates::Refused(refusal));
         }
         let etcd = self.has_etcd()?;
         let (sqlite, dqlite) = (newest(&self.sqlite())?, newest(&self.dqlite())?);
-        if !etcd && let Some(aside) = self.aside()? {
-            return Ok(ImportCandidates::SetAside(aside));
+        if !etcd && let Some(last_moved_etcd) = self.last_moved_etcd()? {
+            return Ok(ImportCandidates::SetAside(last_moved_etcd));
         }
         let mut odd = Vec::new();
         if etcd {
             let written = newest(&self.etcd().join("member"))?;
             if written < sqlite {
                 odd.push(format!(
-                    "{} was written later than the etcd beside it; K3s goes on with the etcd, and so does the import",
+                    "{} is newer than the etcd next to it; K3s uses the etcd, so that is what \
+                     is imported",
                     self.sqlite().display()
                 ));
             }
@@ -188,7 +189,8 @@ impl ImportPaths {
         }
         if dqlite.is_some() {
             odd.push(format!(
-                "{} is older: K3s 1.18 or before left it, and what it holds is not imported",
+                "{} was left by K3s 1.18 or earlier and is older than the SQLite datastore; its \
+                 content is not imported",
                 self.dqlite().display()
             ));
         }
@@ -197,7 +199,8 @@ impl ImportPaths {
             && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && 0 < log.len())
         {
             odd.push(format!(
-                "{} lies beside a link, where neither SQLite nor the import reads it; writes in it are missing",
+                "{} is next to a symbolic link, where neither SQLite nor the import reads it; \
+                 any writes in it will be missing",
                 stray.display()
             ));
         }
@@ -207,7 +210,8 @@ impl ImportPaths {
         }))
     }
 
-    /// A datastore on a disk that is not mounted looks like none at all.
+    /// Detects a broken symbolic link, because a datastore on an unmounted disk would otherwise
+    /// look like no datastore.
     fn dangling_link(&self) -> Option<ImportRefusal> {
         let (sqlite, log) = (self.sqlite(), self.etcd().join("member/wal"));
         let mut paths = log.ancestors().chain([&*sqlite]);
@@ -215,11 +219,11 @@ impl ImportPaths {
         let target = fs::read_link(link).ok()?;
         Some(ImportRefusal {
             why: format!(
-                "{} is a link to {}, which is not there",
+                "{} is a symbolic link to {}, which does not exist",
                 link.display(),
                 target.display()
             ),
-            fix: "mount the disk that has K3s' data, or remove the link".to_owned(),
+            fix: "mount the disk that holds K3s' data, or remove the link".to_owned(),
             again: true,
         })
     }
@@ -227,20 +231,22 @@ impl ImportPaths {
     fn refuse_dqlite(&self, beside: bool) -> ImportRefusal {
         let dqlite = self.dqlite();
         let stale = if beside {
-            format!(
-                "; {} is older and does not have what was written since",
-                self.sqlite().display()
-            )
+            format!("; {} is older and lacks the later writes", self.sqlite().display())
         } else {
             String::new()
         };
         ImportRefusal {
             why: format!(
-                "{} is a dqlite datastore of K3s 1.18 or before: neither this program nor any release of K3s converts it{stale}; nothing was touched",
+                "{} is a dqlite datastore from K3s 1.18 or earlier, which neither k3s-server \
+                 nor any K3s release can convert{stale}; nothing was changed",
                 dqlite.display()
             ),
             fix: format!(
-                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move {} away, start again, and apply them",
+                "start the old K3s once more and save your manifests with `kubectl get -A -o \
+                 yaml \
+                 namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims \
+                 > manifests.yaml`, plus any other resources that you created; then move {} \
+                 away, start again, and apply them",
                 dqlite.display()
             ),
             again: false,
@@ -248,26 +254,30 @@ impl ImportPaths {
     }
 }
 
-/// Looks where K3s keeps its data as far as this host's configuration says, and where it may keep
-/// them otherwise.
+/// Searches for a K3s datastore in `data_dir`, and in the other directories that K3s may use.
 pub fn look(data_dir: &Path) -> io::Result<ImportCandidates> {
-    let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTS_OWN)];
+    let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTLESS_DATA_DIR)];
     let places = k3s::K3sPaths::default();
     let effective = Effective::read(&places);
     let found = look_among(data_dir, others.into_iter().chain(effective.data_dir()))?;
-    // Other users cannot read K3s' files, so they would always be in doubt.
+    // Only root can read K3s' files, so for other users the result would always be uncertain.
     let is_open = found == ImportCandidates::Nothing && nix::unistd::geteuid().is_root();
     let Some(reason) = unseen(&effective, &places, data_dir).filter(|_| is_open) else {
         return Ok(found);
     };
     Ok(ImportCandidates::Refused(ImportRefusal {
-        why: format!("there is no datastore in {}, but K3s may have one: {reason}", data_dir.display()),
-        fix: "name K3s' directory in `data-dir`, with its disk mounted; for an empty cluster, write `cluster-init-empty: true`".to_owned(),
+        why: format!(
+            "there is no datastore in {}, but K3s may have one: {reason}",
+            data_dir.display()
+        ),
+        fix: "set `data-dir` to K3s' directory and mount its disk; to start an empty cluster, \
+             set `cluster-init-empty: true`"
+            .to_owned(),
         again: false,
     }))
 }
 
-/// Why K3s may have a datastore although none was found.
+/// Returns the reason why K3s may have a datastore although none was found.
 fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Option<String> {
     if effective.names_datastore().is_some() || places.is_handed_over() {
         return None;
@@ -276,12 +286,12 @@ fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Opt
         return Some(format!("{}: {}", unread.path.display(), unread.why));
     }
     if effective.is_wrapped && data_dir == Path::new(DEFAULT_DATA_DIR) {
-        return Some(format!("{} does not show its flags", effective.unit.display()));
+        return Some(format!("K3s' flags cannot be determined from {}", effective.unit.display()));
     }
     // Every start of a K3s server writes this kubeconfig.
     let has_run = places.k3s_file.with_file_name("k3s.yaml").exists();
     let missing = effective.data_dir().filter(|dir| has_run && !dir.exists())?;
-    Some(format!("it has run before, and its {} is not there", missing.display()))
+    Some(format!("it has run before, but its data directory {} does not exist", missing.display()))
 }
 
 fn look_among(
@@ -308,7 +318,7 @@ fn look_among(
             }
             ImportCandidates::Datastore(here) if newest(&here.path)? < newest(&elsewhere.path)? => {
                 here.odd.push(format!(
-                    "{} is newer; if K3s runs with that one, set `data-dir: {}`",
+                    "{} is newer; if K3s uses that one, set `data-dir: {}`",
                     elsewhere.path.display(),
                     other.display()
                 ));
@@ -321,14 +331,14 @@ fn look_among(
     Ok(found)
 }
 
-/// The path of a file that SQLite keeps beside its database.
+/// Appends a suffix to a path, as SQLite does for the files next to its database.
 pub(super) fn with_end(path: &Path, end: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(end);
     name.into()
 }
 
-/// What a file is that its owner has chosen.
+/// Detects the kind of datastore at a path that the operator named.
 pub fn chosen(path: &Path, places: &ImportPaths) -> io::Result<SourceDatastore> {
     let path = &path.canonicalize()?;
     let kind = if fs::metadata(path)?.is_dir() {
@@ -350,7 +360,7 @@ fn is_sqlite(path: &Path) -> io::Result<bool> {
     Ok(start == b"SQLite format 3")
 }
 
-/// When a file was last written there, at any depth; `None` if there is none.
+/// Returns the latest modification time of any file at or below `path`, or `None` if there is none.
 fn newest(path: &Path) -> io::Result<Option<SystemTime>> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,
@@ -376,7 +386,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes files below `server/db`, each written an hour after the one before.
+    /// Creates files below `server/db`, each modified an hour after the previous one.
     fn host(files: &[&str]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let mut at = SystemTime::UNIX_EPOCH + Duration::from_secs(1 << 30);
@@ -404,7 +414,7 @@ mod tests {
     const WAL: &str = "etcd/member/wal/0.wal";
 
     #[test]
-    fn the_datastore_that_k3s_would_go_on_with_is_found() {
+    fn finds_the_datastore_that_k3s_would_use() {
         assert_eq!(
             ImportPaths::of(Path::new("/nowhere")).look().unwrap(),
             ImportCandidates::Nothing
@@ -414,7 +424,7 @@ mod tests {
         assert_eq!(
             kind(&[WAL, "state.db"]),
             Some((DatastoreKind::Etcd, 1)),
-            "the newer file is odd"
+            "the newer file causes a warning"
         );
         assert_eq!(kind(&["state.dqlite/snapshot", "state.db"]), Some((DatastoreKind::Sqlite, 1)));
         assert_eq!(kind(&["state.db.migrated"]), None);
@@ -430,23 +440,30 @@ mod tests {
     }
 
     #[test]
-    fn dqlite_is_refused_and_the_way_out_is_named() {
+    fn dqlite_is_rejected_with_migration_instructions() {
         let dir = host(&["state.db", "state.dqlite/snapshot"]);
         let found = ImportPaths::of(dir.path()).look().unwrap();
         refuses(
             dir.path(),
             found,
             expect![
-                "DIR/server/db/state.dqlite is a dqlite datastore of K3s 1.18 or before: neither this program nor any release of K3s converts it; DIR/server/db/state.db is older and does not have what was written since; nothing was touched"
+                "DIR/server/db/state.dqlite is a dqlite datastore from K3s 1.18 or earlier, \
+                 which neither k3s-server nor any K3s release can convert; \
+                 DIR/server/db/state.db is older and lacks the later writes; nothing was \
+                 changed"
             ],
             expect![
-                "start the old K3s once more and save your manifests: `kubectl get -A -o yaml namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims > manifests.yaml`, and what else you have made; then move DIR/server/db/state.dqlite away, start again, and apply them"
+                "start the old K3s once more and save your manifests with `kubectl get -A -o \
+                 yaml \
+                 namespaces,configmaps,secrets,services,deployments,statefulsets,daemonsets,ingresses,persistentvolumeclaims \
+                 > manifests.yaml`, plus any other resources that you created; then move \
+                 DIR/server/db/state.dqlite away, start again, and apply them"
             ],
         );
     }
 
     #[test]
-    fn nothing_found_proves_nothing_where_k3s_place_is_unknown_or_not_mounted() {
+    fn missing_datastore_is_inconclusive_if_the_data_dir_is_unknown_or_unmounted() {
         let unit = |flags| format!("[Service]\nExecStart=/usr/local/bin/k3s server {flags}\n");
         const UNIT: &str = "units/k3s.service";
         let on_disk = unit("--data-dir $D/ssd");
@@ -471,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn datastore_in_another_place_is_pointed_at() {
+    fn datastore_in_another_directory_is_reported() {
         let dir = host(&["state.db"]);
         let found = look_among(Path::new("/nowhere"), [dir.path().to_owned()].into_iter()).unwrap();
         refuses(

@@ -1,23 +1,23 @@
-//! Reads the SQLite datastore of a single K3s server, as its layer `kine` keeps it.
+//! Reads the SQLite datastore of a single K3s server, in the format of its etcd shim, kine.
 //!
-//! One table, one row a revision: `id` is the revision, `created` and `deleted` say what the row
-//! is. The newest row of a name counts. Rows that are no change of a key:
+//! There is one table with one row per revision: `id` is the revision, and `created` and `deleted`
+//! give the kind of change. The newest row of a name is its current value. Two kinds of rows are
+//! not changes to a key:
 //!
 //! - `compact_rev_key`: its `prev_revision` is the compacted revision. Some releases gave it a
-//!   value, others none; there may be two, and then the higher one counts, as in kine.
-//! - `gap-N`: fills a revision that was never committed. A deletion that deletes nothing.
+//!   value and others did not. If there are two such rows, the higher revision is used, as in kine.
+//! - `gap-N` fills a revision that was never committed. It is a deletion that deletes nothing.
 //!
-//! The API server keeps a key `compact_rev_key` of its own, with a version that it compares. kine
-//! stores that one as
-//! `compact_rev_key_apiserver`, with the version in front of the value, or, in older releases, with
-//! the version alone. Clients never see that name, so here it becomes the key that they know.
+//! The API server has its own key `compact_rev_key`, whose version it compares. kine stores it as
+//! `compact_rev_key_apiserver`, with the version in front of the value or, in older releases, with
+//! only the version. Clients never see that name, so the import restores the name that they know.
 //!
-//! Leases are no records: a row has the seconds that its lease was granted for, and clients see
-//! them as the lease's id.
+//! Leases are not stored. A row holds its lease's time to live in seconds, which clients see as the
+//! lease id.
 //!
 //! # Invariants
 //!
-//! - Memory holds one page of rows, whatever the table's size.
+//! - Memory holds only one page of rows, regardless of the table's size.
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +33,7 @@ use k3s_server_store::mvcc::{KeyChange, WrittenValue};
 const COMPACT_KEY: &[u8] = b"compact_rev_key";
 const COMPACT_KEY_OF_CLIENTS: &[u8] = b"compact_rev_key_apiserver";
 
-/// What kine counts no versions for.
+/// The version given to imported keys, because kine does not count versions.
 const VERSION_UNKNOWN: i64 = 1;
 
 /// K3s' SQLite datastore, as a source of an import.
@@ -42,14 +42,14 @@ pub struct Kine {
     path: PathBuf,
     connection: Connection,
     facts: DatabaseFacts,
-    /// The last row that was read.
+    /// The id of the last row read.
     after: i64,
     doubt: Option<String>,
 }
 
 impl Kine {
-    /// Opens a copy that no other process uses: SQLite may write to it, to take in its write-ahead
-    /// log. Errors name its `origin`. `doubt` is what the check of that log has left.
+    /// Opens a private copy of the database. SQLite may write to it to recover its write-ahead log.
+    /// Errors name `origin`, and `doubt` is the warning from the check of that log, if any.
     pub fn open(
         path: &Path,
         origin: &Path,
@@ -58,8 +58,8 @@ impl Kine {
         let failed = |source| SourceReadError::Sqlite { path: origin.to_owned(), source };
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags).map_err(failed)?;
-        // What the log has is read from there. To move it into the main file first would only cost
-        // the card.
+        // Do not checkpoint on close: SQLite reads from the log directly, and a checkpoint would
+        // only wear the card.
         connection
             .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .map_err(failed)?;
@@ -129,7 +129,7 @@ impl ImportSource for Kine {
     }
 }
 
-/// The change that a row stands for, if it stands for one.
+/// Converts a row to a change, or returns `None` for a bookkeeping row.
 fn change(row: &Row<'_>) -> rusqlite::Result<Option<KeyChange>> {
     let id: i64 = row.get(0)?;
     let number = |column| -> rusqlite::Result<i64> {
@@ -155,7 +155,8 @@ fn change(row: &Row<'_>) -> rusqlite::Result<Option<KeyChange>> {
     Ok(Some(KeyChange { revision: id, sub: 0, key: of_clients(key), written: Some(written) }))
 }
 
-/// Names are text, values are blobs; what was written by hand may be either.
+/// Returns a column's bytes. Names are text and values are blobs, but manually inserted rows may
+/// use either.
 fn bytes_of(value: ValueRef<'_>) -> &[u8] {
     match value {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes,
@@ -167,7 +168,8 @@ fn of_clients(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(if key == COMPACT_KEY_OF_CLIENTS { COMPACT_KEY } else { key })
 }
 
-/// `VERSION|VALUE`, or the version alone, which older releases of kine show with the value "0".
+/// Splits `VERSION|VALUE`. Older releases of kine store only the version, and show it with the
+/// value "0".
 fn with_version(stored: &[u8]) -> (i64, Bytes) {
     let at = stored.iter().position(|byte| *byte == b'|');
     let (version, value) = match at {

@@ -1,36 +1,40 @@
-//! Brings in the data of an existing K3s: its SQLite datastore, its embedded etcd, or a snapshot of
-//! that.
+//! Imports the data of an existing K3s: its SQLite datastore, its embedded etcd, or an etcd
+//! snapshot.
 //!
-//! Everything is kept that a client may remember: keys and values, create and modification
-//! revisions, the current and the compacted revision, history since then, versions, leases.
+//! Everything that a client may remember is preserved: keys and values, create and modification
+//! revisions, the current and compacted revisions, the history since the compaction, versions and
+//! leases.
 //!
 //! # Stages
 //!
-//! | stage | done by | a power cut during it leaves | the next start |
+//! | stage | done by | a power cut leaves | the next start |
 //! |---|---|---|---|
-//! | look | root (`source_locks`, `find`) | nothing | looks again |
-//! | copy | root gives ([`protocol`]), the daemon's user takes (`take`) | half a copy | copies again |
-//! | convert, compare | the daemon's user ([`convert`], `compare`) | the copy, half a state | converts again; copies only if K3s has written since |
-//! | set aside | root | a verified state, the old etcd under one of its two names | goes on with the state |
-//! | install | the daemon ([`stage::install`]) | state and log, perhaps without `node.json` | installs again, from the beginning |
+//! | find | root (`source_locks`, `find`) | nothing | searches again |
+//! | copy | root sends ([`protocol`]), the daemon's user receives (`unprivileged_side`) | a partial copy | copies again |
+//! | convert, compare | the daemon's user ([`convert`], `compare`) | the copy and a partial state | converts again; copies only if K3s has written since |
+//! | rename the old etcd | root | a verified state, and the old etcd under either name | continues with the state |
+//! | install | the daemon ([`stage::install`]) | state and log, possibly without `node.json` | repeats the installation |
 //!
-//! # Why no write is left behind
+//! # Why no write is lost
 //!
-//! Root holds the locks that K3s takes when it opens its datastore, from before
-//! the first byte is read until the new state is verified and the old etcd has another name. A K3s
-//! that runs has them, and then nothing begins; one that starts meanwhile waits for them. What an
-//! attempt that was cut short has copied is used again only if no file has another length, time or
-//! inode since.
+//! Root holds the locks that K3s takes when it opens its datastore, from before the first byte is
+//! read until the new state is verified and the old etcd is renamed. If K3s is running, it holds
+//! those locks and the import does not start; if K3s starts during the import, it waits for them.
+//! The copy from an interrupted attempt is reused only if no file's length, modification time or
+//! inode has changed.
 //!
 //! # Invariants
 //!
-//! - The old datastore is read and locked, never written; an etcd, which K3s would prefer to
-//!   everything it is told, is renamed.
-//! - A log that has provably lost writes is refused; one that may have is not called verified.
-//! - Root parses no datastore: formats are read by the daemon's user, from a copy.
-//! - Nothing is bootstrapped beside a datastore that was not imported, unless its owner says so.
-//! - The new state is what the store itself would have written; there is no format of its own.
-//! - Memory does not grow with the datastore.
+//! - The old datastore is read and locked, but never written. An etcd directory is renamed, because
+//!   K3s would use it regardless of its configuration.
+//! - A log that has provably lost writes is rejected. If it may have lost some, the import is not
+//!   reported as verified.
+//! - Root parses no datastore. The daemon's user parses a copy.
+//! - No cluster is bootstrapped next to a datastore that was not imported, unless the operator asks
+//!   for that.
+//! - The new state is exactly what the store itself would have written; imports have no special
+//!   format.
+//! - Memory use does not depend on the size of the datastore.
 
 pub mod bootstrap_guard;
 mod child;
@@ -73,23 +77,23 @@ use k3s_server_store::wal;
 use protocol::ImportRefusal;
 use source::SourceReadError;
 
-/// What is asked for.
+/// The import operation to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImportRequest {
-    /// Import a datastore, K3s' own if none is named.
+    /// Import the datastore at this path, or K3s' own if none is given.
     Import(Option<PathBuf>),
-    /// Only tell what that would bring.
+    /// Report what an import would do, without keeping the result.
     DryRun(Option<PathBuf>),
-    /// Give K3s its old etcd back.
+    /// Return the old etcd to K3s.
     Back,
-    /// A start of the server follows, which says what is wrong.
+    /// Run the hook before the server starts. The server itself reports any problem.
     BeforeStart,
-    /// A start of the server has succeeded.
+    /// Run the hook after the server has started successfully.
     AfterStart,
 }
 
-/// Imports. `objection`: why the datastore of K3s on this host cannot go on under this
-/// configuration.
+/// Performs an import request. `objection` is the reason why this host's K3s datastore is
+/// incompatible with the configuration, if it is.
 pub fn run(
     config: &Config,
     request: &ImportRequest,
@@ -109,21 +113,21 @@ pub fn run(
     }
 }
 
-/// How an import goes.
+/// The progress of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportProgress {
-    /// The old datastore is copied; bytes of the file under way.
+    /// A file of the old datastore is being copied.
     Copying {
-        /// Copied.
+        /// The bytes of this file copied so far.
         done: u64,
-        /// Its length.
+        /// The size of this file.
         all: u64,
     },
-    /// The copy is converted; percent.
+    /// The copy is being converted, with the percentage done.
     Converting(u8),
-    /// The new state is held against the copy; percent.
+    /// The new state is being compared with the copy, with the percentage done.
     Comparing(u8),
-    /// The new file is read back from the card.
+    /// The new file is being read back from the card.
     Checking,
 }
 
@@ -140,22 +144,21 @@ impl fmt::Display for ImportProgress {
     }
 }
 
-/// Why nothing was imported. The old datastore is as it was.
+/// The reason why an import failed. The old datastore is unchanged.
 #[derive(Debug, Error)]
 pub enum ImportError {
     /// The datastore cannot be read.
     #[error(transparent)]
     Read(#[from] SourceReadError),
-    /// The data directory said no.
+    /// An I/O error in the data directory.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What it said.
         source: io::Error,
     },
-    /// The two parts of an import lost each other.
-    #[error("the part that reads K3s' files has ended early: {0}")]
+    /// The pipe between the two import processes broke.
+    #[error("the import process that reads K3s' files exited early: {0}")]
     Pipe(#[source] io::Error),
     /// The new state cannot be written.
     #[error(transparent)]
@@ -163,77 +166,68 @@ pub enum ImportError {
     /// The new log cannot be written.
     #[error(transparent)]
     Log(#[from] wal::WalOpenError),
-    /// Who the new node is cannot be kept.
+    /// The new node's identity cannot be stored.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The old data cannot be set aside.
+    /// The old data cannot be quarantined.
     #[error(transparent)]
     Aside(#[from] AdoptError),
-    /// The backup's CA cannot be kept.
+    /// The backup's CA cannot be stored.
     #[error(transparent)]
     Authority(#[from] PkiError),
-    /// The backup's token cannot be kept.
+    /// The backup's token cannot be stored.
     #[error(transparent)]
     Token(#[from] ObtainError),
-    /// The backup is that of a cluster whose token is not known here.
-    #[error("{}: its CA is encrypted with another token than this server's", .0.display())]
+    /// The backup belongs to a cluster whose token this server does not have.
+    #[error("{}: the backup's CA is encrypted with a different token from this server's", .0.display())]
     OtherToken(PathBuf),
-    /// An etcd without its main file.
-    #[error("found no database file, expected one")]
+    /// The datastore has no main database file.
+    #[error("the datastore has no database file")]
     NoDatabase,
-    /// Its history contradicts itself.
+    /// The source's history is out of order.
     #[error("the datastore is damaged: revision {revision} of key {key} comes after a later one")]
-    Order {
-        /// The key.
-        key: String,
-        /// The revision.
-        revision: i64,
-    },
-    /// The result is not what the datastore has.
+    Order { key: String, revision: i64 },
+    /// A record in the new state differs from the source.
     #[error("the new state differs from the datastore at revision {revision} of key {key}")]
-    Different {
-        /// The key.
-        key: String,
-        /// The revision.
-        revision: i64,
-    },
-    /// The same, though no record differs.
-    #[error("the new state and the datastore have different sums")]
+    Different { key: String, revision: i64 },
+    /// The checksums of the new state and the source differ, although no single record does.
+    #[error("the checksums of the new state and the old datastore differ")]
     Sum,
-    /// The card is too small for both.
+    /// The card has too little space for the copy and the new state.
     #[error(
-        "{} has {} MiB free, expected {} MiB for the copy and the new state",
+        "{} has {} MiB free, but the copy and the new state need {} MiB",
         path.display(), free >> 20, needed >> 20
     )]
     Room {
         /// The data directory.
         path: PathBuf,
-        /// Bytes that are needed at most.
+        /// The maximum number of bytes needed.
         needed: u64,
-        /// Bytes that are there.
+        /// The number of bytes available.
         free: u64,
     },
-    /// Even without its history it would take no writes, or not for long.
+    /// Even without its history, the datastore would be at or near the quota.
     #[error(
-        "the datastore has {} MiB without its history, expected less than nine tenths of the quota of {} MiB",
+        "the datastore is {} MiB even without its history, but must be below 90% of the quota \
+         of {} MiB",
         bytes >> 20, quota >> 20
     )]
     Quota {
-        /// Length of the new state.
+        /// The size of the new state.
         bytes: u64,
-        /// `quota-backend-bytes`.
+        /// The value of `quota-backend-bytes`.
         quota: u64,
     },
-    /// The server itself runs.
-    #[error("k3s-server runs on {}", path.display())]
+    /// The server is running and has locked the data directory.
+    #[error("k3s-server is running and using {}", path.display())]
     Running {
         /// The data directory.
         path: PathBuf,
     },
-    /// There is something that looks like a node.
-    #[error("found {}, but no node.json that says whose it is", path.display())]
+    /// The data directory has a node's files but no identity file.
+    #[error("found {}, but no node.json that identifies the node it belongs to", path.display())]
     Occupied {
-        /// What was found.
+        /// The file or directory that was found.
         path: PathBuf,
     },
 }
@@ -244,7 +238,7 @@ impl ImportError {
         move |source| Self::Io { path, source }
     }
 
-    /// What the owner can do.
+    /// Returns the suggested fix.
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::Read(error) => error.remedy(),
@@ -255,19 +249,24 @@ impl ImportError {
             | Self::Aside(_)
             | Self::Authority(_)
             | Self::Token(_) => {
-                "nothing was changed for K3s; check that the card is neither full nor read-only, and `journalctl -k -g mmc`; then start again"
+                "K3s' data was not changed; check that the card is neither full nor read-only, \
+                 and see `journalctl -k -g mmc`; then start again"
             }
             Self::OtherToken(_) => {
                 "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
             }
-            Self::Pipe(_) => "start again: the import goes on where it was",
+            Self::Pipe(_) => "start again to resume the import",
             Self::NoDatabase | Self::Order { .. } => {
                 "nothing was changed; import a snapshot or a copy of the datastore instead"
             }
             Self::Different { .. } | Self::Sum => {
-                "nothing was changed; start again, and if it says the same, report it: K3s goes on as before"
+                "nothing was changed, and K3s can still use its datastore; try again, and \
+                 report a bug if the error repeats"
             }
-            Self::Room { .. } => "make room, or set `db-dir` to a larger card; nothing was changed",
+            Self::Room { .. } => {
+                "free up space, or set `db-dir` to a directory on a larger card; nothing was \
+                 changed"
+            }
             Self::Quota { .. } => {
                 "nothing was changed; set a larger quota in bytes, such as `etcd-arg: quota-backend-bytes=8589934592`"
             }
@@ -278,7 +277,7 @@ impl ImportError {
         }
     }
 
-    /// Whether trying again may help.
+    /// Returns whether the error may be transient, so that a retry may help.
     pub const fn may_pass(&self) -> bool {
         matches!(
             self,

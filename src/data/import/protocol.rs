@@ -1,16 +1,19 @@
-//! What is said between the part that may read K3s' files and the part that owns the data
-//! directory.
+//! The protocol between the root process, which can read K3s' files, and the unprivileged process,
+//! which owns the data directory.
 //!
-//! The first is root and understands nothing of datastores: it holds the files open and locked,
-//! names them, and sends the bytes that it is asked for. The second is the daemon's user and has
-//! every line that reads a foreign format. They speak through two pipes: the quota and the
-//! datastore, a line of JSON each, then `send N` and the bytes of file N, as often as wanted.
-//! Between questions the second says how it goes (`say TEXT`).
+//! The root process parses no datastore: it keeps the files open and locked, lists them, and sends
+//! the bytes that are requested. The unprivileged process runs as the daemon's user and contains
+//! all code that parses foreign formats.
+//!
+//! They communicate over two pipes. Root first sends the quota and the description of the
+//! datastore, as one line of JSON each. The child then sends `send N` as often as it needs, and
+//! root responds with the bytes of file N. Between requests, the child reports its progress with
+//! `say TEXT`.
 //!
 //! # Invariants
 //!
-//! - While a file is sent, only its sender speaks: the other pipe is not read then, and would
-//!   fill up.
+//! - While a file is being sent, only the sender writes. The other pipe is not read during that
+//!   time, and would fill up.
 
 use std::io::{self, BufRead, Read, Write};
 use std::path::PathBuf;
@@ -19,35 +22,35 @@ use serde::{Deserialize, Serialize};
 
 use super::ImportProgress;
 
-/// Asks for a file.
+/// The prefix of a request for a file.
 const SEND: &str = "send ";
-/// Says how it goes.
+/// The prefix of a progress report.
 const SAY: &str = "say ";
-/// Sent between two words about it.
+/// The number of bytes sent between two progress reports.
 const PART_BYTES: u64 = 1 << 20;
 
-/// The database file among an etcd's files.
+/// The name of the database file among an etcd's files.
 pub(super) const ETCD_FILE: &str = "db";
 
-/// SQLite's write-ahead log, which it finds by this name.
+/// The name of SQLite's write-ahead log, under which SQLite finds it.
 pub(super) const SQLITE_LOG: &str = "sqlite.db-wal";
-/// The index of that log, under a name by which SQLite does not find it.
+/// The name of that log's index, chosen so that SQLite does not find it.
 pub(super) const SQLITE_INDEX: &str = "sqlite.index";
 
-/// Kinds of datastores.
+/// The kind of a source datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DatastoreKind {
-    /// kine's table in SQLite: a single server.
+    /// kine's table in SQLite, used by a single server.
     Sqlite,
     /// K3s' embedded etcd.
     Etcd,
-    /// A snapshot of it, compressed or not.
+    /// An etcd snapshot, compressed or not.
     Snapshot,
 }
 
 impl DatastoreKind {
-    /// For people.
+    /// Returns the name for use in messages.
     pub const fn words(self) -> &'static str {
         match self {
             Self::Sqlite => "SQLite datastore",
@@ -57,75 +60,74 @@ impl DatastoreKind {
     }
 }
 
-/// A datastore, by its files.
+/// The description of a source datastore that root sends to the unprivileged process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// What it is.
     pub kind: DatastoreKind,
-    /// Where it is.
+    /// The datastore's original path.
     pub origin: PathBuf,
-    /// Whether its owner has chosen it, instead of the one that K3s would go on with.
+    /// Whether the operator named this datastore instead of the one that K3s would use.
     pub chosen: bool,
-    /// What this server is called.
+    /// The name of this server.
     pub name: String,
-    /// Its files, as they are now.
+    /// The datastore's files in their current state.
     pub files: Vec<Offered>,
 }
 
-/// One file.
+/// One file of a source datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
-    /// Its name in the datastore.
+    /// The file's name within the datastore.
     pub name: String,
-    /// Its length.
     pub bytes: u64,
-    /// Another one after every write.
+    /// A fingerprint of the file's metadata, which changes with every write.
     pub stamp: String,
 }
 
 impl Offer {
-    /// Length of all files.
+    /// Returns the total size of all files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 }
 
-/// Why nothing was imported.
+/// The reason why an import or a bootstrap was refused, with a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRefusal {
-    /// What is wrong.
+    /// The description of the problem.
     pub why: String,
-    /// What to do.
+    /// The suggested fix.
     pub fix: String,
-    /// Whether it may pass by itself.
+    /// Whether the problem may be transient, so that a retry may succeed.
     pub again: bool,
 }
 
-/// The first line.
+/// The root process's first message, which says what it found and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplyHeader {
-    /// There is no datastore to import, or the owner wants none.
+    /// There is no datastore to import, or the operator wants an empty cluster.
     Nothing,
-    /// There is one that is not imported.
+    /// There is a datastore, but it cannot be imported.
     Refused(ImportRefusal),
-    /// An import has set the old datastore aside: what it has made of it counts.
+    /// An earlier import already renamed the old etcd, so its result should be used.
     SetAside,
-    /// This one, to import, unless its owner has chosen another one before.
+    /// Import this datastore, unless the operator named another one earlier.
     Import(Offer),
-    /// This one, which its owner has named now.
+    /// Import this datastore, which the operator has just named.
     Named(Offer),
-    /// This one, to tell what would come of it.
+    /// Perform a dry run with this datastore.
     Look(Offer),
 }
 
-/// Sends files as they are asked for, until the other side says something else, which is returned.
+/// Runs the root side of the protocol: sends the header, and then serves file requests. Returns the
+/// first line that is neither a request nor a progress report.
 pub(super) fn give(
     word: &ReplyHeader,
     files: &mut [impl Read],
     to: &mut dyn Write,
     from: &mut dyn BufRead,
-    tell: &mut dyn FnMut(&str),
+    report: &mut dyn FnMut(&str),
 ) -> io::Result<String> {
     let mut first = serde_json::to_vec(word)?;
     first.push(b'\n');
@@ -141,7 +143,7 @@ pub(super) fn give(
         line.clear();
         from.read_line(&mut line)?;
         if let Some(text) = line.strip_prefix(SAY) {
-            tell(text.trim_end());
+            report(text.trim_end());
             continue;
         }
         let Some(number) = line.trim_end().strip_prefix(SEND) else { return Ok(line) };
@@ -149,9 +151,12 @@ pub(super) fn give(
         let Some((file, offered)) =
             number.and_then(|number: usize| files.get_mut(number).zip(offered.get(number)))
         else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("asked {line:?}")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("invalid file request {line:?}"),
+            ));
         };
-        unless_gone(send(file, offered.bytes, to, tell))?;
+        unless_gone(send(file, offered.bytes, to, report))?;
     }
 }
 
@@ -159,7 +164,7 @@ fn send(
     file: &mut impl Read,
     bytes: u64,
     to: &mut dyn Write,
-    tell: &mut dyn FnMut(&str),
+    report: &mut dyn FnMut(&str),
 ) -> io::Result<()> {
     let mut done = 0;
     while done < bytes {
@@ -168,17 +173,17 @@ fn send(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         done += part;
-        tell(&ImportProgress::Copying { done, all: bytes }.to_string());
+        report(&ImportProgress::Copying { done, all: bytes }.to_string());
     }
     to.flush()
 }
 
-/// Says how it goes.
+/// Sends a progress report.
 pub(super) fn say(to: &mut dyn Write, text: &str) -> io::Result<()> {
     writeln!(to, "{SAY}{text}")
 }
 
-/// Who reads no more has said why, and that is read next.
+/// Ignores a broken pipe. A child that stopped reading has written its error, which is read next.
 fn unless_gone(sent: io::Result<()>) -> io::Result<()> {
     match sent {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -186,24 +191,24 @@ fn unless_gone(sent: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// The other end.
+/// The unprivileged process's connection to the root process.
 #[allow(missing_debug_implementations, reason = "two pipes")]
 pub struct RootSide<'a> {
-    /// What it says.
+    /// The pipe from the root process.
     pub words: &'a mut dyn BufRead,
-    /// What it is asked.
+    /// The pipe to the root process.
     pub asks: &'a mut dyn Write,
 }
 
 impl RootSide<'_> {
-    /// Reads the first line.
+    /// Reads the root process's header.
     pub(super) fn word(&mut self) -> io::Result<ReplyHeader> {
         let mut line = String::new();
         self.words.read_line(&mut line)?;
         Ok(serde_json::from_str(&line)?)
     }
 
-    /// Asks for a file, and returns what it is read from.
+    /// Requests file `number`, and returns a reader for its content.
     pub(super) fn ask(&mut self, number: usize, bytes: u64) -> io::Result<impl Read> {
         writeln!(self.asks, "{SEND}{number}")?;
         self.asks.flush()?;

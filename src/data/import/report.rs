@@ -1,4 +1,4 @@
-//! Says what an import brought, and what it would bring.
+//! Prints the result of an import or of a dry run.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -7,21 +7,21 @@ use super::convert::Summary;
 use super::find::{ImportPaths, SourceDatastore};
 use super::unprivileged_side::ImportOutcome;
 
-/// What a trial has shown.
+/// The result of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DryRun {
     pub(super) summary: Summary,
-    /// Bytes of the old datastore.
+    /// The size of the old datastore.
     pub(super) copied: u64,
     pub(super) took: Duration,
 }
 
-/// There is no datastore.
+/// Prints that there is no datastore.
 pub(super) fn nothing(places: &ImportPaths, out: &mut dyn Write) -> io::Result<()> {
-    writeln!(out, "there is no datastore of K3s in {}: nothing to import", places.db().display())
+    writeln!(out, "there is no K3s datastore in {}: nothing to import", places.db().display())
 }
 
-/// What came of an import.
+/// Prints the outcome of an import.
 pub(super) fn taken(
     taken: &ImportOutcome,
     datastore: Option<&SourceDatastore>,
@@ -34,31 +34,33 @@ pub(super) fn taken(
             });
             let verified = if summary.doubt.is_none() { " and verified" } else { "" };
             writeln!(out, "imported{verified}{from}: {}", short(summary))?;
-            odd_data(summary, out)
+            print_data_warnings(summary, out)
         }
-        ImportOutcome::Member => writeln!(out, "there is a node already"),
+        ImportOutcome::Member => writeln!(out, "the data directory already contains a node"),
         ImportOutcome::Nothing => writeln!(out, "nothing to import"),
         ImportOutcome::Refused(refusal) => writeln!(out, "{}\n  fix: {}", refusal.why, refusal.fix),
     }
 }
 
-fn odd_data(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+fn print_data_warnings(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
     if let Some(doubt) = &summary.doubt {
-        writeln!(out, "  odd: {doubt}")?;
+        writeln!(out, "  warning: {doubt}")?;
     }
     if let Some(quota) = summary.shrunk_for.map(mib) {
         writeln!(
             out,
-            "  odd: old revisions are compacted, because they would fill the quota of {quota} MiB"
+            "  warning: old revisions are compacted, because they would fill the quota of \
+             {quota} MiB"
         )?;
     }
-    // The other members are not imported with this one, and may be ahead of it.
+    // Only this member is imported, and the others may be ahead of it.
     if summary.members.len() < 2 {
         return Ok(());
     }
     writeln!(
         out,
-        "  odd: this etcd has {} members ({}): stop K3s on all of them, import on one, and let the others join that one",
+        "  warning: this etcd has {} members ({}): stop K3s on all of them, import on one, and \
+         let the others join that one",
         summary.members.len(),
         summary.members.join(", ")
     )
@@ -69,7 +71,7 @@ fn short(summary: &Summary) -> String {
     format!("{keys} keys, {leases} leases, revision {revision}")
 }
 
-/// What an import would bring.
+/// Prints what an import would bring in.
 pub(super) fn dry_run(
     datastore: &SourceDatastore,
     seen: Option<&DryRun>,
@@ -88,23 +90,27 @@ pub(super) fn dry_run(
             writeln!(out, "  log       {} entries that the database file lacks", summary.from_log)?;
         }
         let (copy, state) = (mib(*copied), mib(summary.bytes));
-        writeln!(out, "  room      {copy} MiB for a copy while it lasts, {state} MiB for good")?;
-        writeln!(out, "  time      {} s, as this trial took", took.as_secs() + 1)?;
-        odd_data(summary, out)?;
+        writeln!(out, "  space     {copy} MiB for a temporary copy, {state} MiB permanently")?;
+        writeln!(out, "  time      {} s, as measured by this dry run", took.as_secs() + 1)?;
+        print_data_warnings(summary, out)?;
         if 0 < summary.orphans {
             let orphans = summary.orphans;
-            writeln!(out, "  odd: {orphans} keys hang on leases that are gone; they stay")?;
+            writeln!(
+                out,
+                "  warning: {orphans} keys are attached to leases that no longer exist; they \
+                 will not expire"
+            )?;
         }
     } else {
-        writeln!(out, "  what is in it can be told when K3s does not run")?;
+        writeln!(out, "  its content cannot be inspected while K3s is running")?;
     }
     for odd in odd {
-        writeln!(out, "  odd: {odd}")?;
+        writeln!(out, "  warning: {odd}")?;
     }
     writeln!(out, "nothing was imported, and K3s' datastore was only read")
 }
 
-/// Rounded up.
+/// Converts bytes to MiB, rounding up.
 const fn mib(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }

@@ -1,8 +1,9 @@
-//! The part of an import that runs as root: holds K3s' datastore, has it converted, and takes an
-//! etcd out of K3s' way.
+//! The part of an import that runs as root: it locks K3s' datastore, has it converted, and renames
+//! the etcd directory so that K3s no longer uses it.
 //!
-//! A child that belongs to the data directory's owner does the rest ([`super::unprivileged_side`]).
-//! It is told by pipes what there is, and asks for the bytes.
+//! A child process that runs as the owner of the data directory does the rest
+//! ([`super::unprivileged_side`]). It receives the description of the datastore over a pipe, and
+//! requests the bytes.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, IsTerminal as _, Write};
@@ -24,31 +25,31 @@ use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_settings::config::{Config, Quota};
 
-/// The hidden subcommand of the child.
+/// The hidden subcommand that runs the child process.
 pub const TAKE: &str = "import-take";
 
-/// Whom the data directory belongs to, if it is not there yet.
+/// The user that owns the data directory if the import has to create it.
 const USER: &str = "k3s-server";
 
-/// How often a journal gets a line of progress. A terminal gets every one.
-const WRITTEN_EVERY: Duration = Duration::from_secs(30);
+/// The interval between progress lines in the journal. A terminal gets every line.
+const JOURNAL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Asked of systemd with every sign of progress, for a start that has a time limit.
+/// The extension of the start timeout that is requested from systemd with each progress report.
 const MORE_TIME: Duration = Duration::from_secs(120);
 
-/// Why a command did not do what it should.
+/// The reason why an import command failed.
 #[derive(Debug, Error)]
 pub enum ImportCommandError {
-    /// The output, or a file of K3s.
+    /// Writing the output or accessing one of K3s' files failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// There is nothing to do it with, or it must not be done.
+    /// The operation is impossible or unsafe.
     #[error("{}", .0.why)]
     Refused(ImportRefusal),
 }
 
 impl ImportCommandError {
-    /// What the owner can do.
+    /// Returns the suggested fix.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -60,7 +61,7 @@ impl ImportCommandError {
     }
 }
 
-/// Nothing is imported, for this reason.
+/// Builds the error for a refused import.
 pub(super) fn refused(
     why: impl Into<String>,
     fix: impl Into<String>,
@@ -69,7 +70,8 @@ pub(super) fn refused(
     ImportCommandError::Refused(ImportRefusal { why: why.into(), fix: fix.into(), again })
 }
 
-/// Imports a datastore that no K3s has open. `word` says whose wish that is.
+/// Imports a datastore, provided that no K3s has it open. `word` builds the header, which says
+/// whether the operator named the datastore.
 pub(super) fn import(
     config: &Config,
     places: &ImportPaths,
@@ -88,13 +90,14 @@ pub(super) fn import(
         })
     };
     let LockedSource { offer, mut files, lock } = held(datastore)?;
-    // K3s would go on with an etcd of its own, whatever was imported.
+    // Lock K3s' own etcd too. It has to be renamed, because K3s would use it regardless of what was
+    // imported.
     let etcd = SourceDatastore::new(DatastoreKind::Etcd, places.etcd());
     let is_other =
         places.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
     let is_beside = is_other && source_locks::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
-    let taken = with_taker(config, &word(offer), &mut files)?;
+    let taken = run_child(config, &word(offer), &mut files)?;
     if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
         places.set_aside(&host::env())?;
     }
@@ -110,16 +113,17 @@ fn without_database(datastore: &SourceDatastore) -> ImportCommandError {
 fn in_use(datastore: &SourceDatastore) -> ImportCommandError {
     refused(
         format!(
-            "K3s runs and has {} open: what it writes now would be missing",
+            "K3s is running and has {} open, so its latest writes would be missing from the \
+             import",
             datastore.path.display()
         ),
-        "stop it (`systemctl stop k3s`); then start k3s-server, which imports first",
+        "stop it with `systemctl stop k3s`, then start k3s-server, which imports the data first",
         true,
     )
 }
 
-/// Has the data directory's owner do its part.
-pub(super) fn with_taker(
+/// Starts the unprivileged child process, serves its requests, and returns its result.
+pub(super) fn run_child(
     config: &Config,
     word: &ReplyHeader,
     files: &mut [File],
@@ -141,7 +145,7 @@ pub(super) fn with_taker(
         Quota::Unlimited => None,
     };
     let given = writeln!(to, "{}", serde_json::Value::from(quota)).and_then(|()| {
-        protocol::give(word, files, &mut to, &mut BufReader::new(from), &mut teller())
+        protocol::give(word, files, &mut to, &mut BufReader::new(from), &mut progress_reporter())
     });
     drop(to);
     let ended = child.wait()?;
@@ -149,32 +153,30 @@ pub(super) fn with_taker(
         Ok(Ok(Answer::Done(taken))) => Ok(taken),
         Ok(Ok(Answer::Failed(refusal))) => Err(ImportCommandError::Refused(refusal)),
         Ok(Err(_)) | Err(_) => Err(refused(
-            format!(
-                "the part of the import that writes to {} has ended early ({ended})",
-                dir.display()
-            ),
-            "start again: the import goes on where it was",
+            format!("the import process that writes to {} exited early ({ended})", dir.display()),
+            "start again to resume the import",
             true,
         )),
     }
 }
 
-/// Tells how it goes: `systemctl status`, and the journal or a terminal.
-fn teller() -> impl FnMut(&str) {
+/// Returns a callback that shows progress in `systemctl status`, and in the journal or terminal.
+fn progress_reporter() -> impl FnMut(&str) {
     let (notifier, clock, mut written) = (Notifier::from_environment(), host::env().clock, None);
     move |text| {
-        notifier.status(&format!("importing the data of K3s: {text}"));
+        notifier.status(&format!("importing K3s' data: {text}"));
         notifier.extend_timeout(MORE_TIME);
         let (now, mut to) = (clock.now(), io::stderr());
-        if to.is_terminal() || written.is_none_or(|before| before + WRITTEN_EVERY <= now) {
-            // There is no other place to report a failure of this.
+        if to.is_terminal() || written.is_none_or(|before| before + JOURNAL_INTERVAL <= now) {
+            // Ignore errors, because there is nowhere else to report them.
             drop(writeln!(to, "import: {text}"));
             written = Some(now);
         }
     }
 }
 
-/// systemd makes the data directory before the first start; a command may come earlier.
+/// Creates the data directory if needed. systemd creates it at the first start, but a command may
+/// run earlier.
 fn make_directory(dir: &Path) -> io::Result<()> {
     if dir.exists() {
         return Ok(());

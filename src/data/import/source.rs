@@ -1,5 +1,5 @@
-//! What every datastore of K3s is read as: changes of keys in the order of their revisions, and a
-//! few facts around them.
+//! The common interface to all kinds of K3s datastores: key changes in revision order, and some
+//! metadata.
 
 use std::path::PathBuf;
 
@@ -10,40 +10,38 @@ use k3s_server_base::types::{LogIndex, Term};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::KeyChange;
 
-/// An entry of a datastore's log, behind its last change.
+/// An entry of a source's log that follows its last stored change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoggedEntry {
-    /// Its term.
     pub term: Term,
-    /// Its index.
     pub index: LogIndex,
-    /// What it does; nothing, if it is about the cluster and not about keys.
+    /// The entry's command, or `None` if it concerns the cluster rather than keys.
     pub command: Option<Command>,
 }
 
-/// A datastore of K3s, open for reading.
+/// A K3s datastore that is open for reading.
 pub trait ImportSource {
-    /// What it says of itself.
+    /// Returns the datastore's metadata.
     fn facts(&self) -> &DatabaseFacts;
 
-    /// The next changes, in the order of their revisions; none at the end.
+    /// Returns the next page of changes in revision order, which is empty at the end.
     fn page(&mut self) -> Result<Vec<KeyChange>, SourceReadError>;
 
-    /// The next entry of its log, once there are no more changes; none at the end.
+    /// Returns the next log entry, or `None` at the end. Call it after all changes have been read.
     fn command(&mut self) -> Result<Option<LoggedEntry>, SourceReadError> {
         Ok(None)
     }
 
-    /// Begins again with the first change.
+    /// Restarts reading at the first change.
     fn rewind(&mut self);
 
-    /// Why its last writes may be missing.
+    /// Returns a warning if the datastore's last writes may be missing.
     fn doubt(&self) -> Option<String> {
         None
     }
 }
 
-/// A database file without a log: a snapshot.
+/// A snapshot is a database file without a log.
 impl ImportSource for database::Database {
     fn facts(&self) -> &DatabaseFacts {
         self.facts()
@@ -58,51 +56,47 @@ impl ImportSource for database::Database {
     }
 }
 
-/// Why a datastore cannot be read. Nothing was changed.
+/// An error while reading a source datastore. Nothing was changed.
 #[derive(Debug, Error)]
 pub enum SourceReadError {
-    /// A file of an etcd.
+    /// An etcd file cannot be read.
     #[error(transparent)]
     Etcd(#[from] database::DatabaseReadError),
-    /// SQLite said no.
+    /// SQLite returned an error.
     #[error("{}: {source}", path.display())]
-    Sqlite {
-        /// The file.
-        path: PathBuf,
-        /// What it said.
-        source: rusqlite::Error,
-    },
+    Sqlite { path: PathBuf, source: rusqlite::Error },
     /// A write-ahead log has lost writes.
     #[error("{}: found {found}, expected a write-ahead log without damage", path.display())]
     Log {
-        /// The log.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The description of the damage.
         found: String,
     },
-    /// Another program's data.
+    /// The SQLite file does not belong to K3s.
     #[error(
         "{}: found an SQLite file without a table `kine`, expected the datastore of K3s",
         path.display()
     )]
-    NotKine {
-        /// The file.
-        path: PathBuf,
-    },
+    NotKine { path: PathBuf },
 }
 
 impl SourceReadError {
-    /// What the owner can do.
+    /// Returns the suggested fix.
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::Etcd(database::DatabaseReadError::Io { .. }) => {
-                "check that the card is neither full nor read-only, and `journalctl -k -g mmc`"
+                "check that the card is neither full nor read-only, and see `journalctl -k -g \
+                 mmc`"
             }
             Self::Log { .. } => {
-                "nothing was changed; import another server's datastore or a snapshot; to go on without the lost writes, import a copy of the database file alone (`k3s-server import FILE`)"
+                "nothing was changed; import another server's datastore or a snapshot; to \
+                 continue without the lost writes, import a copy of only the database file \
+                 (`k3s-server import FILE`)"
             }
             Self::Etcd(_) | Self::Sqlite { .. } | Self::NotKine { .. } => {
-                "nothing was changed; if K3s itself still starts with it, stop it in an orderly way (`systemctl stop k3s`) and try again; otherwise import a snapshot or a copy of it"
+                "nothing was changed; if K3s can still start with this datastore, stop it \
+                 cleanly (`systemctl stop k3s`) and try again; otherwise import a snapshot \
+                 or a copy of it"
             }
         }
     }

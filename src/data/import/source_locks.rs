@@ -1,16 +1,17 @@
-//! Holds a datastore of K3s open so that K3s cannot: the part of an import that needs root, and
-//! understands no format.
+//! Opens and locks a K3s datastore so that K3s cannot use it. This part of an import needs root,
+//! and parses no format.
 //!
-//! SQLite and etcd lock their files as long as they are open. Taking the same locks tells whether a
-//! K3s runs, and keeps one that starts waiting.
+//! SQLite and etcd lock their files while they have them open. Taking the same locks detects a
+//! running K3s, and makes a starting one wait.
 //!
-//! - SQLite: record locks on 512 bytes from 1 GiB on, of which every open connection shares the
-//!   last 510. Here the locks belong to the open file, not to the process.
-//! - etcd: an exclusive `flock` on `member/snap/db`.
+//! - SQLite uses record locks on the 512 bytes at offset 1 GiB, and every open connection holds a
+//!   shared lock on the last 510. Our locks belong to the open file rather than the process.
+//! - etcd uses an exclusive `flock` on `member/snap/db`.
 //!
 //! # Invariants
 //!
-//! - Only plain files are opened. Links are followed, as K3s follows them: they are root's.
+//! - Only regular files are opened. Symbolic links are followed, as K3s follows them, because they
+//!   belong to root.
 //! - Nothing is written.
 
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -24,28 +25,28 @@ use nix::libc;
 use super::find::{SourceDatastore, with_end};
 use super::protocol::{DatastoreKind, ETCD_FILE, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
 
-/// SQLite's lock bytes.
+/// The offset of SQLite's lock bytes.
 const LOCK_START: i64 = 0x4000_0000;
 const LOCK_BYTES: i64 = 512;
 
-/// The kernel's numbers, in the type of its own structure.
+/// The kernel's constants, converted to the field type of `flock`.
 #[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
 const WRITE_LOCK: libc::c_short = libc::F_WRLCK as libc::c_short;
 #[allow(clippy::cast_possible_truncation, reason = "both are below 3")]
 const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
 
-/// A datastore that no K3s has open.
+/// A source datastore with its files open and, unless it is a dry run, locked.
 #[derive(Debug)]
 pub struct LockedSource {
-    /// Its files, as they stay until this is dropped.
+    /// The description of the files, which stays valid while the lock is held.
     pub offer: Offer,
-    /// The same, open.
+    /// The open files, in the order of `offer`.
     pub files: Vec<File>,
-    /// Keeps K3s waiting.
+    /// The lock that keeps K3s from opening the datastore.
     pub lock: SourceLock,
 }
 
-/// Keeps others from opening a datastore until it is dropped.
+/// A lock that keeps other processes from opening a datastore until it is dropped.
 #[derive(Debug)]
 #[allow(dead_code, missing_docs, reason = "held, not used")]
 pub enum SourceLock {
@@ -54,7 +55,7 @@ pub enum SourceLock {
     None,
 }
 
-/// Takes the locks of a datastore. `WouldBlock`: a K3s has it open.
+/// Takes a datastore's locks. Fails with `WouldBlock` if K3s has it open.
 fn lock(datastore: &SourceDatastore) -> io::Result<SourceLock> {
     let path = &datastore.path;
     match datastore.kind {
@@ -68,7 +69,7 @@ fn lock(datastore: &SourceDatastore) -> io::Result<SourceLock> {
     }
 }
 
-/// Whether a K3s has a datastore open.
+/// Returns whether K3s has the datastore open.
 pub fn is_open(datastore: &SourceDatastore) -> io::Result<bool> {
     match lock(datastore) {
         Ok(_lock) => Ok(false),
@@ -77,9 +78,9 @@ pub fn is_open(datastore: &SourceDatastore) -> io::Result<bool> {
     }
 }
 
-/// Opens a datastore, and locks it unless it is only looked at.
+/// Opens a datastore's files, and locks the datastore if `locked` is set.
 pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result<LockedSource> {
-    // SQLite keeps its log beside the file that a link leads to.
+    // SQLite keeps its log next to the target of a symbolic link.
     let is_link = datastore.kind == DatastoreKind::Sqlite && datastore.path.is_symlink();
     let path = &if is_link { datastore.path.canonicalize()? } else { datastore.path.clone() };
     let lock = if locked { lock(datastore)? } else { SourceLock::None };
@@ -105,7 +106,7 @@ pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result
     Ok(LockedSource { offer, files, lock })
 }
 
-/// Another one after every write to a file.
+/// Returns a fingerprint of a file's metadata, which changes with every write.
 pub fn stamp(path: &Path) -> io::Result<String> {
     Ok(stamp_of(&fs::metadata(path)?))
 }
@@ -114,7 +115,7 @@ fn stamp_of(data: &Metadata) -> String {
     format!("{}-{}-{}.{:09}", data.dev(), data.ino(), data.mtime(), data.mtime_nsec())
 }
 
-/// Whether an etcd has its main file, without which no K3s can use it.
+/// Returns whether an etcd has its database file, without which K3s cannot use it.
 pub fn has_database(etcd: &SourceDatastore) -> io::Result<bool> {
     fs::exists(database_of(&etcd.path))
 }
@@ -123,8 +124,8 @@ fn database_of(etcd: &Path) -> PathBuf {
     etcd.join("member/snap/db")
 }
 
-/// The database and what was written since it was brought up to date. The index of its log tells
-/// how long that must be, unless K3s goes on writing while they are copied.
+/// Lists SQLite's database and its log or journal. The log's index shows how long the log must be,
+/// so it is included unless K3s may keep writing during the copy.
 fn sqlite_files(path: &Path, locked: bool) -> io::Result<Vec<(String, PathBuf)>> {
     let mut files = vec![("sqlite.db".to_owned(), path.to_owned())];
     let index = locked.then_some(("-shm", SQLITE_INDEX));
@@ -144,7 +145,7 @@ fn etcd_files(path: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     for entry in fs::read_dir(path.join("member/wal"))? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
-        // The next file, filled with zeros, ends in `.tmp`.
+        // Skip the preallocated next file, whose name ends in `.tmp`.
         if path.extension().is_some_and(|end| end == "wal") {
             log.push((name, path));
         }
@@ -161,12 +162,13 @@ fn open(path: &Path, write: bool) -> io::Result<File> {
     options.read(true).write(write).custom_flags(OFlag::O_NONBLOCK.bits());
     let file = options.open(path).map_err(with_path)?;
     if !file.metadata()?.is_file() {
-        return Err(with_path(io::Error::new(ErrorKind::InvalidInput, "not a plain file")));
+        return Err(with_path(io::Error::new(ErrorKind::InvalidInput, "not a regular file")));
     }
     Ok(file)
 }
 
-/// Takes what every connection shares, and what it would need to get there.
+/// Takes an exclusive lock on all of SQLite's lock bytes, which conflicts with every open or
+/// opening connection.
 fn lock_sqlite(path: &Path) -> io::Result<File> {
     let file = open(path, true)?;
     let lock = libc::flock {
@@ -189,9 +191,9 @@ mod tests {
 
     use super::*;
 
-    /// K3s leaves its connections open as long as it runs, whether it writes or not.
+    /// K3s keeps its connections open for as long as it runs, even when it is not writing.
     #[test]
-    fn sqlite_datastore_that_k3s_has_open_is_not_held_and_a_held_one_not_opened() {
+    fn sqlite_lock_and_an_open_connection_exclude_each_other() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.db");
         let connect = || {
@@ -199,7 +201,8 @@ mod tests {
             connection.busy_timeout(std::time::Duration::ZERO).unwrap();
             connection
         };
-        // Another process in real life. This one loses its locks on a file whenever it closes it.
+        // In production, K3s is another process. This process loses its locks on a file whenever it
+        // closes any descriptor of it.
         let with_k3s = |look: &dyn Fn()| {
             let k3s = connect();
             k3s.pragma_update(None, "journal_mode", "WAL").unwrap();
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn etcd_that_runs_is_not_held() {
+    fn running_etcd_is_detected_by_its_lock() {
         let dir = tempfile::tempdir().unwrap();
         let found = SourceDatastore::new(DatastoreKind::Etcd, dir.path().to_owned());
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn log_of_sqlite_lies_beside_the_file_that_a_link_leads_to() {
+    fn sqlite_log_is_read_from_next_to_the_link_target() {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [("ssd.db", "x"), ("ssd.db-wal", "log"), ("state.db-wal", "stale log")]
         {

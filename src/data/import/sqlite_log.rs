@@ -1,10 +1,11 @@
-//! Checks SQLite's write-ahead log, `state.db-wal`. SQLite itself reads it up to the first frame
-//! that is wrong and drops the rest without a word.
+//! Validates SQLite's write-ahead log, `state.db-wal`. SQLite itself reads up to the first invalid
+//! frame and silently drops the rest.
 //!
-//! The log is a header and frames of one page each. A frame has the header's two salts and a
-//! checksum that goes on from frame to frame; the last frame of a transaction is marked. When the
-//! log starts over it gets other salts, and old frames stay behind the new ones. The index,
-//! `state.db-shm`, says how many frames were committed, and how many of those the main file has.
+//! The log consists of a header and frames of one page each. A frame carries the header's two salts
+//! and a checksum chained from frame to frame, and the last frame of a transaction is marked. When
+//! the log restarts, it gets new salts, and old frames remain after the new ones. The index,
+//! `state.db-shm`, records how many frames were committed and how many of those were copied to the
+//! main file.
 
 use std::io;
 use std::path::Path;
@@ -16,13 +17,14 @@ use k3s_server_base::env::DiskFile;
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// The lowest bit says whether checksums are big-endian.
+/// The log's magic number. Its lowest bit says whether checksums are big-endian.
 const MAGIC: u32 = 0x377f_0682;
 
-/// The index begins with two copies of its header, then the number of checkpointed frames.
+/// The size of the index header. The index begins with two copies of it, followed by the number of
+/// checkpointed frames.
 const INDEX_HEADER_BYTES: usize = 48;
 
-/// What the index knows of the log.
+/// The state of the log according to its index.
 #[derive(Clone, Copy, Debug)]
 struct Index {
     salts: [u32; 2],
@@ -30,20 +32,21 @@ struct Index {
     checkpointed: u64,
 }
 
-/// What is in the log.
+/// The result of scanning the log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Frames {
-    /// `None` without a valid header.
+    /// The header's salts, or `None` if the header is invalid.
     salts: Option<[u32; 2]>,
-    /// Up to the last commit that SQLite will read.
+    /// The number of frames up to the last commit that SQLite will read.
     committed: u64,
-    /// Whether something follows that which is not left from before the log started over.
+    /// Whether data follows that commit, other than leftovers from before the log restarted.
     has_rest: bool,
-    /// The first wrong frame, or 0 for the header, if commits follow it.
+    /// The first invalid frame (0 for the header), if commits follow it.
     damaged: Option<u64>,
 }
 
-/// Fails if commits are lost. Returns a doubt if some may be. `path` is what errors call the log.
+/// Validates the log. Fails if commits were lost, and returns a warning if some may have been.
+/// `path` is used only in messages.
 pub(super) fn check(
     path: &Path,
     log: Option<&dyn DiskFile>,
@@ -52,33 +55,36 @@ pub(super) fn check(
     let io = database::DatabaseReadError::io(path);
     let frames = log.map(frames).transpose().map_err(&io)?.unwrap_or_default();
     let index = index.map(read_index).transpose().map_err(&io)?.flatten();
-    // After a power cut the index may be that of an earlier log.
+    // After a power cut, the index may belong to an earlier log.
     let index = index.filter(|index| frames.salts.is_none_or(|salts| salts == index.salts));
     let lost = |found: String| Err(SourceReadError::Log { path: path.to_owned(), found });
     match (index, frames.damaged) {
-        // K3s has gone on from this very frame: what follows is left from a crash before that.
+        // K3s continued from exactly this frame, so anything after it is left over from an earlier
+        // crash.
         (Some(index), _) if frames.salts.is_some() && index.committed == frames.committed => {
             Ok(None)
         }
         (_, Some(0)) => lost("a damaged header".to_owned()),
-        (_, Some(frame)) => lost(format!("damage in frame {frame}, and commits after it")),
-        (Some(index), None) if lacks(index, frames.committed) => lost(format!(
-            "{} of {} committed frames, the rest is missing",
-            frames.committed, index.committed
-        )),
+        (_, Some(frame)) => lost(format!("a damaged frame {frame} with commits after it")),
+        (Some(index), None) if lacks(index, frames.committed) => {
+            lost(format!("only {} of {} committed frames", frames.committed, index.committed))
+        }
         (_, None) => Ok(frames.has_rest.then(|| unfinished(path))),
     }
 }
 
-/// An empty log lacks nothing that the main file has. Half a log would put old pages over new ones.
+/// Returns whether the log lacks committed frames. An empty log is fine if everything was
+/// checkpointed, but a partial log would overwrite new pages with old ones.
 const fn lacks(index: Index, committed: u64) -> bool {
     committed < index.committed && (0 < committed || index.checkpointed < index.committed)
 }
 
-/// A power cut leaves that behind, but so does damage to the last writes.
+/// Returns the warning for a log with an incomplete last write. A power cut causes that, but so
+/// does corruption.
 pub(super) fn unfinished(path: &Path) -> String {
     format!(
-        "{} ends in an unfinished write; if no crash explains that, it is damaged and the last writes are missing",
+        "{} ends in an incomplete write; unless the host crashed or lost power, the log is \
+         damaged and the last writes are missing",
         path.display()
     )
 }
@@ -105,7 +111,7 @@ fn frames(log: &dyn DiskFile) -> io::Result<Frames> {
     for at in 1..=body / size {
         log.read_at(&mut frame, HEADER_BYTES as u64 + (at - 1) * size)?;
         let (is_commit, own) = (number(&frame, 1) != 0, pair(&frame, 2));
-        // One salt is enough: the damage may be in the other.
+        // One matching salt is enough, because the other may be the damaged part.
         let is_current = own[0] == salts[0] || own[1] == salts[1];
         if wrong.is_some() {
             found.damaged = found.damaged.or(wrong.filter(|_| is_current && is_commit));
@@ -123,7 +129,7 @@ fn frames(log: &dyn DiskFile) -> io::Result<Frames> {
     Ok(found)
 }
 
-/// `None`: it says nothing that can be trusted. Its numbers are in the host's order.
+/// Parses the index, whose numbers are in host byte order. Returns `None` if it is not trustworthy.
 fn read_index(index: &dyn DiskFile) -> io::Result<Option<Index>> {
     let mut bytes = [0; 2 * INDEX_HEADER_BYTES + 4];
     if index.len()? < bytes.len() as u64 {
@@ -139,7 +145,7 @@ fn read_index(index: &dyn DiskFile) -> io::Result<Option<Index>> {
     Ok(is_whole.then(|| Index { salts: pair(&bytes, 8), committed, checkpointed }))
 }
 
-/// The big-endian number with this index.
+/// Reads the big-endian 32-bit word at index `at`.
 fn number(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(bytes.as_chunks().0[at])
 }

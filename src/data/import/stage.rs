@@ -1,16 +1,17 @@
-//! What an import leaves in the data directory while it is under way, and how it becomes a node.
+//! The files that an import in progress keeps in the data directory, and their installation as a
+//! node.
 //!
 //! ```text
-//! <db-dir>/import.json         how far it is
+//! <db-dir>/import.json         the stage that the import has reached
 //!          import-*            the copy of the old datastore
-//!          import-state.redb   the new state, as long as it is not verified
+//!          import-state.redb   the new state, until it is installed
 //! ```
 //!
 //! # Invariants
 //!
-//! - `import.json` says that something is there only after that is durable.
-//! - Without `node.json` there is no node yet, and [`install`] may be repeated from its beginning;
-//!   with it there is nothing more to do than to tidy up.
+//! - `import.json` refers to a file only after that file is durable.
+//! - Without `node.json` there is no node yet, and [`install`] can be repeated from the start. Once
+//!   `node.json` exists, only cleanup remains.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -35,44 +36,45 @@ use k3s_server_store::wal::{self, Beginning, Old};
 
 const MANIFEST: &str = "import.json";
 const PREFIX: &str = "import-";
-/// The new state until it has its own name.
+/// The name of the new state file until it is installed.
 const STATE: &str = "import-state.redb";
 
-/// How far an import is.
+/// The stage that an import has reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImportStage {
-    /// The process that may read K3s' files has found no datastore, or the owner wants none of it:
-    /// a cluster may be bootstrapped.
+    /// The root process found no datastore, or the operator wants an empty cluster, so a cluster
+    /// may be bootstrapped.
     Nothing,
-    /// Nothing was imported, and nothing may be bootstrapped.
+    /// Nothing was imported, and no cluster may be bootstrapped.
     Refused(ImportRefusal),
-    /// The old datastore is copied; and why it went no further, if that may pass.
+    /// The old datastore has been copied. The second field is the transient error that stopped the
+    /// import, if any.
     Copied(Offer, Option<ImportRefusal>),
-    /// The new state is verified.
+    /// The new state has been verified.
     Converted(Box<Converted>),
 }
 
-/// A state that is ready to become a node's.
+/// A verified state that is ready to be installed as a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Converted {
-    /// What it was made of.
+    /// The source datastore.
     pub offer: Offer,
     cluster: u64,
     node: u64,
     term: u64,
     index: u64,
-    /// What came over.
+    /// Statistics about the imported data.
     pub summary: Summary,
-    /// Of a restored server: how often it had started.
+    /// The number of times that the server has started, for a restore.
     #[serde(default)]
     epoch: u64,
-    /// Of a restored server: its CA and its token.
+    /// The cluster's CA and token, for a restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     credentials: Option<Credentials>,
 }
 
-/// The CA and the token of a cluster that goes on with a backup.
+/// The CA and token of a cluster that is restored from a backup.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     authority: String,
@@ -81,14 +83,14 @@ pub struct Credentials {
 }
 
 impl fmt::Debug for Credentials {
-    /// Without the secrets.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Credentials")
     }
 }
 
 impl Credentials {
-    /// As a joiner gets them.
+    /// Builds the credentials from the form in which a joining server receives them.
     pub fn new(given: &wire::Credentials, password: &Password) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
@@ -98,7 +100,7 @@ impl Credentials {
         }
     }
 
-    /// Writes them where a server has them.
+    /// Writes the CA and the token to the server's data directory.
     async fn keep(&self, env: &Env, dir: &Path, cluster: ClusterId) -> Result<(), ImportError> {
         let (authority, key) = (self.authority.as_bytes(), self.key.as_bytes());
         Pki::adopt(env, &dir.join("tls"), cluster, authority, key).await?;
@@ -111,19 +113,19 @@ impl Credentials {
 }
 
 impl Converted {
-    /// Of a file that is durable.
+    /// Describes a new state file, which must already be durable.
     pub(crate) fn new(offer: Offer, identity: Identity, applied: LogId, summary: Summary) -> Self {
         let (cluster, node) = (identity.cluster.get(), identity.node.get());
         let (term, index) = (applied.term.get(), applied.index.get());
         Self { offer, cluster, node, term, index, summary, epoch: 0, credentials: None }
     }
 
-    /// Of a backup that takes the place of a server's data.
+    /// Marks the state as a restored backup that replaces a server's data.
     pub(crate) fn with(self, epoch: u64, credentials: Credentials) -> Self {
         Self { epoch, credentials: Some(credentials), ..self }
     }
 
-    /// Whether it takes the place of a server's data.
+    /// Returns whether the state replaces a server's existing data.
     pub const fn replaces(&self) -> bool {
         self.credentials.is_some()
     }
@@ -139,7 +141,7 @@ impl Converted {
     }
 }
 
-/// The file's contents; `check` covers the rest.
+/// The content of `import.json`. `check` is the checksum of `stage`.
 #[derive(Serialize, Deserialize)]
 struct Document {
     format: u32,
@@ -153,18 +155,18 @@ fn check(stage: &ImportStage) -> u32 {
     crc32c::crc32c(&serde_json::to_vec(stage).unwrap_or_default())
 }
 
-/// How far the import in a data directory is; `None` if there is none.
+/// Returns the stage of the import in a data directory, or `None` if there is no import.
 pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ImportError> {
     let path = dir.join(MANIFEST);
     let bytes = small_file::read(&*env.disk, &path).map_err(ImportError::io(&path))?;
     let document = bytes.and_then(|bytes| serde_json::from_slice::<Document>(&bytes).ok());
-    // One that cannot be read says nothing: the import starts over.
+    // Treat an unreadable manifest as absent, so that the import starts over.
     let document = document
         .filter(|document| document.format == FORMAT && document.check == check(&document.stage));
     Ok(document.map(|document| document.stage))
 }
 
-/// Writes down how far it is. What it speaks of is durable already.
+/// Records the import's stage. The files that it refers to must already be durable.
 pub(crate) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(), ImportError> {
     let path = dir.join(MANIFEST);
     let document = Document { format: FORMAT, check: check(&stage), stage };
@@ -174,18 +176,18 @@ pub(crate) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(
     small_file::replace(env, &path, &text).await.map_err(ImportError::io(&path))
 }
 
-/// Where a copied file is.
+/// Returns the path of the copy of the source file `name`.
 pub(super) fn copy_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{PREFIX}{name}"))
 }
 
-/// Where the new state is made.
+/// Returns the path at which the new state is built.
 pub(crate) fn new_state(dir: &Path) -> PathBuf {
     dir.join(STATE)
 }
 
-/// Whether an import makes a file with this name after [`PREFIX`]. An owner's backup may lie beside
-/// them, under a name that begins alike.
+/// Returns whether an import creates a file with this name after [`PREFIX`]. The operator may keep
+/// a backup with a similar name in the same directory.
 fn is_made_here(name: &str) -> bool {
     let is_sqlites = |rest: &str| ["", "-wal", "-shm", "-journal"].contains(&rest);
     [ETCD_FILE, SQLITE_INDEX, "snapshot", "unpacked.db"].contains(&name)
@@ -194,7 +196,7 @@ fn is_made_here(name: &str) -> bool {
         || LogFile::first_index(name).is_some()
 }
 
-/// Removes everything that `which` names of an import's files.
+/// Deletes the import's files whose names match `which`.
 pub(super) fn remove(
     env: &Env,
     dir: &Path,
@@ -209,13 +211,13 @@ pub(super) fn remove(
     Ok(())
 }
 
-/// Removes the half of a new state that a power cut has left.
+/// Deletes a partial new state left by a power cut.
 pub(super) fn remove_new_state(env: &Env, dir: &Path) -> Result<(), ImportError> {
     remove(env, dir, &|name| name.starts_with(&STATE[PREFIX.len()..]))
 }
 
-/// Removes all that an import has left. Its word goes first: what it speaks of is incomplete from
-/// then on.
+/// Deletes all of an import's files. The manifest goes first, so that it never refers to missing
+/// files.
 pub(crate) fn clear(env: &Env, dir: &Path) -> Result<(), ImportError> {
     let manifest = dir.join(MANIFEST);
     small_file::remove(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
@@ -223,7 +225,7 @@ pub(crate) fn clear(env: &Env, dir: &Path) -> Result<(), ImportError> {
     remove(env, dir, &|_| true)
 }
 
-/// Refuses a directory that has a node's files and not the one that says whose they are.
+/// Fails if the directory contains a node's state or log. Call it when there is no `node.json`.
 pub(super) fn refuse_foreign(env: &Env, dir: &Path) -> Result<(), ImportError> {
     for name in [layout::STATE, layout::LOG] {
         let path = dir.join(name);
@@ -234,20 +236,21 @@ pub(super) fn refuse_foreign(env: &Env, dir: &Path) -> Result<(), ImportError> {
     Ok(())
 }
 
-/// Removes the half of a restore that a power cut has left beside a node's data.
+/// Deletes a partial restore that a power cut left next to a node's data.
 fn tidy(env: &Env, dir: &Path) -> Result<(), ImportError> {
-    // Without a node it is an import's, which goes on with it. What is damaged is told elsewhere.
+    // Without a node, the files belong to an import that will resume. A damaged identity is
+    // reported elsewhere.
     if !matches!(Identity::load(env, dir), Ok(Some(_))) {
         return Ok(());
     }
-    // It may hold the CA's key.
+    // An unfinished manifest may contain the CA's key.
     let manifest = dir.join(MANIFEST);
     small_file::remove_unfinished(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
     remove(env, dir, &|_| true)
 }
 
-/// Makes a node of a verified state, or finishes that. Returns what came over, if something did
-/// now.
+/// Installs a verified state as a node, or completes an interrupted installation. Returns the
+/// installed import, if this call installed one.
 pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportError> {
     let stage = load(env, dir)?;
     let converted = match stage {
@@ -260,7 +263,7 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
         }
     };
     let (from, to) = (dir.join(STATE), dir.join(layout::STATE));
-    // Not there: a start before this one has come further.
+    // The file is absent if an earlier attempt already renamed it.
     if env.disk.exists(&from).map_err(ImportError::io(&from))? {
         env.disk.rename(&from, &to).map_err(ImportError::io(&to))?;
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
@@ -281,11 +284,11 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportE
     Ok(Some(*converted))
 }
 
-/// Forgets an import, because this directory becomes a node's in another way. The datastore that it
-/// came from is where it was, or has the name that the import gave it.
+/// Discards an import, because the directory is becoming a node in some other way. The source
+/// datastore stays where it is, under the name that the import gave it.
 pub fn abandon(env: &Env, dir: &Path) -> Result<(), ImportError> {
     if let Some(ImportStage::Converted(_)) = load(env, dir)? {
-        // An installation may have been cut short.
+        // An installation may have been interrupted.
         let log = dir.join(layout::LOG);
         let mut files = vec![dir.join(layout::STATE)];
         if env.disk.exists(&log).map_err(ImportError::io(&log))? {

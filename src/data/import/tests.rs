@@ -1,5 +1,5 @@
-//! The import as a whole: datastores made by kine's and etcd's rules, cut power, damaged and
-//! foreign files.
+//! End-to-end tests of the import: datastores built by kine's and etcd's rules, power cuts, and
+//! corrupt or foreign files.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Cursor, Read};
@@ -46,7 +46,7 @@ fn offer(kind: DatastoreKind, files: &Files) -> Offer {
     }
 }
 
-/// Both parts of an import, as one process and its child are.
+/// Runs both sides of an import, connected by pipes like the two processes.
 fn import(
     env: &Env,
     dir: &Path,
@@ -67,14 +67,15 @@ fn import_within(
     let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
     let (words, mut to) = std::io::pipe().unwrap();
     let (asked, mut asks) = std::io::pipe().unwrap();
-    // A child that ended early is told by what it said last.
+    // Ignore the root side's error: a child that exits early returns its own.
     let root_side = std::thread::spawn(move || {
         drop(give(&word, &mut contents, &mut to, &mut BufReader::new(asked), &mut |_| {}));
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
-        let mut taker = Importer { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
-        taker.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
+        let mut importer =
+            Importer { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
+        importer.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
     });
     drop((words, asks));
     root_side.join().unwrap();
@@ -128,7 +129,7 @@ const SCHEMA: &str = "CREATE TABLE kine (id INTEGER PRIMARY KEY AUTOINCREMENT, n
     deleted INTEGER, create_revision INTEGER, prev_revision INTEGER, lease INTEGER, value BLOB, old_value BLOB); \
     CREATE UNIQUE INDEX kine_name_prev_revision_uindex ON kine (name, prev_revision);";
 
-/// A datastore that keeps kine's rules, and what its clients see.
+/// A model of a kine datastore, together with what its clients should see.
 struct KineModel {
     dir: tempfile::TempDir,
     connection: Connection,
@@ -146,7 +147,8 @@ impl KineModel {
         model
     }
 
-    /// `numbers`: created, deleted, create revision, previous revision, lease.
+    /// Inserts a row. `numbers` holds created, deleted, create revision, previous revision and
+    /// lease.
     fn row(&mut self, name: &str, numbers: [i64; 5], value: Option<&[u8]>) -> i64 {
         let [created, deleted, create, previous, lease] = numbers;
         self.connection
@@ -178,13 +180,13 @@ impl KineModel {
 
     fn delete(&mut self, key: &str) {
         if let Some((create, previous, _, _, value)) = self.seen.keys.remove(key) {
-            // Older releases leave the value and the creation with a deletion.
+            // Older releases keep the value and the create revision in a deletion's row.
             let (create, value) = if previous % 2 == 0 { (create, Some(value)) } else { (0, None) };
             self.row(key, [0, 1, create, previous, 0], value.as_deref());
         }
     }
 
-    /// A revision whose transaction was never committed.
+    /// Inserts the filler row for a revision whose transaction was never committed.
     fn gap(&mut self) {
         let next = self.seen.revision + 1;
         self.row(&format!("gap-{next}"), [0, 1, 0, 0, 0], None);
@@ -199,13 +201,13 @@ impl KineModel {
         self.seen.compacted = Some(to);
     }
 
-    /// The files as a kill leaves them.
+    /// Returns the files as they would be after K3s was killed.
     fn files(&self) -> Files {
         let read = |name: &str| std::fs::read(self.dir.path().join(name)).unwrap();
         vec![("sqlite.db", read("state.db")), ("sqlite.db-wal", read("state.db-wal"))]
     }
 
-    /// What clients of a store must see that has imported it.
+    /// Returns what clients must see after the import.
     fn expected(self) -> Seen {
         let mut seen = self.seen;
         let leases = seen.keys.values().map(|key| key.3).filter(|lease| *lease != 0);
@@ -215,7 +217,7 @@ impl KineModel {
 }
 
 #[test]
-fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
+fn random_kine_histories_look_the_same_to_clients_after_the_import() {
     for seed in 0..24 {
         let mut random = Random::new(seed);
         let mut model = KineModel::new();
@@ -238,7 +240,7 @@ fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
                 }
             }
         }
-        // Kubernetes' oldest keys, and others, are outside `/registry/`.
+        // Some keys are outside `/registry/`.
         model.put("/bootstrap/0917b13a9091", b"", 0);
         let dir = tempfile::tempdir().unwrap();
         let taken =
@@ -250,9 +252,10 @@ fn whatever_kine_was_told_its_clients_see_the_same_afterwards() {
     }
 }
 
-/// kine hides its own `compact_rev_key` behind the API server's, which it stores in two ways.
+/// kine renames the API server's `compact_rev_key` to avoid a clash with its own, and stores it in
+/// one of two formats.
 #[test]
-fn the_api_servers_compaction_key_is_found_where_its_clients_look() {
+fn api_servers_compaction_key_is_imported_under_its_client_name() {
     for (stored, version, value) in [("7|2500", 7, "2500"), ("7", 7, "0")] {
         let mut model = KineModel::new();
         model.put("compact_rev_key_apiserver", stored.as_bytes(), 0);
@@ -266,7 +269,7 @@ fn the_api_servers_compaction_key_is_found_where_its_clients_look() {
 }
 
 #[test]
-fn a_watch_begun_before_the_import_goes_on_after_it() {
+fn watch_from_before_the_import_can_resume_after_it() {
     let mut model = KineModel::new();
     for value in ["one", "two", "three"] {
         model.put("/registry/pods/a", value.as_bytes(), 0);
@@ -282,7 +285,7 @@ fn a_watch_begun_before_the_import_goes_on_after_it() {
         let (events, _) = view.events(Revision::new(3), None, 1 << 20).unwrap();
         let revisions: Vec<i64> = events.iter().map(|event| event.revision.get()).collect();
         assert_eq!(revisions, [3, 4, 5]);
-        // API servers stop a watch whose updates come without what was there before.
+        // An API server ends a watch whose updates lack the previous value.
         let before = view.previous(b"/registry/pods/a", Revision::new(4)).unwrap().unwrap();
         assert_eq!(before.value, "two");
         drop(view);
@@ -292,7 +295,7 @@ fn a_watch_begun_before_the_import_goes_on_after_it() {
 
 // ---- etcd ----
 
-/// Three writes of one key, one of another on a lease, and a deletion.
+/// A history with a key at its third version, a key with a lease, and a deleted key.
 struct History;
 
 fn rows() -> Vec<(i64, bool, KeyValue)> {
@@ -344,7 +347,7 @@ pub(crate) fn database(applied: u64) -> Vec<u8> {
     bytes
 }
 
-/// One record of etcd's log, and the sum after it.
+/// Encodes one record of etcd's log, and returns it with the chained CRC.
 fn record(kind: u8, data: &[u8], sum: u32) -> (Vec<u8>, u32) {
     let sum = if kind == 4 { sum } else { crc32c::crc32c_append(sum, data) };
     let mut message = vec![8, kind, 16];
@@ -361,7 +364,7 @@ fn record(kind: u8, data: &[u8], sum: u32) -> (Vec<u8>, u32) {
     ([head.to_le_bytes().to_vec(), message].concat(), sum)
 }
 
-/// A log whose entries from 10 on each write one key; the last is written over by a later term.
+/// Builds a log whose entries each write one key. The last entry is overwritten in a later term.
 fn log() -> Vec<u8> {
     let put = |index: u64, term: u64, value: &str| {
         let put = k3s_server_base::proto::etcdserverpb::PutRequest {
@@ -402,7 +405,7 @@ fn expected_of_etcd() -> Seen {
 }
 
 #[test]
-fn writes_that_etcd_has_in_its_log_only_come_over() {
+fn writes_that_exist_only_in_etcds_log_are_imported() {
     let dir = tempfile::tempdir().unwrap();
     let files = vec![("db", database(9)), (LOG, log())];
     import(&host::env(), dir.path(), DatastoreKind::Etcd, &files).unwrap();
@@ -410,7 +413,7 @@ fn writes_that_etcd_has_in_its_log_only_come_over() {
     assert_eq!(see(&host::env(), &dir.path().join("state.redb")), expected_of_etcd());
 }
 
-/// What is there after a power cut and one more start: a whole node with everything.
+/// Asserts that a power cut and one more start resulted in a complete node.
 fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
     let identity = Identity::load(env, dir).unwrap().expect(what);
     assert_eq!(identity.phase, MembershipPhase::Founding, "{what}");
@@ -424,7 +427,7 @@ fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
 }
 
 #[test]
-fn power_cut_at_any_step_is_made_good_by_the_next_start() {
+fn import_interrupted_by_a_power_cut_at_any_step_is_completed_by_the_next_start() {
     let (dir, files) = (Path::new("db"), vec![("db", database(9)), (LOG, log())]);
     let start = |env: &Env| -> Result<(), ImportError> {
         import(env, dir, DatastoreKind::Etcd, &files)?;
@@ -460,12 +463,13 @@ fn power_cut_at_any_step_is_made_good_by_the_next_start() {
     assert!(40 < cuts, "only {cuts} steps were cut");
 }
 
-/// The host's disk, gone after so many steps; what was written before that is there.
+/// Returns the host's disk, failing after `steps` operations. Everything written before then
+/// persists.
 pub(crate) fn ending_after(steps: u64) -> WatchedDisk {
     WatchedDisk::ending_after(HostDisk, steps, |step| step == DiskOperation::Open || changes(step))
 }
 
-/// SQLite reads the copy from a real disk, so this one is real too.
+/// This test uses the real disk, because SQLite reads the copy from it.
 #[test]
 fn sqlite_import_that_ends_at_any_step_is_finished_by_the_next_start() {
     let mut model = KineModel::new();
@@ -509,27 +513,27 @@ fn refused(kind: DatastoreKind, files: &Files) -> String {
 fn damaged_and_foreign_files_are_named_with_what_was_found() {
     let mut flipped = log();
     flipped[120] ^= 1;
-    let said = refused(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
-    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected a write-ahead log without damage"].assert_eq(&said);
-    let said = refused(DatastoreKind::Etcd, &vec![("db", database(5)), (LOG, log())]);
-    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected a write-ahead log without damage"].assert_eq(&said);
-    let said = refused(DatastoreKind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
+    let message = refused(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, flipped)]);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found a wrong checksum, at byte 96, expected a write-ahead log without damage"].assert_eq(&message);
+    let message = refused(DatastoreKind::Etcd, &vec![("db", database(5)), (LOG, log())]);
+    expect!["/k3s/member/wal/0000000000000000-0000000000000000.wal: found entry 9 where 6 should follow, at byte 16, expected a write-ahead log without damage"].assert_eq(&message);
+    let message = refused(DatastoreKind::Etcd, &vec![("db", b"x".repeat(9_000)), (LOG, log())]);
     expect!["/k3s/member/snap/db: not a bbolt file: found no valid meta page in 9000 bytes"]
-        .assert_eq(&said);
-    let said = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", b"x".repeat(9_000))]);
-    expect!["/k3s: file is not a database"].assert_eq(&said);
+        .assert_eq(&message);
+    let message = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", b"x".repeat(9_000))]);
+    expect!["/k3s: file is not a database"].assert_eq(&message);
     let mut other = Vec::new();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("other.db");
     Connection::open(&path).unwrap().execute_batch("CREATE TABLE recipes (name TEXT)").unwrap();
     std::fs::File::open(path).unwrap().read_to_end(&mut other).unwrap();
-    let said = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", other)]);
+    let message = refused(DatastoreKind::Sqlite, &vec![("sqlite.db", other)]);
     expect!["/k3s: found an SQLite file without a table `kine`, expected the datastore of K3s"]
-        .assert_eq(&said);
+        .assert_eq(&message);
 }
 
 #[test]
-fn snapshots_come_over_packed_or_not() {
+fn plain_and_compressed_snapshots_are_imported() {
     let snapshot = with_sum(database(9));
     for bytes in [zipped(&snapshot), snapshot] {
         let dir = tempfile::tempdir().unwrap();

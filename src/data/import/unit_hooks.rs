@@ -1,19 +1,19 @@
-//! What root does before and after a start of the server: imports, and takes an etcd out of K3s'
-//! way on a board that joins.
+//! The hooks that root runs before and after the server starts. They import K3s' data or, on a
+//! server that joins, rename K3s' etcd directory.
 //!
-//! | the start | before it | after it |
+//! | kind of start | before | after |
 //! |---|---|---|
-//! | of a node | nothing | nothing |
-//! | bootstraps, `cluster-init` | imports | nothing |
-//! | bootstraps, nothing written | says that there is a datastore, unless it is imported already | nothing |
-//! | joins | notes that K3s' etcd is to make room | renames it |
+//! | existing node | nothing | nothing |
+//! | bootstrap with `cluster-init` | import | nothing |
+//! | bootstrap without `cluster-init` | record that a datastore exists, unless it is already imported | nothing |
+//! | join | mark K3s' etcd to be renamed | rename it |
 //!
-//! A board that joins goes on with the cluster's data. Its own etcd is renamed only when it is a
-//! member, so that an owner who decides otherwise before that finds everything where it was.
+//! A server that joins uses the cluster's data. Its own etcd is renamed only once it is a member,
+//! so an operator who changes their mind before then finds everything unchanged.
 //!
 //! # Invariants
 //!
-//! - Nothing here fails a start: the server itself says what is wrong, with its remedy.
+//! - These hooks never fail a start. The server itself reports the problem and its fix.
 
 use std::io::Write;
 
@@ -24,7 +24,7 @@ use super::bootstrap_guard::{EMPTY, not_asked};
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report;
-use super::root_side::{ImportCommandError, import, with_taker};
+use super::root_side::{ImportCommandError, import, run_child};
 use super::source_locks;
 use super::stage::{self, ImportStage};
 use k3s_server_base::env::host;
@@ -32,15 +32,15 @@ use k3s_server_cluster::identity;
 use k3s_server_cluster::join::{StartPlan, start_plan};
 use k3s_server_settings::config::{Config, StartMode};
 
-/// systemd runs this with all of root's rights and none of the unit's fences. It needs files only:
-/// no network, and no program that gives more rights. A kernel that refuses changes nothing for the
-/// import.
+/// Drops network access and the ability to gain privileges. systemd runs the hooks as root without
+/// the unit's sandbox, but they only need files. Errors are ignored, because the import works
+/// either way.
 fn confine() {
     set_no_new_privs().ok();
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC).ok();
 }
 
-/// What precedes a start.
+/// Runs before the server starts.
 pub(super) fn before(
     config: &Config,
     objection: Option<ImportRefusal>,
@@ -54,11 +54,12 @@ pub(super) fn before(
     match start_plan(None, config) {
         Ok(StartPlan::Found) => {}
         Ok(StartPlan::Join(_)) => return before_join(&places),
-        // The start says it.
+        // The server's own start reports any error.
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) | Err(_) => return Ok(()),
     }
     places.forget_join(&host::env())?;
-    // Also by an owner who has run the import, and has not written `cluster-init`.
+    // An import also counts as requested if the operator ran it manually without setting
+    // `cluster-init`.
     let is_asked = config.start == StartMode::Found
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
     let word = match find::look(&config.data_dir)? {
@@ -79,11 +80,12 @@ pub(super) fn before(
         ImportCandidates::SetAside(_) => ReplyHeader::SetAside,
         ImportCandidates::Refused(refusal) => ReplyHeader::Refused(refusal),
     };
-    with_taker(config, &word, &mut [])?;
+    run_child(config, &word, &mut [])?;
     Ok(())
 }
 
-/// An etcd that runs is not there to make room: its K3s is another one's.
+/// Marks K3s' etcd directory to be renamed after the join. Skips an etcd that is running, because
+/// another K3s is using it.
 fn before_join(places: &ImportPaths) -> Result<(), ImportCommandError> {
     if places.has_etcd()?
         && !source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, places.etcd()))?
@@ -93,7 +95,7 @@ fn before_join(places: &ImportPaths) -> Result<(), ImportCommandError> {
     Ok(())
 }
 
-/// What follows a start that has succeeded.
+/// Runs after the server has started successfully.
 pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     confine();
     let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
@@ -105,16 +107,16 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
             let etcd = places.etcd();
             writeln!(
                 out,
-                "K3s goes on with its own etcd in {}: stop it, then restart k3s-server",
+                "K3s is still running with its own etcd in {}: stop it, then restart k3s-server",
                 etcd.display()
             )?;
             return Ok(());
         }
-        let aside = places.set_aside(&env)?;
+        let moved = places.set_aside(&env)?;
         writeln!(
             out,
-            "K3s goes on with the cluster's data; what it had on this board is in {}",
-            aside.display()
+            "K3s will use the cluster's data; its previous data on this server was moved to {}",
+            moved.display()
         )?;
     }
     Ok(places.forget_join(&env)?)

@@ -1,9 +1,9 @@
-//! The part of an import that owns the data directory: copies the old datastore, converts the copy,
-//! verifies the result.
+//! The part of an import that owns the data directory: it copies the old datastore, converts the
+//! copy, and verifies the result.
 //!
-//! Runs as the daemon's user, as a child of the part that may read K3s' files ([`super::protocol`]).
-//! Whatever it is told, it begins with what the last attempt has left: a verified state of the same
-//! files is kept, and so is a complete copy.
+//! It runs as the daemon's user, as a child of the root process ([`super::protocol`]). It always
+//! resumes from what the last attempt left: a verified state built from the same files is kept, and
+//! so is a complete copy.
 
 use std::io::{ErrorKind, Read};
 use std::path::Path;
@@ -31,59 +31,58 @@ use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
-/// Bytes copied at once. Those that are all zeros are left out: etcd fills its log with them
-/// beforehand.
+/// The number of bytes copied at a time. Chunks of zeros are skipped, because etcd preallocates its
+/// log with them.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Where an etcd has its database file, for messages.
+/// The path of an etcd's database file, for messages.
 const DATABASE: &str = "member/snap/db";
-/// And its log.
+/// The path of an etcd's log directory, for messages.
 const LOG: &str = "member/wal";
 
-/// Of an etcd's log: the file that it writes, and the one before.
+/// The most that is copied of an etcd's log: the current file and the previous one.
 const ETCD_LOG_BYTES: u64 = 128 << 20;
 
-/// Room that a node needs beside its state: its log, and the ballast.
-const ROOM_BESIDE: u64 = 96 << 20;
+/// The space that a node needs in addition to its state, for the log and the ballast.
+const EXTRA_SPACE: u64 = 96 << 20;
 
-/// What came of it.
+/// The result of the unprivileged part of an import.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ImportOutcome {
-    /// There is a node here already.
+    /// The data directory already contains a node.
     Member,
     /// There is nothing to import.
     Nothing,
-    /// Written down, for the start that follows.
+    /// The import was refused, and the reason was recorded for the next start.
     Refused(ImportRefusal),
-    /// Verified, and ready to become a node.
+    /// The state is verified and ready to be installed.
     Ready(Summary),
-    /// What an import would bring. Nothing of it was kept.
+    /// The result of a dry run, of which nothing was kept.
     Seen(Summary),
 }
 
-/// The child's last word.
+/// The child process's final message.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Answer {
-    /// As [`Importer::take`] says.
+    /// The result of [`Importer::take`].
     Done(ImportOutcome),
-    /// What went wrong.
+    /// The error that ended the import.
     Failed(ImportRefusal),
 }
 
-/// The data directory, and who wants to hear how it goes.
+/// The unprivileged side of an import into one data directory.
 #[allow(missing_debug_implementations, reason = "holds a closure")]
 pub struct Importer<'a> {
-    /// The world.
     pub env: &'a Env,
-    /// `db-dir`.
+    /// The data directory (`db-dir`).
     pub dir: &'a Path,
-    /// Who carries the new state to the card.
+    /// The place where the new state's writes to the card run: a thread or a task.
     pub drain: DrainOn,
-    /// What the server will let its state grow to.
+    /// The server's storage quota in bytes, if it has one.
     pub quota: Option<u64>,
-    /// Hears how it goes.
+    /// A callback for progress reports.
     pub progress: &'a mut dyn FnMut(ImportProgress),
 }
 
@@ -114,24 +113,26 @@ impl Importer<'_> {
             (ReplyHeader::Import(offer) | ReplyHeader::Named(offer), before) => {
                 self.import(root_side, offer, before).await
             }
-            (ReplyHeader::Look(offer), before) => self.look(root_side, &offer, before).await,
-            // What its owner has chosen does not depend on what is in K3s' place.
+            (ReplyHeader::Look(offer), before) => self.dry_run(root_side, &offer, before).await,
+            // A datastore that the operator named stays imported, whatever is in K3s' directory.
             (word, Some(ImportStage::Converted(converted)))
                 if converted.offer.chosen || word == ReplyHeader::SetAside =>
             {
                 Ok(ImportOutcome::Ready(converted.summary))
             }
-            (ReplyHeader::SetAside, before) => self.say(before, ImportStage::Refused(lost())).await,
-            (ReplyHeader::Nothing, before) => self.say(before, ImportStage::Nothing).await,
+            (ReplyHeader::SetAside, before) => {
+                self.record_stage(before, ImportStage::Refused(lost())).await
+            }
+            (ReplyHeader::Nothing, before) => self.record_stage(before, ImportStage::Nothing).await,
             (ReplyHeader::Refused(refusal), before) => {
-                self.say(before, ImportStage::Refused(refusal)).await
+                self.record_stage(before, ImportStage::Refused(refusal)).await
             }
         }
     }
 
-    /// Leaves a word for the start that follows. The card is written only if it is a new one: such
-    /// a start may be tried every few seconds.
-    async fn say(
+    /// Records `stage` for the next start. The card is written only if the stage changed, because a
+    /// failing start may be retried every few seconds.
+    async fn record_stage(
         &self,
         before: Option<ImportStage>,
         stage: ImportStage,
@@ -143,7 +144,7 @@ impl Importer<'_> {
             }
         };
         let stage = match (&before, stage) {
-            // Copied once is enough.
+            // Keep a complete copy after a transient error.
             (Some(ImportStage::Copied(offer, _)), ImportStage::Refused(refusal))
                 if refusal.again =>
             {
@@ -191,9 +192,9 @@ impl Importer<'_> {
         Ok(ImportOutcome::Ready(summary))
     }
 
-    /// Does everything but keep it. What an unfinished import has left goes as well: its copy has
+    /// Performs a dry run. It also deletes the leftovers of an unfinished import, whose files have
     /// the same names.
-    async fn look(
+    async fn dry_run(
         &mut self,
         root_side: &mut RootSide<'_>,
         offer: &Offer,
@@ -206,10 +207,11 @@ impl Importer<'_> {
             Some(ImportStage::Converted(converted)) => {
                 return Ok(ImportOutcome::Refused(ImportRefusal {
                     why: format!(
-                        "{} is imported already, and waits for the first start of k3s-server",
+                        "{} has already been imported, and is waiting for the first start of \
+                         k3s-server",
                         converted.offer.origin.display()
                     ),
-                    fix: "start k3s-server; or import another datastore in its place".to_owned(),
+                    fix: "start k3s-server, or import another datastore to replace it".to_owned(),
                     again: false,
                 }));
             }
@@ -227,7 +229,7 @@ impl Importer<'_> {
         root_side: &mut RootSide<'_>,
         offer: &Offer,
     ) -> Result<(), ImportError> {
-        let needed = room(offer);
+        let needed = required_space(offer);
         let free = self.env.disk.free_bytes(self.dir).map_err(ImportError::io(self.dir))?;
         if free < needed {
             return Err(ImportError::Room { path: self.dir.to_owned(), needed, free });
@@ -241,7 +243,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Of the log only what the database file does not have: five files of 64 MB may be there.
+    /// Copies the database file, and only those log files that it does not include yet. There may
+    /// be five log files of 64 MB.
     async fn copy_etcd(
         &mut self,
         root_side: &mut RootSide<'_>,
@@ -313,9 +316,9 @@ impl Importer<'_> {
         let mut source = self.source(offer).await?;
         let to = stage::new_state(dir);
         let name = &offer.name;
-        let heir = TargetNode { identity, name, succession: None };
+        let target = TargetNode { identity, name, succession: None };
         let (applied, mut summary) =
-            convert::convert(env, &to, self.drain, &mut *source, &heir, self.progress).await?;
+            convert::convert(env, &to, self.drain, &mut *source, &target, self.progress).await?;
         if let Some(quota) = self.quota.filter(|_| !convert::fits(summary.bytes, self.quota)) {
             summary = convert::shrink(env, &to, self.drain, quota, summary).await?;
         }
@@ -323,7 +326,7 @@ impl Importer<'_> {
         Ok((applied, summary))
     }
 
-    /// Opens the copy.
+    /// Opens the copied datastore for reading.
     async fn source(&mut self, offer: &Offer) -> Result<Box<dyn ImportSource>, ImportError> {
         Ok(match offer.kind {
             DatastoreKind::Sqlite => {
@@ -348,7 +351,7 @@ impl Importer<'_> {
                     log.push(LogFile { path: offer.origin.join(LOG).join(name), file });
                 }
                 if log.is_empty() {
-                    let found = "all of its files missing".to_owned();
+                    let found = "no log files".to_owned();
                     return Err(SourceReadError::Log { path: offer.origin.join(LOG), found }.into());
                 }
                 Box::new(Etcd::new(self.database(offer)?, log)?)
@@ -364,22 +367,20 @@ impl Importer<'_> {
     }
 }
 
-/// An etcd was set aside, and there is nothing instead of it.
+/// Returns the error for when K3s' etcd was moved away but the imported data is missing.
 fn lost() -> ImportRefusal {
     ImportRefusal {
-        why:
-            "an earlier import has set K3s' etcd aside, and what it made of it is not here any more"
-                .to_owned(),
+        why: "an earlier import moved K3s' etcd away, but the imported data is missing".to_owned(),
         fix: give_back(),
         again: false,
     }
 }
 
-/// What an import needs at most: the copy, and a state that is as large. An etcd's log is mostly
-/// read already, or empty.
-fn room(offer: &Offer) -> u64 {
+/// Returns the most space that an import needs: the copy, and a state of the same size. Most of an
+/// etcd's log is already applied or empty.
+fn required_space(offer: &Offer) -> u64 {
     let first = offer.files.first().map_or(0, |file| file.bytes);
     let rest = offer.bytes() - first;
     let rest = if offer.kind == DatastoreKind::Etcd { rest.min(ETCD_LOG_BYTES) } else { rest };
-    (first + rest).saturating_mul(2).saturating_add(ROOM_BESIDE)
+    (first + rest).saturating_mul(2).saturating_add(EXTRA_SPACE)
 }

@@ -1,13 +1,13 @@
-//! Backups in S3-compatible storage: an object for each, called as its file.
+//! A client for S3-compatible storage. Each backup is one object with the same name as its file.
 //!
-//! Every request waits for its answer, so a `Bucket` belongs on a thread of its own (`apart`).
+//! Every request blocks, so a `Bucket` must be used on its own thread (`apart`).
 //!
 //! # Invariants
 //!
-//! - An object is there whole or not at all: the storage shows an upload when it is completed.
-//! - Memory does not grow with a backup: one part of it is in memory.
-//! - A request that fails for a reason that passes is sent again. Every other error is told in the
-//!   storage's own words.
+//! - An object is either complete or absent, because S3 shows an upload only once it is completed.
+//! - Memory use does not depend on the size of a backup: only one part is in memory at a time.
+//! - A request that fails with a transient error is retried. Any other error is reported with the
+//!   service's own message.
 
 use std::io::{self, Read};
 use std::thread;
@@ -29,76 +29,77 @@ use ureq::{Agent, Body, BodyReader, Proxy};
 use super::catalog::Entry;
 use k3s_server_host::http_client::{self, Trust};
 
-/// What one request brings there; S3 takes no smaller parts, but for the last one.
+/// The size of one upload part. It is the smallest that S3 accepts, except for the last part.
 const PART_BYTES: u64 = 5 << 20;
 
-/// How long a signature counts.
+/// The validity period of a request's signature.
 const SIGNED_FOR: Duration = Duration::from_secs(3_600);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Attempts of one request, and the pause after the first; each further one is twice as long.
+/// The number of attempts per request. The backoff starts at [`INITIAL_BACKOFF`] and doubles each
+/// time.
 const ATTEMPTS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
-/// An error's text is shorter.
+/// The size limit for the body of an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 
-/// A list of a thousand objects is shorter.
+/// The size limit for one page of a listing, which has at most a thousand objects.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
-/// A list may have empty pages, but a storage that never ends one is broken.
+/// The maximum number of pages in a listing. Pages may be empty, but a service that never ends a
+/// listing is broken.
 const LIST_PAGES_MAX: u32 = 1_000;
 
 /// The XML namespace that `rusty_s3` expects.
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
-/// Why storage does not do what it is asked for.
+/// An error from an S3 operation.
 #[derive(Debug, Error)]
 pub enum BucketError {
-    /// The settings name no storage.
+    /// The S3 settings are invalid or incomplete.
     #[error(transparent)]
     Settings(#[from] S3Error),
-    /// A setting that only shows when it is used.
+    /// A setting turned out to be unusable, or the operation cannot be carried out.
     #[error("{0}")]
     Unusable(String),
-    /// No answer.
-    #[error("{url} does not answer: {source}{}", tls_remedy(url, source))]
-    Silent {
-        /// The storage.
+    /// No HTTP response was received.
+    #[error("cannot reach {url}: {source}{}", tls_remedy(url, source))]
+    Unreachable {
+        /// The URL of the service.
         url: String,
-        /// Why.
         source: ureq::Error,
     },
-    /// A no.
+    /// The service returned an error.
     #[error("{code}: {text}{}", remedy(code))]
     Refused {
-        /// The HTTP status.
         status: StatusCode,
-        /// S3's word for it.
+        /// The S3 error code.
         code: String,
-        /// What else it says.
+        /// The service's error message.
         text: String,
     },
-    /// Something else than S3.
-    #[error("{0} does not answer as S3 does: check etcd-s3-endpoint")]
-    Strange(String),
-    /// This host's part.
+    /// The response is not valid S3.
+    #[error("{0} did not return a valid S3 response: check etcd-s3-endpoint")]
+    InvalidResponse(String),
+    /// A local I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// The code of a refusal without one of S3, as a TLS port answers plain HTTP.
+/// The code used for a 400 response without an S3 error code, which is what a TLS port returns to
+/// plain HTTP.
 const BAD_REQUEST: &str = "HTTP 400 Bad Request";
 
-/// What the owner can do about an error of S3.
+/// Returns the suggested fix for an S3 error code, as a suffix for the message.
 fn remedy(code: &str) -> &'static str {
     match code {
         "NoSuchBucket" => "; create the bucket, or correct etcd-s3-bucket",
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" => {
             "; correct etcd-s3-access-key and etcd-s3-secret-key"
         }
-        "AccessDenied" => "; let this key list, read, write and delete in the bucket",
+        "AccessDenied" => "; allow this key to list, read, write and delete objects in the bucket",
         "RequestTimeTooSkewed" => "; correct the clock of this host: see `timedatectl`",
         "PermanentRedirect"
         | "TemporaryRedirect"
@@ -106,7 +107,8 @@ fn remedy(code: &str) -> &'static str {
         | "AuthorizationQueryParametersError"
         | "IllegalLocationConstraintException" => "; correct etcd-s3-region",
         BAD_REQUEST => {
-            "; check etcd-s3-endpoint, and that etcd-s3-insecure is set only for a storage without TLS"
+            "; check etcd-s3-endpoint, and set etcd-s3-insecure only if the service does not \
+             use TLS"
         }
         _ => "",
     }
@@ -119,48 +121,48 @@ fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
     if let ureq::Error::Rustls(error) = error { Some(error) } else { None }
 }
 
-/// What the owner can do about a handshake that fails.
+/// Returns the suggested fix for a failed TLS handshake, as a suffix for the message.
 fn tls_remedy(url: &str, error: &ureq::Error) -> &'static str {
     use CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
     use rustls::Error::{InvalidCertificate, InvalidMessage};
     let is_cut =
         matches!(error, ureq::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof);
     match tls_error(error) {
-        Some(InvalidMessage(_)) => "; the storage has no TLS: set `etcd-s3-insecure: true`",
+        Some(InvalidMessage(_)) => "; the service does not use TLS: set `etcd-s3-insecure: true`",
         Some(InvalidCertificate(NotValidForNameContext { .. })) => {
-            "; write a name of its certificate into etcd-s3-endpoint"
+            "; set etcd-s3-endpoint to a host name that its certificate is valid for"
         }
         Some(InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })) => {
             "; renew its certificate, or correct the clock of this host"
         }
-        Some(InvalidCertificate(_)) => "; name its certificate or its CA in etcd-s3-endpoint-ca",
+        Some(InvalidCertificate(_)) => "; set etcd-s3-endpoint-ca to its certificate or its CA",
         None if is_cut && url.starts_with("https:") => {
-            "; if the storage has no TLS, set `etcd-s3-insecure: true`"
+            "; if the service does not use TLS, set `etcd-s3-insecure: true`"
         }
         Some(_) | None => "",
     }
 }
 
 impl BucketError {
-    /// Whether the same request may succeed in a moment.
-    pub(super) fn passes(&self) -> bool {
+    /// Returns whether the error is transient, so that a retry may succeed.
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Silent { source, .. } => tls_error(source).is_none(),
+            Self::Unreachable { source, .. } => tls_error(source).is_none(),
             Self::Refused { status, code, .. } => {
-                // An `InsufficientStorage` is a server error that stays.
+                // `InsufficientStorage` is a server error, but a persistent one.
                 let is_busy =
                     status.is_server_error() && *status != StatusCode::INSUFFICIENT_STORAGE;
                 is_busy || *status == StatusCode::TOO_MANY_REQUESTS || code == "RequestTimeout"
             }
-            Self::Settings(_) | Self::Unusable(_) | Self::Strange(_) | Self::Io(_) => false,
+            Self::Settings(_) | Self::Unusable(_) | Self::InvalidResponse(_) | Self::Io(_) => false,
         }
     }
 }
 
-/// Gives the bytes of a file from an offset on.
+/// A callback that fills a buffer with a file's bytes from the given offset.
 pub(super) type Source<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
 
-/// A place for backups.
+/// A client for one folder of an S3 bucket.
 #[derive(Debug)]
 pub(super) struct Bucket {
     agent: Agent,
@@ -169,18 +171,18 @@ pub(super) struct Bucket {
     folder: String,
 }
 
-/// Asks on a thread of its own. The process does not wait for it when it ends.
+/// Runs blocking S3 work on its own thread, which the process does not wait for when it exits.
 pub(super) async fn apart<T: Send + 'static>(
-    ask: impl FnOnce() -> Result<T, BucketError> + Send + 'static,
+    send: impl FnOnce() -> Result<T, BucketError> + Send + 'static,
 ) -> Result<T, BucketError> {
-    k3s_server_base::env::threads::apart("s3", ask).await?
+    k3s_server_base::env::threads::apart("s3", send).await?
 }
 
 fn agent(s3: &S3) -> Result<Agent, BucketError> {
     let timeout = Some(s3.timeout).filter(|timeout| !timeout.is_zero());
     let mut config = http_client::settings(&s3.endpoint)
         .http_status_as_error(false)
-        // A signature counts for one host.
+        // Do not follow redirects, because a signature is valid for only one host.
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_connect(Some(timeout.unwrap_or(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT)))
@@ -191,7 +193,8 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
         let proxy = match proxy.expose() {
             "none" => None,
             text => Some(Proxy::new(text).map_err(|_without_its_password| {
-                let text = "etcd-s3-proxy is no URL of a proxy: expected one such as http://proxy.lan:3128";
+                let text = "etcd-s3-proxy is not a valid proxy URL: expected one such as \
+                     http://proxy.lan:3128";
                 BucketError::Unusable(text.to_owned())
             })?),
         };
@@ -205,11 +208,12 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
     Ok(http_client::client(config, trust))
 }
 
-/// The certificates in these texts: each is a PEM file's path, or its content in base64.
+/// Loads CA certificates. Each of `texts` is the path of a PEM file, or such a file encoded in
+/// base64.
 fn certificates(texts: &[String]) -> Result<Vec<CertificateDer<'static>>, String> {
     let parse = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).flatten().collect::<Vec<_>>();
     let mut found = Vec::new();
-    // `base64` breaks its lines, and K3s passes over the breaks.
+    // The `base64` tool wraps its output, and K3s ignores the line breaks.
     let joined = BASE64.decode(texts.concat()).ok().filter(|pem| pem.is_ascii());
     found.extend(joined.iter().flat_map(|pem| parse(pem)));
     for text in if found.is_empty() { texts } else { &[] } {
@@ -222,18 +226,19 @@ fn certificates(texts: &[String]) -> Result<Vec<CertificateDer<'static>>, String
                 })?)),
         }
     }
-    let none =
-        "etcd-s3-endpoint-ca has no certificate: expected PEM files, or such a file in base64";
+    let none = "etcd-s3-endpoint-ca contains no certificate: expected paths of PEM files, or a PEM \
+         file encoded in base64";
     if found.is_empty() { Err(none.to_owned()) } else { Ok(found) }
 }
 
-/// The text of an XML element, wherever it is. Errors differ between services in everything else.
+/// Returns the text of the first XML element called `name`, at any depth. Services structure their
+/// error responses differently.
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
 }
 
-/// An answer in Amazon's XML namespace. Google has its own, and some services have none.
+/// Moves a response into Amazon's XML namespace. Google uses its own, and some services use none.
 fn in_namespace(xml: &str) -> String {
     let is_root = |at: &usize| xml[at + 1..].starts_with(char::is_alphabetic);
     let root = xml.match_indices('<').map(|(at, _)| at).find(is_root);
@@ -245,23 +250,24 @@ fn in_namespace(xml: &str) -> String {
     format!("{} xmlns=\"{NAMESPACE}\"{end}{rest}", words.join(" "))
 }
 
-fn text(answer: &mut Response<Body>, limit: u64) -> Result<String, ureq::Error> {
-    answer.body_mut().with_config().limit(limit).lossy_utf8(true).read_to_string()
+fn text(response: &mut Response<Body>, limit: u64) -> Result<String, ureq::Error> {
+    response.body_mut().with_config().limit(limit).lossy_utf8(true).read_to_string()
 }
 
 fn refused(status: StatusCode, xml: &str) -> BucketError {
     let code = element(xml, "Code").map_or_else(|| format!("HTTP {status}"), str::to_owned);
-    let text = element(xml, "Message").unwrap_or("the storage says nothing more").to_owned();
+    let text = element(xml, "Message").unwrap_or("the service gave no further details").to_owned();
     BucketError::Refused { status, code, text }
 }
 
 impl Bucket {
-    /// Sends no request yet.
+    /// Creates a client, without sending a request.
     pub(super) fn open(s3: &S3) -> Result<Self, BucketError> {
         let style = if s3.in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let wrong = |why: String| {
             let text = format!(
-                "etcd-s3-endpoint is no address: found {}, expected one such as nas.lan:9000 ({why})",
+                "etcd-s3-endpoint is not a valid address: found {}, expected one such as \
+                 nas.lan:9000 ({why})",
                 s3.endpoint
             );
             BucketError::Unusable(text)
@@ -285,35 +291,35 @@ impl Bucket {
         if self.folder.is_empty() { name.to_owned() } else { format!("{}/{name}", self.folder) }
     }
 
-    /// Where a backup is, as K3s writes it.
+    /// Returns the `s3://` URL of a backup, in the form that K3s uses.
     pub(super) fn location(&self, name: &str) -> String {
         format!("s3://{}/{}", self.place.name(), self.key(name))
     }
 
-    fn silent(&self, source: ureq::Error) -> BucketError {
+    fn unreachable(&self, source: ureq::Error) -> BucketError {
         let url = self.place.base_url().origin().ascii_serialization();
-        BucketError::Silent { url, source }
+        BucketError::Unreachable { url, source }
     }
 
-    /// One request, until the answer is final.
-    fn ask<'a, A: S3Action<'a>>(
+    /// Sends a request, and retries it after transient errors.
+    fn send<'a, A: S3Action<'a>>(
         &self,
         action: &A,
         body: Option<&[u8]>,
         from: u64,
     ) -> Result<Response<Body>, BucketError> {
-        let mut pause = PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         for _ in 1..ATTEMPTS {
-            match self.ask_once(action, body, from) {
-                Err(error) if error.passes() => thread::sleep(pause),
-                answer => return answer,
+            match self.send_once(action, body, from) {
+                Err(error) if error.is_transient() => thread::sleep(backoff),
+                response => return response,
             }
-            pause *= 2;
+            backoff *= 2;
         }
-        self.ask_once(action, body, from)
+        self.send_once(action, body, from)
     }
 
-    fn ask_once<'a, A: S3Action<'a>>(
+    fn send_once<'a, A: S3Action<'a>>(
         &self,
         action: &A,
         body: Option<&[u8]>,
@@ -324,36 +330,39 @@ impl Bucket {
         if from != 0 {
             request = request.header("range", format!("bytes={from}-"));
         }
-        let silent = |error: ureq::Error| self.silent(error);
-        let answer = match body {
-            Some(body) => self.agent.run(request.body(body).map_err(|error| silent(error.into()))?),
-            None => self.agent.run(request.body(()).map_err(|error| silent(error.into()))?),
+        let unreachable = |error: ureq::Error| self.unreachable(error);
+        let response = match body {
+            Some(body) => {
+                self.agent.run(request.body(body).map_err(|error| unreachable(error.into()))?)
+            }
+            None => self.agent.run(request.body(()).map_err(|error| unreachable(error.into()))?),
         };
-        let mut answer = answer.map_err(silent)?;
-        if answer.status().is_success() {
-            return Ok(answer);
+        let mut response = response.map_err(unreachable)?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        let xml = text(&mut answer, ERROR_BYTES_MAX).unwrap_or_default();
-        Err(refused(answer.status(), &xml))
+        let xml = text(&mut response, ERROR_BYTES_MAX).unwrap_or_default();
+        Err(refused(response.status(), &xml))
     }
 
-    /// The objects in the folder.
+    /// Lists the objects in the folder.
     pub(super) fn list(&self) -> Result<Vec<Entry>, BucketError> {
-        let strange = || BucketError::Strange(self.place.base_url().to_string());
+        let invalid_response = || BucketError::InvalidResponse(self.place.base_url().to_string());
         let prefix = self.key("");
         let (mut objects, mut next): (Vec<Entry>, Option<String>) = (Vec::new(), None);
         for _ in 0..LIST_PAGES_MAX {
             let mut action = self.place.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
-            // Not what is in folders of this one.
+            // Exclude subfolders.
             action.with_delimiter("/");
             if let Some(token) = next.take() {
                 action.with_continuation_token(token);
             }
-            let mut answer = self.ask(&action, None, 0)?;
-            let xml = text(&mut answer, LIST_BYTES_MAX).map_err(|error| self.silent(error))?;
-            let page =
-                ListObjectsV2::parse_response(&in_namespace(&xml)).map_err(|_error| strange())?;
+            let mut response = self.send(&action, None, 0)?;
+            let xml =
+                text(&mut response, LIST_BYTES_MAX).map_err(|error| self.unreachable(error))?;
+            let page = ListObjectsV2::parse_response(&in_namespace(&xml))
+                .map_err(|_error| invalid_response())?;
 
             objects.extend(page.contents.into_iter().filter_map(|object| {
                 let name = object
@@ -373,10 +382,10 @@ impl Bucket {
                 return Ok(objects);
             }
         }
-        Err(strange())
+        Err(invalid_response())
     }
 
-    /// Brings a backup there, in the place of one of its name.
+    /// Uploads a backup, replacing any object with the same name.
     pub(super) fn put(
         &self,
         name: &str,
@@ -388,19 +397,20 @@ impl Bucket {
             let mut all = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX)];
             source(0, &mut all)?;
             let action = self.place.put_object(Some(&self.credentials), &key);
-            return self.ask(&action, Some(&all), 0).map(drop);
+            return self.send(&action, Some(&all), 0).map(drop);
         }
         let action = self.place.create_multipart_upload(Some(&self.credentials), &key);
-        let mut answer = self.ask(&action, Some(&[]), 0)?;
-        let xml = text(&mut answer, ERROR_BYTES_MAX).map_err(|error| self.silent(error))?;
+        let mut response = self.send(&action, Some(&[]), 0)?;
+        let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
         let created = CreateMultipartUpload::parse_response(&in_namespace(&xml))
-            .map_err(|_error| BucketError::Strange(self.place.base_url().to_string()))?;
+            .map_err(|_error| BucketError::InvalidResponse(self.place.base_url().to_string()))?;
         let upload = created.upload_id();
         let done = self.put_parts(&key, upload, bytes, source);
         if done.is_err() {
-            // Parts of an incomplete upload cost room. What is wrong is told already.
+            // Abort the upload, because its parts use storage. Errors are ignored in favour of the
+            // first one.
             let action = self.place.abort_multipart_upload(Some(&self.credentials), &key, upload);
-            drop(self.ask_once(&action, None, 0));
+            drop(self.send_once(&action, None, 0));
         }
         done
     }
@@ -419,10 +429,11 @@ impl Bucket {
             part.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
             source(at, &mut part)?;
             let action = self.place.upload_part(credentials, key, number, upload);
-            let answer = self.ask(&action, Some(&part), 0)?;
-            let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
-            let strange = || BucketError::Strange(self.place.base_url().to_string());
-            tags.push(tag.ok_or_else(strange)?.to_owned());
+            let response = self.send(&action, Some(&part), 0)?;
+            let tag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
+            let invalid_response =
+                || BucketError::InvalidResponse(self.place.base_url().to_string());
+            tags.push(tag.ok_or_else(invalid_response)?.to_owned());
             at += length;
             if at == bytes {
                 break;
@@ -431,34 +442,35 @@ impl Bucket {
         let tags = || tags.iter().map(String::as_str);
         let action = self.place.complete_multipart_upload(credentials, key, upload, tags());
         let body = self.place.complete_multipart_upload(credentials, key, upload, tags()).body();
-        let mut answer = self.ask(&action, Some(body.as_bytes()), 0)?;
-        // It may be an error all the same.
-        let xml = text(&mut answer, ERROR_BYTES_MAX).map_err(|error| self.silent(error))?;
+        let mut response = self.send(&action, Some(body.as_bytes()), 0)?;
+        // The body may contain an error despite the success status.
+        let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
         let completed = CompleteMultipartUploadResponse::parse(&in_namespace(&xml));
-        completed.map(drop).map_err(|_error| refused(answer.status(), &xml))
+        completed.map(drop).map_err(|_error| refused(response.status(), &xml))
     }
 
-    /// Reads an object from an offset on.
+    /// Downloads an object, starting at offset `from`.
     pub(super) fn get(&self, name: &str, from: u64) -> Result<Download<'_>, BucketError> {
         let key = self.key(name);
-        let answer = self.ask(&self.place.get_object(Some(&self.credentials), &key), None, from)?;
-        // A storage may ignore the range and send everything.
-        let begin = if answer.status() == StatusCode::PARTIAL_CONTENT { from } else { 0 };
-        let end = answer.body().content_length().map(|left| begin + left);
-        let mut body = answer.into_body().into_with_config().limit(u64::MAX).reader();
+        let response =
+            self.send(&self.place.get_object(Some(&self.credentials), &key), None, from)?;
+        // A service may ignore the range and send the whole object.
+        let begin = if response.status() == StatusCode::PARTIAL_CONTENT { from } else { 0 };
+        let end = response.body().content_length().map(|left| begin + left);
+        let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
         let skipped = io::copy(&mut (&mut body).take(from - begin), &mut io::sink());
-        skipped.map_err(|error| self.silent(error.into()))?;
+        skipped.map_err(|error| self.unreachable(error.into()))?;
         Ok(Download { bucket: self, name: name.to_owned(), body, at: from, end, broken: 0 })
     }
 
-    /// Removes a backup. One that is not there is none.
+    /// Deletes a backup. Deleting a missing object is not an error.
     pub(super) fn remove(&self, name: &str) -> Result<(), BucketError> {
         let key = self.key(name);
-        self.ask(&self.place.delete_object(Some(&self.credentials), &key), None, 0).map(drop)
+        self.send(&self.place.delete_object(Some(&self.credentials), &key), None, 0).map(drop)
     }
 }
 
-/// An object's bytes. Goes on where an answer broke off.
+/// A reader for an object that resumes the download if the connection breaks.
 pub(super) struct Download<'a> {
     bucket: &'a Bucket,
     name: String,
@@ -483,9 +495,9 @@ impl Read for Download<'_> {
             };
             let broken = self.broken + 1;
             if broken == ATTEMPTS {
-                return Err(io::Error::other(self.bucket.silent(ureq::Error::Io(error))));
+                return Err(io::Error::other(self.bucket.unreachable(ureq::Error::Io(error))));
             }
-            thread::sleep(PAUSE);
+            thread::sleep(INITIAL_BACKOFF);
             let again = self.bucket.get(&self.name, self.at).map_err(io::Error::other)?;
             *self = Self { broken, ..again };
         }
@@ -497,7 +509,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_read_in_any_namespace() {
+    fn listing_is_parsed_in_any_xml_namespace() {
         for attributes in [
             "",
             " xmlns='http://doc.s3.amazonaws.com/2006-03-01'",

@@ -1,12 +1,12 @@
-//! The bytes of a bbolt page: headers, elements, meta pages and their checksum.
+//! The byte layout of bbolt pages: headers, elements, meta pages and their checksum.
 //!
-//! All numbers are little-endian, as bbolt writes them on every machine K3s runs on.
+//! All numbers are little-endian, as bbolt writes them on every machine that K3s runs on.
 
-/// Page size we write. bbolt takes its own from the operating system, 4 KiB where etcd runs;
-/// readers take it from the meta page.
+/// The page size of the files that we write. bbolt uses the operating system's, which is 4 KiB
+/// where etcd runs; readers take it from the meta page.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Smallest and largest page size a reader believes.
+/// The smallest and largest page sizes that the reader accepts.
 pub(super) const PAGE_BYTES_MIN: usize = 512;
 pub(super) const PAGE_BYTES_MAX: usize = 65_536;
 
@@ -21,18 +21,18 @@ pub(super) const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta page after its header.
 pub(super) const META_BYTES: usize = 64;
 
-/// Limits of bbolt.
+/// bbolt's limits on the sizes of keys and values.
 pub(super) const KEY_BYTES_MAX: usize = 32_768;
 pub(super) const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// A page's place in the file, counted in pages.
+/// The index of a page in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PageId(pub u64);
 
-/// What a page holds.
+/// The type of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PageKind {
     Branch,
@@ -81,7 +81,7 @@ impl PageHeader {
         out
     }
 
-    /// `None`: too short, or a kind bbolt does not have.
+    /// Parses a header. Returns `None` if the input is too short or the page type is unknown.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             id: PageId(u64_at(bytes, 0)?),
@@ -92,7 +92,7 @@ impl PageHeader {
     }
 }
 
-/// What a meta page says. `pages` is one more than the last page in use.
+/// The content of a meta page. `pages` is one more than the last page in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub page_bytes: u32,
@@ -117,7 +117,7 @@ impl Meta {
         out
     }
 
-    /// `None`: not a meta page, another version, or damaged.
+    /// Parses a meta page. Returns `None` if the magic number, version or checksum is wrong.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let valid = u32_at(bytes, 0)? == MAGIC
             && u32_at(bytes, 4)? == VERSION
@@ -190,8 +190,8 @@ impl BranchElement {
     }
 }
 
-/// A bucket's entry in its parent: the root page of its tree. Root 0 means that the page follows
-/// inline.
+/// Encodes a bucket's entry in its parent, which names the root page of its tree. Root 0 means that
+/// the page follows inline.
 pub(super) fn bucket_header(root: PageId) -> [u8; BUCKET_HEADER_BYTES] {
     let mut out = [0; BUCKET_HEADER_BYTES];
     out[0..8].copy_from_slice(&root.0.to_le_bytes());
@@ -210,7 +210,7 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// FNV-1a, 64 bits: what bbolt protects its meta pages with.
+/// Computes 64-bit FNV-1a, the checksum of bbolt's meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,7 +1,7 @@
-//! Reads a bbolt file that another program wrote, and believes nothing in it that was not checked.
+//! Reads a bbolt file that another program wrote, and validates everything that it reads.
 //!
-//! Such a file comes from an operator's backup or from a card that lost power: any field may be
-//! anything.
+//! Such a file comes from an operator's backup or from a card that lost power: any field may hold
+//! any value.
 //!
 //! # Invariants
 //!
@@ -25,35 +25,34 @@ use super::format::{
 };
 use k3s_server_base::env::DiskFile;
 
-/// Deeper than any tree bbolt can build: 4 KiB branch pages hold at least two children.
+/// The maximum tree depth. bbolt cannot build a deeper tree, because a branch page has at least two
+/// children.
 const DEPTH_MAX: usize = 64;
 
-/// Why a file cannot be read.
+/// An error while reading a bbolt file.
 #[derive(Debug, Error)]
 pub enum BoltReadError {
-    /// Reading failed underneath.
-    #[error("reading the bbolt file: {0}")]
+    #[error("cannot read the bbolt file: {0}")]
     Io(#[from] io::Error),
-    /// Neither meta page is whole.
+    /// Neither meta page is valid.
     #[error("not a bbolt file: found no valid meta page in {bytes} bytes")]
     NoMeta {
         /// The file's length.
         bytes: u64,
     },
     /// The file is shorter than its meta page says.
-    #[error("bbolt file is cut short: found {found} bytes, expected {expected}")]
+    #[error("the bbolt file is truncated: found {found} bytes, expected {expected}")]
     Short {
         /// The file's length.
         found: u64,
-        /// What the meta page asks for.
+        /// The length according to the meta page.
         expected: u64,
     },
-    /// A page is not what the page above it says.
+    /// A page is corrupt, or inconsistent with its parent.
     #[error("bbolt page {page} is damaged: {what}")]
     Damaged {
-        /// The page.
         page: u64,
-        /// What is wrong.
+        /// The description of the problem.
         what: &'static str,
     },
 }
@@ -83,12 +82,12 @@ impl Reader {
         Ok(Self { file, meta })
     }
 
-    /// Page size of the file.
+    /// Returns the file's page size.
     pub const fn page_bytes(&self) -> u32 {
         self.meta.page_bytes
     }
 
-    /// Names of the buckets at the top, sorted.
+    /// Returns the sorted names of the top-level buckets.
     pub fn bucket_names(&self) -> Result<Vec<Bytes>, BoltReadError> {
         let mut names = Vec::new();
         let mut cursor = self.cursor(Root::Page(self.meta.root));
@@ -100,7 +99,7 @@ impl Reader {
         Ok(names)
     }
 
-    /// One bucket at the top.
+    /// Looks up a top-level bucket by name.
     pub fn bucket(&self, name: &str) -> Result<Option<Bucket>, BoltReadError> {
         let mut cursor = self.cursor(Root::Page(self.meta.root));
         while let Some(entry) = cursor.next_entry()? {
@@ -132,14 +131,14 @@ impl Reader {
     fn page(&self, id: PageId) -> Result<Page, BoltReadError> {
         let page_bytes = u64::from(self.meta.page_bytes);
         if id.0 < 2 || self.meta.pages <= id.0 {
-            return Err(damaged(id, "no such page in the file"));
+            return Err(damaged(id, "the page is outside the file"));
         }
         let mut header = [0; PAGE_HEADER_BYTES];
         self.file.read_at(&mut header, id.0 * page_bytes)?;
         let header =
-            PageHeader::decode(&header).ok_or_else(|| damaged(id, "not a kind of page"))?;
+            PageHeader::decode(&header).ok_or_else(|| damaged(id, "the page type is unknown"))?;
         if header.id != id {
-            return Err(damaged(id, "carries another page's number"));
+            return Err(damaged(id, "its header has another page's number"));
         }
         let end = id.0 + 1 + u64::from(header.overflow);
         if self.meta.pages < end {
@@ -153,7 +152,7 @@ impl Reader {
     }
 }
 
-/// The valid meta page with the higher transaction number.
+/// Returns the valid meta page with the higher transaction number.
 fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, BoltReadError> {
     let first = meta_at(file, len, 0)?;
     let mut second = None;
@@ -184,7 +183,7 @@ fn damaged(page: PageId, what: &'static str) -> BoltReadError {
     BoltReadError::Damaged { page: page.0, what }
 }
 
-/// Where a tree starts.
+/// The location of a tree's root page.
 #[derive(Clone, Debug)]
 enum Root {
     Page(PageId),
@@ -205,7 +204,7 @@ impl Bucket {
         self.reader.cursor(self.root.clone())
     }
 
-    /// The last key, without a walk over the others.
+    /// Returns the last key, without visiting the others.
     pub fn last_key(&self) -> Result<Option<Bytes>, BoltReadError> {
         let mut page = match &self.root {
             Root::Page(id) => self.reader.page(*id)?,
@@ -220,10 +219,10 @@ impl Bucket {
             }
             page = self.reader.page(page.child(last)?)?;
         }
-        Err(damaged(page.id, "the tree runs in a circle"))
+        Err(damaged(page.id, "the tree contains a cycle"))
     }
 
-    /// The value of one key. Walks from the start: meant for the small buckets.
+    /// Returns the value of one key. It scans from the start, so use it only for small buckets.
     pub fn find(&self, key: &[u8]) -> Result<Option<Bytes>, BoltReadError> {
         let mut cursor = self.cursor();
         while let Some((found, value)) = cursor.next()? {
@@ -235,7 +234,7 @@ impl Bucket {
     }
 }
 
-/// A walk over one bucket, in key order.
+/// An iterator over one bucket, in key order.
 #[derive(Debug)]
 pub struct Cursor {
     reader: Reader,
@@ -253,8 +252,8 @@ struct Entry {
 }
 
 impl Cursor {
-    /// The next key and value; `None` at the end. Buckets within the bucket are left out: etcd has
-    /// none.
+    /// Returns the next key and value, or `None` at the end. Nested buckets are skipped, because
+    /// etcd has none.
     #[allow(clippy::should_implement_trait, reason = "fallible, and callers use while-let")]
     pub fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, BoltReadError> {
         while let Some(entry) = self.next_entry()? {
@@ -294,15 +293,15 @@ impl Cursor {
 
     fn enter(&mut self, page: Page) -> Result<(), BoltReadError> {
         if self.visits_left == 0 || self.stack.len() == DEPTH_MAX {
-            return Err(damaged(page.id, "the tree runs in a circle"));
+            return Err(damaged(page.id, "the tree contains a cycle"));
         }
         self.visits_left -= 1;
         match page.header.kind {
             PageKind::Leaf => {}
             PageKind::Branch if 0 < page.header.count => {}
-            PageKind::Branch => return Err(damaged(page.id, "a branch without children")),
+            PageKind::Branch => return Err(damaged(page.id, "a branch page has no children")),
             PageKind::Meta | PageKind::FreeList => {
-                return Err(damaged(page.id, "not a page of a tree"));
+                return Err(damaged(page.id, "expected a branch or leaf page"));
             }
         }
         self.stack.push((page, 0));
@@ -330,7 +329,7 @@ impl Page {
     fn inline(bytes: Bytes) -> Result<Self, BoltReadError> {
         let id = PageId(0);
         let header =
-            PageHeader::decode(&bytes).ok_or_else(|| damaged(id, "an inline page cut short"))?;
+            PageHeader::decode(&bytes).ok_or_else(|| damaged(id, "an inline page is truncated"))?;
         Ok(Self { id, header, bytes })
     }
 
@@ -339,7 +338,7 @@ impl Page {
         let element = self.bytes.get(at..).and_then(BranchElement::decode);
         element
             .map(|element| element.child)
-            .ok_or_else(|| damaged(self.id, "more children than the page has room for"))
+            .ok_or_else(|| damaged(self.id, "the child count exceeds the page's size"))
     }
 
     fn entry(&self, index: usize) -> Result<Entry, BoltReadError> {
@@ -348,7 +347,7 @@ impl Page {
             .bytes
             .get(at..)
             .and_then(LeafElement::decode)
-            .ok_or_else(|| damaged(self.id, "more keys than the page has room for"))?;
+            .ok_or_else(|| damaged(self.id, "the key count exceeds the page's size"))?;
         let key = self.slice(at as u64 + u64::from(element.position), element.key_bytes)?;
         let value_at = at as u64 + u64::from(element.position) + u64::from(element.key_bytes);
         let value = self.slice(value_at, element.value_bytes)?;

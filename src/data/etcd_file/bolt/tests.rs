@@ -1,5 +1,5 @@
-//! The writer and the reader against each other, and the reader against damage. bbolt itself is the
-//! judge in `tests/servers/etcd/backup.rs`.
+//! Tests the writer and the reader against each other, and the reader against corrupt files.
+//! `tests/servers/etcd/backup.rs` checks our files with bbolt itself.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,7 +51,8 @@ fn read(bytes: Vec<u8>) -> Result<Content, BoltReadError> {
     Ok(content)
 }
 
-/// Keys 0..count as eight bytes, values of growing size.
+/// Returns the keys `0..count` as eight bytes each, with values of the sizes that `value_bytes`
+/// gives.
 fn numbered(count: u64, value_bytes: impl Fn(u64) -> usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
     (0..count)
         .map(|n| (n.to_be_bytes().to_vec(), vec![u8::try_from(n % 251).unwrap(); value_bytes(n)]))
@@ -59,7 +60,7 @@ fn numbered(count: u64, value_bytes: impl Fn(u64) -> usize) -> BTreeMap<Vec<u8>,
 }
 
 #[test]
-fn what_was_written_reads_back() {
+fn written_content_reads_back() {
     for content in [
         Content::new(),
         Content::from([("empty".into(), BTreeMap::new())]),
@@ -121,7 +122,7 @@ fn either_meta_page_alone_is_enough() {
 }
 
 #[test]
-fn a_file_cut_short_is_refused() {
+fn truncated_file_is_rejected() {
     let bytes = write(&Content::from([("key".into(), numbered(300, |_| 30))]));
     for len in (0..bytes.len()).step_by(97) {
         let found = read(bytes[..len].to_vec());
@@ -133,7 +134,7 @@ fn a_file_cut_short_is_refused() {
 }
 
 #[test]
-fn damage_anywhere_ends_in_an_error_or_in_other_content_but_never_in_a_panic() {
+fn corruption_anywhere_never_causes_a_panic() {
     let content = Content::from([
         ("alarm".into(), BTreeMap::new()),
         ("key".into(), numbered(400, |n| usize::try_from(n % 60).unwrap())),
@@ -142,7 +143,8 @@ fn damage_anywhere_ends_in_an_error_or_in_other_content_but_never_in_a_panic() {
     let bytes = write(&content);
     let mut refused = 0;
     for at in 0..bytes.len() {
-        // The bytes of page and element headers are what can mislead; most of the rest is content.
+        // Corrupt every header byte, since headers can mislead the reader, but only a sample of the
+        // content.
         if at % PAGE_BYTES > 300 && at % 29 != 0 {
             continue;
         }
@@ -169,7 +171,7 @@ fn a_tree_that_points_back_to_itself_ends_in_an_error() {
 }
 
 #[test]
-fn a_key_is_found_without_knowing_its_place() {
+fn find_looks_up_a_key_in_a_bucket() {
     let content = Content::from([("meta".into(), numbered(10, |n| usize::try_from(n).unwrap()))]);
     let reader = Reader::open(file_holding(write(&content))).unwrap();
     let meta = reader.bucket("meta").unwrap().expect("bucket meta");

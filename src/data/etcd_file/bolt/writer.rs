@@ -23,52 +23,49 @@ use super::format::{
 /// The first page that holds content; 0 and 1 are meta pages, 2 is the empty free list.
 const FIRST_PAGE: PageId = PageId(3);
 const FREELIST_PAGE: PageId = PageId(2);
-/// The transaction that the first meta page names.
+/// The transaction number in the first meta page.
 const LAST_TXN: u64 = 2;
-/// With fewer children per branch page, a level would be as wide as the one below it and the tree
-/// would never end.
+/// The minimum number of children per branch page. With fewer, a level would be as wide as the one
+/// below it, and the tree would never reach a root.
 const CHILDREN_MIN: usize = 2;
 
-/// Why no file came out.
+/// An error while writing a bbolt file.
 #[derive(Debug, Error)]
 pub enum WriteError {
-    /// The sink failed.
-    #[error("writing the backup: {0}")]
+    /// Writing to the sink failed.
+    #[error("cannot write the backup: {0}")]
     Io(#[from] io::Error),
     /// Keys must ascend within a bucket.
     #[error("keys of bucket {bucket} are out of order: found {found:02x?} after {after:02x?}")]
     Order {
-        /// The bucket.
         bucket: String,
         /// The offending key.
         found: Vec<u8>,
         /// The key before it.
         after: Vec<u8>,
     },
-    /// bbolt has no room for such a key or value.
+    /// A key, value or bucket name is outside bbolt's size limits.
     #[error("a {what} of {bytes} bytes does not fit a bbolt file, expected 1 to {bytes_max}")]
     Size {
-        /// Key, value or bucket name.
+        /// The kind of item: key, value or bucket name.
         what: &'static str,
-        /// Its size.
         bytes: usize,
-        /// The limit.
         bytes_max: usize,
     },
     /// The same bucket was written twice.
-    #[error("bucket {0} written twice")]
+    #[error("the bucket {0} was written twice")]
     BucketTwice(String),
-    /// The second walk did not produce what the first did.
+    /// The writing pass produced different content from the measuring pass.
     #[error(
         "the content changed between measuring and writing: found {found} pages, expected {expected}"
     )]
     Changed {
-        /// Pages of the second walk.
+        /// The number of pages in the writing pass.
         found: u64,
-        /// Pages of the first.
+        /// The number of pages in the measuring pass.
         expected: u64,
     },
-    /// The content's own source failed.
+    /// The source of the content failed.
     #[error("{0}")]
     Source(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
@@ -82,14 +79,14 @@ pub enum WrittenBy {
     Bbolt,
 }
 
-/// Tells by the beginning of a file. `None`: it is no bbolt file.
+/// Identifies the writer from the first bytes of a file. Returns `None` if it is not a bbolt file.
 pub fn written_by(head: &[u8]) -> Option<WrittenBy> {
     let meta = Meta::decode(head.get(PAGE_HEADER_BYTES..)?)?;
     let is_ours = (meta.txn, meta.freelist) == (LAST_TXN, FREELIST_PAGE);
     Some(if is_ours { WrittenBy::Us } else { WrittenBy::Bbolt })
 }
 
-/// Where everything will be. Made by the first walk over the content.
+/// The root page and total size of a file, as computed by the measuring pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageLayout {
     root: PageId,
@@ -97,8 +94,8 @@ pub struct PageLayout {
 }
 
 impl PageLayout {
-    /// Walks the content once, to learn the layout. `fill` is called with a writer that keeps
-    /// nothing.
+    /// Walks the content once to compute the layout. `fill` is called with a writer that discards
+    /// its output.
     pub fn measure(
         fill: impl FnOnce(&mut FileWriter<'_>) -> Result<(), WriteError>,
     ) -> Result<Self, WriteError> {
@@ -108,7 +105,7 @@ impl PageLayout {
         file.finish()
     }
 
-    /// Size of the file in bytes.
+    /// Returns the size of the file.
     pub const fn bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
@@ -147,7 +144,7 @@ impl PageLayout {
     }
 }
 
-/// A page with a header and nothing else.
+/// Returns an empty page with only a header.
 fn page(id: PageId, kind: PageKind) -> Vec<u8> {
     let mut out = vec![0; PAGE_BYTES];
     let header = PageHeader { id, kind, count: 0, overflow: 0 };
@@ -155,7 +152,7 @@ fn page(id: PageId, kind: PageKind) -> Vec<u8> {
     out
 }
 
-/// The file while it is being written: a set of buckets.
+/// A writer to which the buckets of a file are added.
 pub struct FileWriter<'a> {
     pages: PageSink<'a>,
     /// Finished buckets and the roots of their trees; `None` for an empty one.
@@ -200,7 +197,8 @@ impl<'a> FileWriter<'a> {
     }
 }
 
-/// The value that stands for a bucket in its parent: where its root is, or an empty page in place.
+/// Encodes a bucket's entry in its parent: its root page, or an inline empty page if it has no
+/// keys.
 fn bucket_entry(root: Option<PageId>) -> Vec<u8> {
     let mut entry = Vec::with_capacity(BUCKET_HEADER_BYTES + PAGE_HEADER_BYTES);
     entry.extend_from_slice(&bucket_header(root.unwrap_or(PageId(0))));
@@ -211,7 +209,7 @@ fn bucket_entry(root: Option<PageId>) -> Vec<u8> {
     entry
 }
 
-/// One bucket while it is being written.
+/// A writer to which the keys of one bucket are added.
 pub struct BucketWriter<'f, 'a> {
     name: &'f str,
     tree: Tree,
@@ -277,13 +275,14 @@ struct Element {
 const _: () = assert!(LEAF_ELEMENT_BYTES == BRANCH_ELEMENT_BYTES);
 
 impl OpenPage {
-    /// Size of the page with another element of so many bytes.
+    /// Returns the size that the page would have with one more element of `more` bytes.
     fn bytes_with(&self, more: usize) -> usize {
         PAGE_HEADER_BYTES + (self.elements.len() + 1) * LEAF_ELEMENT_BYTES + self.data.len() + more
     }
 
-    /// Whether the page must be written before it takes such an element. Below `elements_min` it
-    /// never is: an oversized page continues in overflow pages.
+    /// Returns whether the page must be written before an element of `more` bytes is added. A page
+    /// with fewer than `elements_min` elements is never full, and continues in overflow pages
+    /// instead.
     fn is_full_for(&self, more: usize, elements_min: usize) -> bool {
         elements_min <= self.elements.len() && PAGE_BYTES < self.bytes_with(more)
     }
@@ -311,8 +310,8 @@ impl OpenPage {
     }
 }
 
-/// Sizes on a page are below 2 GiB: [`check_size`] saw them, and a page holds one large element at
-/// most.
+/// Converts a size within a page to `u32`. Sizes are below 2 GiB, because [`check_size`] validated
+/// them and a page holds at most one large element.
 fn width(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
@@ -397,7 +396,7 @@ impl Tree {
         self.add_child(pages, level + 1, &key, id)
     }
 
-    /// Writes what is open and returns the root; `None` if nothing was ever added.
+    /// Writes the remaining pages and returns the root, or `None` if the tree is empty.
     fn finish(&mut self, pages: &mut PageSink<'_>) -> Result<Option<PageId>, WriteError> {
         if self.leaf.elements.is_empty() {
             return Ok(None);
@@ -415,11 +414,11 @@ impl Tree {
     }
 }
 
-/// Numbers pages and hands them to the sink.
+/// A writer that numbers pages and passes them to the sink.
 struct PageSink<'a> {
     sink: &'a mut dyn Write,
     next: PageId,
-    /// Reused from page to page.
+    /// A buffer that is reused for every page.
     buffer: Vec<u8>,
 }
 
@@ -447,7 +446,7 @@ impl PageSink<'_> {
         self.buffer[..PAGE_HEADER_BYTES].copy_from_slice(&header.encode());
         self.sink.write_all(&self.buffer)?;
         self.next = PageId(id.0 + used as u64);
-        // One huge value must not pin its size for the rest of the file.
+        // Do not keep a large allocation for the rest of the file because of one huge value.
         self.buffer.shrink_to(16 * PAGE_BYTES);
         Ok(id)
     }

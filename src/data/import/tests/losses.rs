@@ -1,35 +1,36 @@
-//! Nothing is lost in silence: not to a damaged log, and not to the quota.
+//! Tests that an import never loses data silently, whether to a damaged log or to the quota.
 
 use super::super::convert::Summary;
 use super::super::protocol::SQLITE_INDEX;
 use super::*;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    /// With this revision.
+enum Outcome {
+    /// The import was verified, at this revision.
     Verified(i64),
     Doubted(i64),
     Refused,
 }
 
-fn verdict(kind: DatastoreKind, files: &Files) -> Verdict {
+fn outcome(kind: DatastoreKind, files: &Files) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     match import(&host::env(), dir.path(), kind, files) {
         Ok(ImportOutcome::Ready(Summary { revision, doubt: None, .. })) => {
-            Verdict::Verified(revision)
+            Outcome::Verified(revision)
         }
-        Ok(ImportOutcome::Ready(Summary { revision, .. })) => Verdict::Doubted(revision),
-        Err(ImportError::Read(SourceReadError::Log { .. })) => Verdict::Refused,
+        Ok(ImportOutcome::Ready(Summary { revision, .. })) => Outcome::Doubted(revision),
+        Err(ImportError::Read(SourceReadError::Log { .. })) => Outcome::Refused,
         other => panic!("{other:?}"),
     }
 }
 
-/// Where the records of an etcd's log end.
+/// Returns the offset at which the records of an etcd log end.
 fn used(log: &[u8]) -> usize {
     (log.iter().rposition(|byte| *byte != 0).unwrap() + 1).next_multiple_of(8)
 }
 
-/// Whether the log of a database file that has applied entry 9 is read without a doubt.
+/// Returns whether the log is accepted without a warning, for a database file that has applied
+/// entry 9.
 fn is_trusted(log: &[u8]) -> bool {
     let dir = Path::new("db");
     let (disk, path) = (FaultDisk::with_dir(dir), dir.join(LOG));
@@ -61,39 +62,39 @@ fn etcd_log_that_is_cut_anywhere_or_has_a_wrong_length_is_never_trusted() {
 #[test]
 fn etcd_log_that_has_lost_writes_is_refused_and_a_torn_end_is_not_verified() {
     let with =
-        |applied, log| verdict(DatastoreKind::Etcd, &vec![("db", database(applied)), (LOG, log)]);
-    assert_eq!(with(9, log()), Verdict::Verified(9));
-    assert_eq!(with(12, log()), Verdict::Refused, "it ends before what is applied");
-    assert_eq!(verdict(DatastoreKind::Etcd, &vec![("db", database(9))]), Verdict::Refused);
+        |applied, log| outcome(DatastoreKind::Etcd, &vec![("db", database(applied)), (LOG, log)]);
+    assert_eq!(with(9, log()), Outcome::Verified(9));
+    assert_eq!(with(12, log()), Outcome::Refused, "it ends before what is applied");
+    assert_eq!(outcome(DatastoreKind::Etcd, &vec![("db", database(9))]), Outcome::Refused);
 
     // A long record of which only the first sector has reached the card.
     let (mut torn, end) = (log(), used(&log()));
     let (long, _) = record(2, &[7; 2_000], 0);
     torn[end..512].copy_from_slice(&long[..512 - end]);
-    assert_eq!(with(9, torn.clone()), Verdict::Doubted(9));
+    assert_eq!(with(9, torn.clone()), Outcome::Doubted(9));
     torn[5_000] = 1;
-    assert_eq!(with(9, torn), Verdict::Refused, "etcd has written more after it");
+    assert_eq!(with(9, torn), Outcome::Refused, "etcd has written more after it");
 }
 
 #[test]
 fn etcd_log_may_begin_at_a_snapshot_but_not_end_before_its_own_commit() {
     let after = |kind, data: &[u8]| {
         let records = [record(4, b"", 0).0, record(kind, data, 0).0, vec![0; 4_096]];
-        verdict(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, records.concat())])
+        outcome(DatastoreKind::Etcd, &vec![("db", database(9)), (LOG, records.concat())])
     };
-    assert_eq!(after(5, &[8, 9]), Verdict::Verified(7));
-    assert_eq!(after(5, &[8, 8]), Verdict::Refused);
+    assert_eq!(after(5, &[8, 9]), Outcome::Verified(7));
+    assert_eq!(after(5, &[8, 8]), Outcome::Refused);
     let (first, sum) = record(5, &[8, 9], 0);
     let log = [record(4, b"", 0).0, first, record(3, &[24, 10], sum).0, vec![0; 4_096]].concat();
     assert!(!is_trusted(&log));
 }
 
-/// Frames of 4 KiB with their headers.
+/// The size of one 4 KiB frame with its header.
 const FRAME: usize = 4_096 + 24;
 
 #[test]
 fn sqlite_log_that_has_lost_commits_is_never_verified() {
-    use Verdict::{Doubted, Refused, Verified};
+    use Outcome::{Doubted, Refused, Verified};
     let mut model = KineModel::new();
     model.connection.pragma_update(None, "wal_checkpoint", "TRUNCATE").unwrap();
     for at in 0..10 {
@@ -114,28 +115,28 @@ fn sqlite_log_that_has_lost_commits_is_never_verified() {
         ("a salt of the last frame", flipped(end - FRAME + 9), Doubted(10)),
         ("cut within a frame", whole[..end - 100].to_vec(), Doubted(10)),
         ("cut within a transaction", whole[..end - FRAME].to_vec(), Doubted(10)),
-        // Without the index this is a log that was checkpointed.
+        // Without the index, this looks like a log that was checkpointed.
         ("empty", Vec::new(), Verified(1)),
     ] {
         let mut files = vec![main.clone(), (name, log)];
-        assert_eq!(verdict(DatastoreKind::Sqlite, &files), alone, "{what}");
+        assert_eq!(outcome(DatastoreKind::Sqlite, &files), alone, "{what}");
         files.push((SQLITE_INDEX, index.clone()));
-        assert_eq!(verdict(DatastoreKind::Sqlite, &files), Refused, "{what}, with the index");
+        assert_eq!(outcome(DatastoreKind::Sqlite, &files), Refused, "{what}, with the index");
     }
     let index = (SQLITE_INDEX, index);
-    assert_eq!(verdict(DatastoreKind::Sqlite, &vec![main.clone(), index.clone()]), Refused);
-    assert_eq!(verdict(DatastoreKind::Sqlite, &vec![main, (name, whole), index]), Verified(11));
+    assert_eq!(outcome(DatastoreKind::Sqlite, &vec![main.clone(), index.clone()]), Refused);
+    assert_eq!(outcome(DatastoreKind::Sqlite, &vec![main, (name, whole), index]), Verified(11));
 }
 
 #[test]
-fn frames_from_before_sqlites_log_began_anew_are_no_damage() {
+fn leftover_frames_from_before_a_log_restart_are_not_damage() {
     let mut model = KineModel::new();
     for at in 0..10 {
         model.put(&format!("/registry/things/{at}"), b"value", 0);
     }
     model.connection.pragma_update(None, "wal_checkpoint", "RESTART").unwrap();
     model.put("/registry/last", b"value", 0);
-    assert_eq!(verdict(DatastoreKind::Sqlite, &model.files()), Verdict::Verified(12));
+    assert_eq!(outcome(DatastoreKind::Sqlite, &model.files()), Outcome::Verified(12));
 }
 
 #[test]
@@ -170,7 +171,7 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
 }
 
 #[test]
-fn a_file_of_the_owner_whose_name_begins_like_ours_stays() {
+fn operators_file_with_a_similar_name_is_not_deleted() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("import-old.db"), "a backup").unwrap();
     import(&host::env(), dir.path(), DatastoreKind::Sqlite, &KineModel::new().files()).unwrap();
