@@ -1,10 +1,10 @@
-//! The daemon's requests to root. It may call neither systemd nor Kubernetes, so it makes an empty
-//! file, for which a `.path` unit starts a service.
+//! The daemon's requests for work that needs root. The daemon may call neither systemd nor
+//! Kubernetes, so it creates an empty file, and a `.path` unit starts a service in response.
 //!
 //! # Invariants
 //!
-//! - The file stays until the service takes it, before its work, and the `.path` unit has
-//!   `PathExists=`. So a request that comes while the service runs starts it once more.
+//! - The service deletes the file before it starts its work, and the `.path` unit uses
+//!   `PathExists=`. A request made while the service is running therefore starts it once more.
 
 use std::io;
 use std::path::Path;
@@ -12,22 +12,21 @@ use std::path::Path;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 
-/// What root is asked for.
+/// A kind of work that the daemon can request from a root unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RootRequest {
-    /// Run the handover again: the data was restored, or an address has changed.
+    /// Regenerate K3s' configuration, because the data was restored or an address changed.
     Handover,
-    /// Label this server's Node, and delete those of removed members.
+    /// Label this server's Node, and delete the Nodes of removed members.
     Role,
-    /// Read the dates of K3s' certificates.
+    /// Read the expiry dates of K3s' certificates.
     Look,
 }
 
 impl RootRequest {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Handover, Self::Role, Self::Look];
 
-    /// The file's name.
+    /// Returns the name of the request file.
     pub const fn file(self) -> &'static str {
         match self {
             Self::Handover => "handover",
@@ -36,7 +35,7 @@ impl RootRequest {
         }
     }
 
-    /// The service that does it.
+    /// Returns the service that handles the request.
     pub const fn unit(self) -> &'static str {
         match self {
             Self::Handover => "k3s-server-handover",
@@ -45,17 +44,18 @@ impl RootRequest {
         }
     }
 
-    /// Asks. Without systemd there is no unit to ask, and nothing happens.
+    /// Creates the request file. Does nothing without systemd, since no unit would handle it.
     pub fn make(self) -> io::Result<()> {
         run_dir::own().map_or(Ok(()), |own| std::fs::write(own.join(self.file()), ""))
     }
 
-    /// Whether root has yet to take it.
+    /// Returns whether the request is still pending.
     pub fn is_waiting(self) -> bool {
         run_dir::own().is_some_and(|own| own.join(self.file()).exists())
     }
 
-    /// For root, before its work. Services in a sandbox have `ExecCondition=` do this.
+    /// Deletes the request file. The root unit calls this before its work; sandboxed services do so
+    /// in `ExecCondition=`.
     pub fn take(self) -> io::Result<()> {
         small_file::withdraw(&Path::new(run_dir::DAEMON).join(self.file())).map(drop)
     }

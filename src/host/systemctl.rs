@@ -1,27 +1,28 @@
-//! Asks systemd, by its own command. Root needs no D-Bus for that.
+//! Controls and queries systemd through `systemctl`, which root can use without D-Bus.
 
 use std::io;
 use std::path::Path;
 use std::process::Command;
 
-/// The unit of the datastore. That of K3s wants it: whatever starts K3s starts the datastore.
+/// The datastore's unit. K3s' unit has `Wants=` on it, so starting K3s also starts the datastore.
 pub const DATASTORE: &str = "k3s-server.service";
 
 /// The unit that configures and starts K3s.
 pub const HANDOVER: &str = "k3s-server-handover.service";
 
-/// K3s on a server. A unit of another name has this one too; see `k3s::installation`.
+/// K3s' unit on a server. A unit with another name gets this one as an alias; see
+/// `k3s::installation`.
 pub const K3S: &str = "k3s.service";
 
-/// The same on a worker.
+/// K3s' unit on a worker.
 pub const K3S_AGENT: &str = "k3s-agent.service";
 
-/// Whether systemd runs this host.
+/// Returns whether this host was booted with systemd.
 pub fn is_booted() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// Runs `systemctl`, which says itself what has failed.
+/// Runs `systemctl`, which prints its own error details.
 pub fn run(arguments: &[&str]) -> io::Result<()> {
     let status = Command::new("systemctl").args(arguments).status()?;
     if status.success() {
@@ -30,38 +31,38 @@ pub fn run(arguments: &[&str]) -> io::Result<()> {
     Err(io::Error::other(format!("systemctl {}: {status}", arguments.join(" "))))
 }
 
-/// One property of a unit; empty where systemd does not answer.
+/// Returns one property of a unit, or an empty string if systemd does not respond.
 pub fn property(name: &str, unit: &str) -> io::Result<String> {
     let name = format!("--property={name}");
     let output = Command::new("systemctl").args(["show", "--value", &name, unit]).output()?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// A service, as systemd sees it.
+/// The state of a systemd service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
-    /// `active`, `activating`, `inactive`, `failed`, …
+    /// The `ActiveState`, such as `active`, `activating`, `inactive` or `failed`.
     pub active: String,
-    /// `running`, `auto-restart`, `dead`, …
+    /// The `SubState`, such as `running`, `auto-restart` or `dead`.
     pub sub: String,
-    /// How the last run ended: `success`, `exit-code`, `watchdog`, …
+    /// The result of the last run, such as `success`, `exit-code` or `watchdog`.
     pub result: String,
-    /// What it said of itself.
+    /// The status text that the service reported.
     pub text: String,
-    /// Automatic restarts since it was started by hand.
+    /// The number of automatic restarts since the service was last started explicitly.
     pub restarts: u32,
-    /// Its main process; 0 if there is none.
+    /// The id of the main process, or 0 if there is none.
     pub pid: u32,
 }
 
 impl UnitState {
-    /// `None` where systemd cannot be asked, or has no such unit.
+    /// Queries a unit. Returns `None` if systemd is unavailable or has no such unit.
     pub fn of(unit: &str) -> Option<Self> {
         let names = "--property=LoadState,ActiveState,SubState,Result,StatusText,NRestarts,MainPID";
         let output = Command::new("systemctl").args(["show", names, unit]).output().ok()?;
-        let said = String::from_utf8_lossy(&output.stdout);
+        let text = String::from_utf8_lossy(&output.stdout);
         let value = |name: &str| {
-            let found = said.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+            let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
             found.unwrap_or_default().to_owned()
         };
         matches!(value("LoadState").as_str(), "loaded" | "masked").then(|| Self {
@@ -74,7 +75,7 @@ impl UnitState {
         })
     }
 
-    /// Whether it runs, or is about to.
+    /// Returns whether the service is running, starting or still stopping.
     pub fn is_running(&self) -> bool {
         matches!(self.active.as_str(), "active" | "activating" | "reloading" | "deactivating")
     }

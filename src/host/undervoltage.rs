@@ -1,8 +1,8 @@
-//! Counts how often the power supply's voltage was too low since the board booted.
+//! Counts the under-voltage events of the power supply since boot.
 //!
-//! The kernel's alarm covers the last 2 s only, so the daemon samples it, on servers and workers.
-//! The count lies in the unit's runtime directory: it outlasts a restart of the daemon, ends with
-//! the boot, and costs the card nothing.
+//! The kernel's alarm covers only the last 2 s, so the daemon samples it, on both servers and
+//! workers. The count is kept in the unit's runtime directory, so it survives a restart of the
+//! daemon, is reset by a reboot, and causes no writes to the card.
 
 use std::fs;
 use std::path::Path;
@@ -19,27 +19,27 @@ use serde::{Deserialize, Serialize};
 
 const FILE: &str = "supply.json";
 
-/// Half of the driver's period, so that no alarm falls between two samples.
+/// The sampling interval: half of the driver's period, so that no alarm is missed.
 const SAMPLE: Duration = Duration::from_secs(1);
 
-/// The driver is a module, which may load after the daemon has started.
+/// The interval for searching for the driver, which is a module that may load after the daemon
+/// starts.
 const SEARCH: Duration = Duration::from_secs(30);
 
-/// A weak supply dips all day; the journal gets one line in this time.
+/// The minimum interval between warnings. A weak power supply causes events all day.
 const QUIET: Duration = Duration::from_secs(3600);
 
-/// What helps against under-voltage.
-pub const REMEDY: &str = "use the board's official power supply and a short, thick cable; give USB \
-                          disks a supply of their own";
+/// The suggested fix for under-voltage.
+pub const REMEDY: &str = "use the board's official power supply and a short, thick cable; give USB disks their own \
+     power supply";
 
-/// Periods of under-voltage since the boot.
+/// The under-voltage events since boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UndervoltageEvents {
-    /// How many.
     pub count: u64,
-    /// When the last one began, in seconds since 1970.
+    /// The start of the last event, in Unix seconds.
     pub last: Option<i64>,
-    /// Whether it still lasted at the latest sample.
+    /// Whether the alarm was still raised at the latest sample.
     lasting: bool,
 }
 
@@ -52,7 +52,7 @@ impl UndervoltageEvents {
         small_file::publish(&runtime_dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
     }
 
-    /// An alarm that stays raised is one dip.
+    /// Returns the counts after one more sample. An alarm that stays raised is a single event.
     const fn after(self, raised: bool, now: i64) -> Self {
         if raised && !self.lasting {
             Self { count: self.count + 1, last: Some(now), lasting: true }
@@ -62,47 +62,46 @@ impl UndervoltageEvents {
     }
 }
 
-/// The supply of a board that has the alarm.
+/// The state of the power supply, on a board that has an under-voltage alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PowerSupply {
     /// Whether the voltage is too low now.
     pub is_low: bool,
-    /// `None` if the daemon has not run since the boot, or this user may not read its count.
+    /// The events since boot. `None` if the daemon has not run since boot, or this user cannot read
+    /// its count.
     pub dips: Option<UndervoltageEvents>,
 }
 
 impl PowerSupply {
-    /// That of the board below `root`.
+    /// Reads the state from the sysfs below `root`. Returns `None` if the board has no alarm.
     pub fn read(root: &Path, runtime_dir: &Path) -> Option<Self> {
         let is_low = VoltageAlarm::find(root)?.is_raised()?;
         Some(Self { is_low, dips: UndervoltageEvents::read(runtime_dir) })
     }
 
-    /// Whether under-voltage was seen.
+    /// Returns whether under-voltage is present now or has occurred since boot.
     pub fn is_weak(&self) -> bool {
         self.is_low || self.dips.is_some_and(|dips| 0 < dips.count)
     }
 
-    /// For people.
+    /// Describes the state for display.
     pub fn sentence(&self) -> String {
-        let now = if self.is_low { "UNDER-VOLTAGE now" } else { "in order now" };
+        let now = if self.is_low { "UNDER-VOLTAGE now" } else { "OK now" };
         match self.dips {
-            None => format!("{now}; no count since the boot can be read"),
+            None => format!("{now}; the count since boot is unavailable"),
             Some(UndervoltageEvents { count: 0, .. }) if self.is_low => now.to_owned(),
-            Some(UndervoltageEvents { count: 0, .. }) => {
-                "no under-voltage since the boot".to_owned()
-            }
+            Some(UndervoltageEvents { count: 0, .. }) => "no under-voltage since boot".to_owned(),
             Some(UndervoltageEvents { count, last, .. }) => {
                 let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
                 let last = Timestamp::from_second(last.unwrap_or_default()).unwrap_or_default();
                 let last = last.strftime("%Y-%m-%d %H:%M UTC");
-                format!("{now}; UNDER-VOLTAGE {times} since the boot, last at {last}")
+                format!("{now}; UNDER-VOLTAGE {times} since boot, last at {last}")
             }
         }
     }
 }
 
-/// Samples this board's alarm until it is dropped.
+/// Samples this board's alarm until the future is dropped.
 pub async fn count(clock: &dyn Clock) {
     count_below(Path::new("/"), run_dir::own(), clock).await;
 }
@@ -121,14 +120,14 @@ async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock)
                 tracing::warn!(
                     { fields::CODE } = "under-voltage",
                     { fields::COUNT } = dips.count,
-                    "the supply's voltage is too low (dip {} since the boot); {REMEDY}",
+                    "the power supply voltage is too low (event {} since boot); {REMEDY}",
                     dips.count
                 );
             }
             if stored.replace(dips) != Some(dips)
                 && let Some(Err(error)) = runtime_dir.map(|dir| dips.write(dir))
             {
-                tracing::debug!(%error, "the count of under-voltage was not stored");
+                tracing::debug!(%error, "could not store the under-voltage count");
             }
             task_health::rest(clock, SAMPLE).await;
         }
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dips_are_counted_once_each_with_a_late_driver_and_across_a_restart() {
+    fn events_are_counted_once_each_with_a_late_driver_and_across_a_restart() {
         let (root, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (root, run, clock) = (root.path(), run.path(), ManualClock::new());
         let start = || Box::pin(count_below(root, Some(run), &clock));
@@ -168,7 +167,10 @@ mod tests {
             assert_eq!((supply.is_low, supply.dips.unwrap().count), (alarm == 1, count), "{at}");
             assert_eq!(supply.is_weak(), 0 < count);
         }
-        let said = PowerSupply::read(root, run).unwrap().sentence();
-        assert!(said.starts_with("in order now; UNDER-VOLTAGE 3 times since the boot"), "{said}");
+        let description = PowerSupply::read(root, run).unwrap().sentence();
+        assert!(
+            description.starts_with("OK now; UNDER-VOLTAGE 3 times since boot"),
+            "{description}"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Decides which callers may use our methods: root, and those that polkit lets.
+//! Authorizes callers of our D-Bus methods: root, and callers that polkit allows.
 //!
-//! The bus itself names the caller; nothing in the message is believed. If polkit cannot be asked,
-//! the answer is no.
+//! The caller's identity comes from the bus, never from the message. If polkit cannot be reached,
+//! access is denied.
 
 use std::collections::HashMap;
 
@@ -11,11 +11,12 @@ use zbus::{Connection, Variant, proxy};
 
 const ROOT: u32 = 0;
 
-/// Let polkit ask a person for a password, if the caller waits for that.
+/// The flag that lets polkit prompt for a password, if the caller allows interaction.
 const ALLOW_INTERACTION: u32 = 1;
 
-/// Whether it may, whether it would after a password, and details.
-type Answer = (bool, bool, HashMap<String, String>);
+/// polkit's result: whether the caller is authorized, whether it would be after authenticating, and
+/// details.
+type AuthorizationResult = (bool, bool, HashMap<String, String>);
 
 #[proxy(
     interface = "org.freedesktop.PolicyKit1.Authority",
@@ -30,10 +31,10 @@ trait Authority {
         details: &HashMap<&str, &str>,
         flags: u32,
         cancellation: &str,
-    ) -> zbus::Result<Answer>;
+    ) -> zbus::Result<AuthorizationResult>;
 }
 
-/// Refuses unless the caller is root or polkit grants `action`.
+/// Fails unless the caller is root or polkit grants `action`.
 pub(super) async fn permit(
     bus: &Connection,
     header: &Header<'_>,
@@ -42,10 +43,10 @@ pub(super) async fn permit(
     let denied = |why: &str| {
         Error::AccessDenied(format!("{why}; run this as root, or grant {action} with polkit"))
     };
-    let sender = header.sender().ok_or_else(|| denied("the call names no sender"))?;
+    let sender = header.sender().ok_or_else(|| denied("the call has no sender"))?;
     let daemon = DBusProxy::new(bus).await?;
     let uid = daemon.get_connection_unix_user(sender.clone().into()).await;
-    if uid.map_err(|_error| denied("the bus does not know the caller"))? == ROOT {
+    if uid.map_err(|_error| denied("the bus cannot identify the caller"))? == ROOT {
         return Ok(());
     }
     let interactive = header.primary().flags().contains(Flags::ALLOW_INTERACTIVE_AUTH);
@@ -57,10 +58,10 @@ pub(super) async fn permit(
     };
     match asked.await {
         Ok((true, _, _)) => Ok(()),
-        Ok((false, _, _)) => Err(denied("polkit does not allow it")),
+        Ok((false, _, _)) => Err(denied("polkit denied the request")),
         Err(error) => {
-            tracing::debug!(%error, "polkit was not asked");
-            Err(denied("only root may do this here"))
+            tracing::debug!(%error, "polkit is unavailable");
+            Err(denied("only root may do this, because polkit is unavailable"))
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Hands leadership over and makes a checkpoint before the host shuts down, under logind's delay
+//! Transfers leadership and takes a checkpoint before the host shuts down, using a logind delay
 //! lock.
 //!
-//! logind waits for the holders of a delay lock, up to `InhibitDelayMaxSec=` (5 s by default),
-//! before it stops anything. In that time another server takes over and what is in memory goes to
-//! the card, while network and clients are still there. It is a courtesy: the stop of the service
-//! itself does the same a moment later, and a server whose plug is pulled loses nothing either.
+//! Before it stops anything, logind waits for the holders of a delay lock for up to
+//! `InhibitDelayMaxSec=` (5 s by default). In that time another server takes over and the in-memory
+//! state is written to the card, while the network and clients are still up. This is only an
+//! optimization: stopping the service does the same a moment later, and a power cut loses no data
+//! either.
 //!
 //! # Invariants
 //!
-//! - The lock is let go when the work is done or when logind's time is nearly up, whichever is
-//!   first.
-//! - A shutdown that is called off gets a new lock.
+//! - The lock is released when the work is done or when logind's delay has nearly expired,
+//!   whichever comes first.
+//! - The lock is taken again if a shutdown is cancelled.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use zbus::{Connection, OwnedFd, proxy};
 
 use k3s_server_base::env::BoxFuture;
 
-/// Of logind's time, what is left for it and the bus.
+/// The part of logind's delay that is reserved for logind and the bus.
 const MARGIN: Duration = Duration::from_millis(500);
 
 #[proxy(
@@ -37,17 +38,17 @@ trait Manager {
     fn inhibit_delay_max_usec(&self) -> zbus::Result<u64>;
 }
 
-/// How the work before a shutdown ended.
+/// The result of the work before a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prepared {
     /// Everything was done in time.
     Done,
-    /// logind's time was up first.
+    /// logind's delay expired first.
     OutOfTime,
 }
 
-/// Does `work` before each shutdown, and tells `done` how it went, or `cancelled` that it does not
-/// come. Ends when logind cannot be talked to, with why.
+/// Runs `work` before each shutdown and passes the result to `done`, or calls `cancelled` if the
+/// shutdown is cancelled. Returns only when the connection to logind fails.
 pub async fn guard(
     bus: &Connection,
     work: impl Fn() -> BoxFuture<'static, ()>,
@@ -56,7 +57,7 @@ pub async fn guard(
 ) -> zbus::Error {
     match guarded(bus, work, done, cancelled).await {
         Err(error) => error,
-        Ok(()) => zbus::Error::Failure("logind is gone".to_owned()),
+        Ok(()) => zbus::Error::Failure("the connection to logind was closed".to_owned()),
     }
 }
 
@@ -67,7 +68,7 @@ async fn guarded(
     cancelled: impl Fn(),
 ) -> zbus::Result<()> {
     let manager = ManagerProxy::new(bus).await?;
-    // Before the lock: a shutdown in between is not missed.
+    // Subscribe before taking the lock, so that no shutdown is missed in between.
     let mut shutdowns = manager.receive_prepare_for_shutdown().await?;
     let mut lock = Some(lock(&manager).await?);
     while let Some(signal) = shutdowns.next().await {
@@ -86,6 +87,6 @@ async fn guarded(
 }
 
 async fn lock(manager: &ManagerProxy<'_>) -> zbus::Result<OwnedFd> {
-    let why = "another server takes over, and the state goes to the card";
+    let why = "transferring leadership and saving the state to the card";
     manager.inhibit("shutdown", "k3s-server", why, "delay").await
 }

@@ -1,14 +1,14 @@
-//! Our own object: `io.k3s.Server1`, on `/io/k3s/Server1`.
+//! The D-Bus object `io.k3s.Server1` at `/io/k3s/Server1`.
 //!
-//! What `systemctl status` says in a sentence is here in properties, for dashboards, scripts
-//! (`busctl`) and the operator that takes a board out of service. The reference, with examples, is
-//! the man page `io.k3s.Server1(5)`.
+//! It exposes the server's status as properties, for dashboards, scripts (`busctl`) and operators
+//! who take a server out of service. The man page `io.k3s.Server1(5)` is the reference, with
+//! examples.
 //!
 //! # Invariants
 //!
-//! - `PropertiesChanged` is sent for what changes now and then. Numbers that change with every
-//!   write say that they do not announce it: a bus is no place for two messages a second.
-//! - Every method asks [`super::authority`] first.
+//! - `PropertiesChanged` is emitted only for properties that change occasionally. Those that change
+//!   with every write are annotated as not emitting it, to avoid several signals a second.
+//! - Every method checks [`super::authority`] first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,88 +21,85 @@ use zbus::{Connection, interface};
 use super::authority::permit;
 use k3s_server_base::env::BoxFuture;
 
-/// Our name on the bus.
+/// Our well-known name on the bus.
 pub const NAME: &str = "io.k3s.Server1";
 
-/// Our only object.
+/// The path of our only object.
 pub const PATH: &str = "/io/k3s/Server1";
 
-/// How often properties are compared with what was said of them.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which properties are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Id, name, role, addresses for peers, addresses for clients.
+/// A member's id, name, role, peer URLs and client URLs.
 pub type MemberRow = (String, String, String, Vec<String>, Vec<String>);
 
-/// Id, board, severity, start in seconds since 1970, sentence, remedy.
+/// A condition's id, node name, severity, start in Unix seconds, description and fix.
 pub type ConditionRow = (String, String, String, i64, String, String);
 
-/// All properties at one moment.
+/// A snapshot of all properties.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PropertyValues {
-    /// How far the server is: `opening` … `ready`, `stopping`, `failed`.
+    /// The server's lifecycle phase: `opening` … `ready`, `stopping` or `failed`.
     pub state: String,
-    /// The same in a sentence.
+    /// A sentence that describes the phase.
     pub state_detail: String,
-    /// `leader`, `follower`, `candidate`, `learner`; empty before it takes part.
+    /// The Raft role: `leader`, `follower`, `candidate` or `learner`. Empty until the node runs.
     pub role: String,
-    /// Its id, in hexadecimal.
+    /// The node id, in hexadecimal.
     pub node_id: String,
-    /// Its name.
     pub node_name: String,
-    /// Its cluster's id.
     pub cluster_id: String,
-    /// The leader's id; empty: there is none.
+    /// The leader's id, or empty if there is no leader.
     pub leader_id: String,
-    /// The leader's name.
     pub leader_name: String,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Known to be on a quorum.
+    /// The last log index known to be durable on a quorum.
     pub committed_index: u64,
-    /// In the store.
+    /// The last log index applied to the store.
     pub applied_index: u64,
     /// The store's revision.
     pub revision: i64,
-    /// All members.
     pub members: Vec<MemberRow>,
-    /// Seconds; half of the fsyncs were faster.
+    /// The median fsync latency, in seconds.
     pub barrier_p50: f64,
-    /// Seconds; 99 % of the fsyncs were faster.
+    /// The 99th percentile of the fsync latency, in seconds.
     pub barrier_p99: f64,
-    /// Bytes handed to the card since midnight (UTC), or since the start if that was later.
+    /// The bytes written to the card since midnight UTC, or since startup if that was later.
     pub written_today: u64,
-    /// Whether the clock follows a time server, or at least cannot be wrong by years.
+    /// The state of the clock: whether it is synchronized with a time server, or at least
+    /// plausible.
     pub clock: String,
-    /// The last error in the journal; empty: none since the start.
+    /// The last error logged since startup, or empty if there was none.
     pub last_error: String,
-    /// The cluster's newest backup; empty: none is known.
+    /// The cluster's newest backup, or empty if none is known.
     pub last_backup: String,
-    /// Why the last attempt to make one failed; empty: it did not.
+    /// The error of the last backup attempt, or empty if it succeeded.
     pub backup_trouble: String,
-    /// Whether the cluster is well, in words; empty while this server does not know.
+    /// The one-line health summary of the cluster, or empty while it is unknown.
     pub headline: String,
-    /// Servers that may fail before writes wait.
+    /// The number of server failures that the cluster can tolerate without losing quorum.
     pub boards_may_fail: u32,
-    /// What is wrong, the most urgent first.
+    /// The active conditions, most urgent first.
     pub conditions: Vec<ConditionRow>,
-    /// The server that holds the cluster's address; empty: none does.
+    /// The server that holds the cluster address, or empty if none does.
     pub address_holder: String,
-    /// The rollout in one line; empty: there is none.
+    /// A one-line summary of the current rollout, or empty if there is none.
     pub rollout: String,
 }
 
-/// The server behind the object.
+/// The implementation behind the D-Bus object.
 pub trait Server: Send + Sync + 'static {
-    /// The properties now.
+    /// Returns the current properties.
     fn reading(&self) -> PropertyValues;
-    /// Lets another voter lead: this one, by name or id, or the best one if it is empty. Returns
-    /// the new leader.
+    /// Transfers leadership to the voter with this name or id, or to the best candidate if `to` is
+    /// empty. Returns the new leader.
     fn transfer_leadership<'a>(&'a self, to: &'a str) -> BoxFuture<'a, Result<String, String>>;
-    /// Makes the state durable. Returns the log index that is.
+    /// Makes the state durable, and returns the log index that it covers.
     fn checkpoint(&self) -> BoxFuture<'_, Result<u64, String>>;
-    /// Writes a backup beside the datastore. Returns the file.
+    /// Writes a backup to the backup directory, and returns its path.
     fn backup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<String, String>>;
-    /// Reads the configuration again. Returns what came of each key that differs.
+    /// Reloads the configuration, and returns the outcome for each changed key.
     fn reload(&self) -> BoxFuture<'_, Result<Vec<String>, String>>;
 }
 
@@ -110,7 +107,7 @@ struct Server1(Arc<dyn Server>);
 
 #[interface(name = "io.k3s.Server1")]
 impl Server1 {
-    /// Lets another voter lead. An empty name: the one that is fit best.
+    /// Transfers leadership to another voter. An empty name selects the best candidate.
     #[zbus(out_args("leader"))]
     async fn transfer_leadership(
         &self,
@@ -133,7 +130,8 @@ impl Server1 {
         self.0.checkpoint().await.map_err(Error::Failed)
     }
 
-    /// Writes a backup to where this server keeps them. An empty name: one with the date.
+    /// Writes a backup to this server's backup directory. An empty name generates one from the
+    /// time.
     #[zbus(out_args("path"))]
     async fn backup(
         &self,
@@ -145,8 +143,8 @@ impl Server1 {
         self.0.backup(&name).await.map_err(Error::Failed)
     }
 
-    /// Reads the configuration again; tells of each key that has changed whether that holds now or
-    /// after a restart.
+    /// Reloads the configuration, and reports for each changed key whether it applies now or after
+    /// a restart.
     #[zbus(out_args("outcome"))]
     async fn reload(
         &self,
@@ -288,44 +286,44 @@ impl Server1 {
     }
 }
 
-/// Answers on the bus under our name for as long as it is polled; ends when the bus is gone, or
-/// does not let us.
+/// Serves the object under our name until the future is dropped. Returns if the bus closes or
+/// denies the name.
 pub async fn serve(bus: &Connection, server: Arc<dyn Server>) -> zbus::Error {
     match served(bus, server).await {
         Err(error) => error,
-        Ok(()) => zbus::Error::Failure("the bus is gone".to_owned()),
+        Ok(()) => zbus::Error::Failure("the connection to the bus was closed".to_owned()),
     }
 }
 
 async fn served(bus: &Connection, server: Arc<dyn Server>) -> zbus::Result<()> {
-    // The object first: a caller that finds the name finds it too.
+    // Register the object first, so that a caller that sees the name can also use it.
     bus.object_server().at(PATH, Server1(Arc::clone(&server))).await?;
     bus.request_name(NAME).await?;
     let object = bus.object_server().interface::<_, Server1>(PATH).await?;
-    let mut said = server.reading();
+    let mut published = server.reading();
     while !bus.is_closed() {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = server.reading();
-        say_changes(&object, &said, &now).await?;
-        said = now;
+        emit_changes(&object, &published, &now).await?;
+        published = now;
     }
     Ok(())
 }
 
-async fn say_changes(
+async fn emit_changes(
     object: &InterfaceRef<Server1>,
     before: &PropertyValues,
     now: &PropertyValues,
 ) -> zbus::Result<()> {
     let (server, emitter): (_, &SignalEmitter<'_>) = (object.get().await, object.signal_emitter());
-    macro_rules! say {
+    macro_rules! emit {
         ($($field:ident => $signal:ident,)+) => {
             $(if before.$field != now.$field {
                 server.$signal(emitter).await?;
             })+
         };
     }
-    say! {
+    emit! {
         state => state_changed,
         state_detail => state_detail_changed,
         role => role_changed,
@@ -349,17 +347,17 @@ async fn say_changes(
     Ok(())
 }
 
-/// What the server in another process says on the bus; for `k3s-server status`.
+/// Reads a string property from the running server, for `k3s-server status`.
 pub async fn property(bus: &Connection, name: &str) -> Option<String> {
     let proxy = zbus::Proxy::new(bus, NAME, PATH, NAME).await.ok()?;
     proxy.get_property::<String>(name).await.ok()
 }
 
-/// The introspection of our interface, as it is answered on the bus; for the man page and its test.
+/// Returns the interface's introspection XML, for the man page and its test.
 pub fn introspection() -> String {
     use zbus::object_server::Interface;
-    struct Nobody;
-    impl Server for Nobody {
+    struct NoServer;
+    impl Server for NoServer {
         fn reading(&self) -> PropertyValues {
             PropertyValues::default()
         }
@@ -380,6 +378,6 @@ pub fn introspection() -> String {
         }
     }
     let mut xml = String::new();
-    Server1(Arc::new(Nobody)).introspect_to_writer(&mut xml, 0);
+    Server1(Arc::new(NoServer)).introspect_to_writer(&mut xml, 0);
     xml
 }

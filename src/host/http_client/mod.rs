@@ -1,5 +1,5 @@
-//! Makes every HTTP client of this program: one for the owner's servers and the internet, and one
-//! for this board's K3s.
+//! Builds all of this program's HTTP clients: one kind for the operator's servers and the internet,
+//! and one for the local K3s.
 
 mod proxy;
 mod tls;
@@ -20,24 +20,25 @@ use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 
-/// Whose certificates a client accepts.
+/// The server certificates that a client accepts.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Those of the board's CAs, as they are now.
+    /// Certificates issued by the CAs that the host currently trusts.
     Board,
-    /// Those of these CAs.
+    /// Certificates issued by these CAs.
     Only(Vec<CertificateDer<'static>>),
-    /// Any.
+    /// Any certificate, without verification.
     Any,
 }
 
-/// The settings of a client for this URL, with the proxy that the environment has for it.
+/// Returns the client settings for `url`, including the proxy that the environment specifies for
+/// it.
 pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
     let name = concat!("k3s-server/", env!("CARGO_PKG_VERSION"));
     Agent::config_builder().user_agent(name).proxy(proxy::of_environment(url))
 }
 
-/// A client that blocks.
+/// Builds a blocking client.
 pub fn client(settings: ConfigBuilder<AgentScope>, trust: Trust) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let authorities = match trust {
@@ -50,11 +51,11 @@ pub fn client(settings: ConfigBuilder<AgentScope>, trust: Trust) -> Agent {
     };
     match tls::connector(authorities, provider) {
         Ok(connector) => Agent::with_parts(settings.build(), connector, DefaultResolver::default()),
-        Err(error) => unreachable!("ring has the usual versions of TLS: {error}"),
+        Err(error) => unreachable!("ring supports the default TLS versions: {error}"),
     }
 }
 
-/// A connection to K3s, for HTTP/1.1 over TLS. It ends when the sender is dropped.
+/// Opens an HTTP/1.1 connection to K3s over TLS. It closes when the returned sender is dropped.
 pub async fn to_k3s(
     address: SocketAddr,
     tls: Arc<ClientConfig>,

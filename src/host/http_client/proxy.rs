@@ -1,5 +1,5 @@
-//! Chooses the proxy for a URL. `NO_PROXY` is read as K3s reads it: it may hold networks, and a
-//! domain stands for all names below it.
+//! Chooses the proxy for a URL. `NO_PROXY` is interpreted as K3s does: it may contain networks, and
+//! a domain matches all of its subdomains.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use ureq::Proxy;
 
 use k3s_server_settings::config::Cidr;
 
-/// `None`: the server is called directly.
+/// Returns the proxy that the environment specifies for `url`, or `None` for a direct connection.
 pub(super) fn of_environment(url: &str) -> Option<Proxy> {
     let url = url.parse::<http::Uri>().ok()?;
     let exempt = ["NO_PROXY", "no_proxy"].into_iter().find_map(|name| std::env::var(name).ok());
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_domains_and_loopback_are_called_directly() {
+    fn listed_networks_domains_and_loopback_bypass_the_proxy() {
         let list = "10.0.0.0/8, fd00::/8,.lan,Home.Example,nas:9000,";
         for (url, expected) in [
             ("http://10.78.4.254:8000/beat", true),

@@ -1,8 +1,8 @@
-//! TLS to a server of the owner's, by the board's CAs or by named ones.
+//! TLS connections to the operator's servers, verified against the host's CAs or configured ones.
 //!
-//! A NAS often has one self-signed certificate, which says `CA:TRUE`. curl and K3s accept a server
-//! whose certificate is itself trusted; rustls does not, and `ureq` takes no other verifier. So
-//! this file puts a connector with our verifier into ureq's chain.
+//! A NAS often has a single self-signed certificate with `CA:TRUE`. curl and K3s accept a server
+//! whose certificate is itself trusted, but rustls does not, and `ureq` accepts no custom verifier.
+//! This module therefore adds a connector with our own verifier to ureq's chain.
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use ureq::unversioned::transport::{
     SocksConnector, TcpConnector, Transport, TransportAdapter,
 };
 
-/// Connects as ureq does, and trusts these CAs.
+/// Returns a connector that works like ureq's default one but trusts `authorities`.
 pub(super) fn connector(
     authorities: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
@@ -39,21 +39,22 @@ pub(super) fn connector(
 #[derive(Debug)]
 struct Verifier {
     trusted: Vec<CertificateDer<'static>>,
-    /// `None` without a CA. Plain HTTP works all the same.
-    usual: Option<Arc<WebPkiServerVerifier>>,
+    /// The standard verifier, or `None` if there are no CAs. Plain HTTP still works in that case.
+    standard: Option<Arc<WebPkiServerVerifier>>,
 }
 
 impl Verifier {
     fn new(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Self { trusted, usual: usual.ok() }
+        let standard =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Self { trusted, standard: standard.ok() }
     }
 
-    fn usual(&self) -> Result<&WebPkiServerVerifier, Error> {
-        let none = "this board has no CAs, which the package ca-certificates brings";
-        self.usual.as_deref().ok_or_else(|| Error::General(none.to_owned()))
+    fn standard(&self) -> Result<&WebPkiServerVerifier, Error> {
+        let none = "this host has no CA certificates; install the package ca-certificates";
+        self.standard.as_deref().ok_or_else(|| Error::General(none.to_owned()))
     }
 }
 
@@ -66,8 +67,9 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual()?.verify_server_cert(leaf, chain, name, ocsp, now) {
-            // `Other` is the refusal of a CA as a server. The dates are checked before either.
+        match self.standard()?.verify_server_cert(leaf, chain, name, ocsp, now) {
+            // `Other` means that a CA certificate was presented as a server certificate. The dates
+            // are checked before either error.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::UnknownIssuer,
             )) if self.trusted.iter().any(|trusted| **trusted == **leaf) => {
@@ -84,7 +86,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual()?.verify_tls12_signature(message, certificate, signature)
+        self.standard()?.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -93,7 +95,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual()?.verify_tls13_signature(message, certificate, signature)
+        self.standard()?.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -177,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// As `openssl req -x509` makes one; valid in 2030.
+    /// Returns a certificate like one from `openssl req -x509`, valid during 2030.
     fn self_signed() -> CertificateDer<'static> {
         let mut params = CertificateParams::new(["nas.lan".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -1,28 +1,28 @@
-//! Hands log lines to a thread of their own, so that no task waits for the journal.
+//! Passes log lines to a dedicated thread, so that no task blocks on the journal.
 //!
-//! The journal is written over a blocking socket. When the card under `/var/log/journal` pauses for
-//! seconds, journald stops reading, the socket fills after a hundred lines or so, and the next line
-//! stops the thread that says it. That must not be the log's writer, Raft or apply: a pause of the
-//! journal's card would become a lost election, and a node that stops because *its* card failed
-//! could not even say so and go.
+//! The journal is written over a blocking socket. When the card that holds `/var/log/journal`
+//! stalls for seconds, journald stops reading, the socket fills after about a hundred lines, and
+//! the next line blocks the thread that logs it. That must never be the WAL writer, Raft or the
+//! state machine: a stall of the journal's card would cause a lost election, and a node whose own
+//! card has failed could not even log that and exit.
 //!
-//! Keeping those threads quiet would not do. Their tasks share the runtime's few threads with
-//! everything else, and the libraries speak there too: openraft has a line for every failed
-//! heartbeat, at the very moment when peers are gone.
+//! It is not enough to avoid logging in those tasks. They share the runtime's few threads with
+//! everything else, including libraries: openraft logs every failed heartbeat, exactly when peers
+//! are unreachable.
 //!
 //! # Shape
 //!
-//! [`forward`] takes the layer that writes and returns the layer that speakers meet, [`Forward`].
-//! That one copies the event and the spans around it into a queue. The thread says them again, as
-//! the same call sites, to a subscriber of its own in which the writing layer sits; so that layer
-//! can be any layer.
+//! [`forward`] takes the layer that writes, and returns the [`Forward`] layer to install in its
+//! place. That layer copies each event and its enclosing spans into a queue. The thread replays
+//! them, with the original call sites, to a private subscriber that contains the writing layer, so
+//! any layer can be used.
 //!
 //! # Invariants
 //!
-//! - Saying something never waits. At most [`LINES_MAX`] lines are in memory; what comes on top is
-//!   counted and dropped.
-//! - Lines keep their order. Where lines are missing, [`EventId::LinesLost`] stands in their place.
-//! - What was said before [`Flush`] is dropped gets written if the writer manages within
+//! - Logging never blocks. At most [`LINES_MAX`] lines are queued; further lines are counted and
+//!   dropped.
+//! - Lines keep their order. [`EventId::LinesLost`] is logged where lines are missing.
+//! - Lines logged before [`Flush`] is dropped are written, if the writer manages that within
 //!   [`FLUSH_MAX`].
 
 use std::fmt::{self, Write as _};
@@ -44,37 +44,36 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 
-/// Lines that may wait for the writer.
+/// The maximum number of queued lines.
 pub const LINES_MAX: usize = 256;
 
-/// Longest value of one field, so that the queue's lines cannot be of any size.
+/// The maximum size of one field's value, which bounds the queue's memory.
 const VALUE_BYTES_MAX: usize = 16 * 1024;
 
-/// How long the end of the process waits for the last lines. The journal's card may be the one that
-/// has just failed.
+/// The time for which an exiting process waits for its last lines to be written. The journal may be
+/// on the card that has just failed.
 pub const FLUSH_MAX: Duration = Duration::from_secs(2);
 
-/// Passes log lines to the thread that writes them, without waiting for it.
+/// A layer that queues log lines for the writer thread without blocking.
 #[derive(Debug)]
 pub struct Forward {
     queue: Sender<Message>,
     load: Arc<Load>,
 }
 
-/// Gets the last lines out: dropping it waits until what was said is written, at most
-/// [`FLUSH_MAX`].
+/// A guard that, when dropped, waits up to [`FLUSH_MAX`] for the queued lines to be written.
 #[derive(Debug)]
 #[must_use = "without it the last lines of the process are lost"]
 pub struct Flush {
     queue: Sender<Message>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-/// What both sides of the queue know.
+/// The counters shared by both ends of the queue.
 #[derive(Debug, Default)]
 struct Load {
     waiting: AtomicUsize,
-    /// Dropped since the last line that was not.
+    /// The number of lines dropped since the last queued one.
     lost: AtomicU64,
 }
 
@@ -84,26 +83,28 @@ enum Message {
     Flush(SyncSender<()>),
 }
 
-/// An event on its way.
+/// A queued event with its spans.
 #[derive(Debug)]
 struct Line {
-    /// How many lines are missing before this one.
+    /// The number of lines dropped before this one.
     lost: u64,
-    /// Outermost first.
-    spans: Vec<Said>,
-    event: Said,
+    /// The enclosing spans, outermost first.
+    spans: Vec<Captured>,
+    event: Captured,
 }
 
-/// What a call site said: the values of its fields, in the order of its metadata.
+/// The field values of one event or span, in the order of its metadata.
 #[derive(Clone, Debug)]
-struct Said {
+struct Captured {
     metadata: &'static Metadata<'static>,
     values: Vec<Option<String>>,
 }
 
-/// Starts the thread. `filter` must be the one that [`Forward`] is used with: call sites ask every
-/// subscriber whether to speak at all, and a second one that lets everything through would make the
-/// silent ones costly.
+/// Starts the writer thread.
+///
+/// `filter` must be the one that [`Forward`] is used with. A call site is enabled if any subscriber
+/// is interested in it, so a second subscriber without the filter would make disabled call sites
+/// costly.
 pub fn forward<L>(writer: L, filter: EnvFilter) -> io::Result<(Forward, Flush)>
 where
     L: Layer<tracing_subscriber::layer::Layered<EnvFilter, Registry>> + Send + Sync + 'static,
@@ -113,22 +114,22 @@ where
     let forward = Forward { queue: queue.clone(), load: load.clone() };
     let subscriber = Dispatch::new(tracing_subscriber::registry().with(filter).with(writer));
     thread::Builder::new().name("log".into()).spawn(move || write(&inbox, &subscriber, &load))?;
-    Ok((forward, Flush { queue, patience: FLUSH_MAX }))
+    Ok((forward, Flush { queue, timeout: FLUSH_MAX }))
 }
 
-/// The thread's life. It ends when all senders are gone.
+/// Runs the writer thread until all senders are dropped.
 fn write(inbox: &Receiver<Message>, subscriber: &Dispatch, load: &Load) {
     for message in inbox {
-        // For each message again: while any thread has a subscriber of its own, all threads look
-        // for theirs.
+        // Set the subscriber per message: while any thread has a scoped subscriber, all threads
+        // take the slower lookup path.
         dispatcher::with_default(subscriber, || match message {
             Message::Line(line) => {
-                admit(line.lost);
-                line.say();
+                report_lost(line.lost);
+                line.replay();
                 load.waiting.fetch_sub(1, Ordering::Relaxed);
             }
             Message::Flush(done) => {
-                admit(load.lost.swap(0, Ordering::Relaxed));
+                report_lost(load.lost.swap(0, Ordering::Relaxed));
                 // The caller may have stopped waiting.
                 let _gone = done.send(()).is_err();
             }
@@ -136,38 +137,39 @@ fn write(inbox: &Receiver<Message>, subscriber: &Dispatch, load: &Load) {
     }
 }
 
-fn admit(lost: u64) {
+fn report_lost(lost: u64) {
     if lost > 0 {
         announce!(
             EventId::LinesLost,
             { fields::LINES_LOST } = lost,
-            "the journal did not keep up; log lines lost before this one: {lost}"
+            "the journal could not keep up; log lines lost before this one: {lost}"
         );
     }
 }
 
 impl Line {
-    /// Says it again. The spans are made again for it and end with it.
-    fn say(&self) {
-        fn within(spans: &[Said], event: &Said) {
+    /// Replays the event, recreating its spans for the duration.
+    fn replay(&self) {
+        fn within(spans: &[Captured], event: &Captured) {
             match spans.split_first() {
                 Some((span, inner)) => span
-                    .again(|values| Span::new(span.metadata, values))
+                    .with_values(|values| Span::new(span.metadata, values))
                     .in_scope(|| within(inner, event)),
-                None => event.again(|values| Event::dispatch(event.metadata, values)),
+                None => event.with_values(|values| Event::dispatch(event.metadata, values)),
             }
         }
         within(&self.spans, &self.event);
     }
 }
 
-impl Said {
+impl Captured {
     fn nothing(metadata: &'static Metadata<'static>) -> Self {
         Self { metadata, values: vec![None; metadata.fields().len()] }
     }
 
-    /// Gives the values back in tracing's own form, by the call that its macros expand to.
-    fn again<T>(&self, use_values: impl FnOnce(&ValueSet<'_>) -> T) -> T {
+    /// Passes the values to `use_values` as a tracing `ValueSet`, built with the call that
+    /// tracing's macros expand to.
+    fn with_values<T>(&self, use_values: impl FnOnce(&ValueSet<'_>) -> T) -> T {
         let values: Vec<Option<&dyn Value>> =
             self.values.iter().map(|value| value.as_ref().map(|text| text as &dyn Value)).collect();
         use_values(&self.metadata.fields().value_set_all(&values))
@@ -181,7 +183,7 @@ impl Said {
     }
 }
 
-impl Visit for Said {
+impl Visit for Captured {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.put(field, value.to_owned());
     }
@@ -195,7 +197,7 @@ impl Visit for Said {
 }
 
 impl Forward {
-    fn send(&self, spans: Vec<Said>, event: Said) {
+    fn send(&self, spans: Vec<Captured>, event: Captured) {
         if self.load.waiting.fetch_add(1, Ordering::Relaxed) >= LINES_MAX {
             self.load.waiting.fetch_sub(1, Ordering::Relaxed);
             self.load.lost.fetch_add(1, Ordering::Relaxed);
@@ -213,28 +215,28 @@ where
 {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        let mut said = Said::nothing(attributes.metadata());
-        attributes.record(&mut said);
-        span.extensions_mut().replace(said);
+        let mut captured = Captured::nothing(attributes.metadata());
+        attributes.record(&mut captured);
+        span.extensions_mut().replace(captured);
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
         let Some(span) = context.span(id) else { return };
-        if let Some(said) = span.extensions_mut().get_mut::<Said>() {
-            values.record(said);
+        if let Some(captured) = span.extensions_mut().get_mut::<Captured>() {
+            values.record(captured);
         }
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut said = Said::nothing(event.metadata());
-        event.record(&mut said);
+        let mut captured = Captured::nothing(event.metadata());
+        event.record(&mut captured);
         let spans = context
             .event_scope(event)
             .into_iter()
             .flat_map(|scope| scope.from_root())
-            .filter_map(|span| span.extensions().get::<Said>().cloned())
+            .filter_map(|span| span.extensions().get::<Captured>().cloned())
             .collect();
-        self.send(spans, said);
+        self.send(spans, captured);
     }
 }
 
@@ -242,7 +244,7 @@ impl Drop for Flush {
     fn drop(&mut self) {
         let (done, finished) = mpsc::sync_channel(1);
         if self.queue.send(Message::Flush(done)).is_ok() {
-            let _late = finished.recv_timeout(self.patience).is_err();
+            let _late = finished.recv_timeout(self.timeout).is_err();
         }
     }
 }
@@ -253,8 +255,8 @@ mod tests {
 
     use super::*;
 
-    /// Writes what it is told to a channel, and hangs while the gate is locked, as the journal's
-    /// layer does.
+    /// A layer that writes events to a channel, and blocks while the gate is locked, like the
+    /// journal's layer.
     struct Writer {
         gate: Arc<Mutex<()>>,
         written: Sender<String>,
@@ -287,7 +289,7 @@ mod tests {
                 write!(text.0, " [{}]", span.extensions().get::<Text>().unwrap().0).unwrap();
             }
             event.record(&mut text);
-            // A test that has seen enough listens no more.
+            // The test may already have dropped the receiver.
             let _gone = self.written.send(text.0).is_err();
         }
     }
@@ -296,11 +298,11 @@ mod tests {
         gate: Arc<Mutex<()>>,
         written: Receiver<String>,
         flush: Flush,
-        _speaking: dispatcher::DefaultGuard,
+        _guard: dispatcher::DefaultGuard,
     }
 
     impl Fixture {
-        /// Until it is dropped, what this thread says is forwarded.
+        /// Forwards this thread's log lines until the fixture is dropped.
         fn new() -> Self {
             let gate = Arc::<Mutex<()>>::default();
             let (sender, written) = mpsc::channel();
@@ -308,8 +310,8 @@ mod tests {
             let (forward, flush) = forward(writer, EnvFilter::new("info")).unwrap();
             let subscriber =
                 tracing_subscriber::registry().with(EnvFilter::new("info")).with(forward);
-            let _speaking = dispatcher::set_default(&subscriber.into());
-            Self { gate, written, flush, _speaking }
+            let _guard = dispatcher::set_default(&subscriber.into());
+            Self { gate, written, flush, _guard }
         }
 
         fn next(&self) -> String {
@@ -338,9 +340,9 @@ mod tests {
         assert!(outside.ends_with(r#"tests message="outside""#), "{outside}");
     }
 
-    /// The reason this module exists: a journal whose card is stalled must not stall us.
+    /// A journal on a stalled card must not block the server, which is the reason for this module.
     #[test]
-    fn stalled_writer_costs_lines_and_says_where_how_many() {
+    fn stalled_writer_drops_lines_and_reports_how_many() {
         const TOO_MANY: usize = 100;
         let fixture = Fixture::new();
         let stall = fixture.gate.lock().unwrap();
@@ -363,11 +365,11 @@ mod tests {
     }
 
     #[test]
-    fn flush_gets_the_last_lines_out_and_the_count_of_those_that_are_lost() {
+    fn flush_writes_the_last_lines_and_the_lost_count() {
         let mut fixture = Fixture::new();
-        // However busy this machine is.
-        fixture.flush.patience = Duration::MAX;
-        let Fixture { gate, written, flush, _speaking } = fixture;
+        // Do not depend on the machine's load.
+        fixture.flush.timeout = Duration::MAX;
+        let Fixture { gate, written, flush, _guard } = fixture;
         let stall = gate.lock().unwrap();
         for line in 0..=LINES_MAX {
             tracing::info!(line, "last words");
@@ -383,8 +385,8 @@ mod tests {
     #[test]
     fn flush_gives_up_on_a_writer_that_hangs() {
         let mut fixture = Fixture::new();
-        fixture.flush.patience = Duration::from_millis(1);
-        let Fixture { gate, written, flush, _speaking } = fixture;
+        fixture.flush.timeout = Duration::from_millis(1);
+        let Fixture { gate, written, flush, _guard } = fixture;
         let stall = gate.lock().unwrap();
         tracing::info!("never written");
         drop(flush);

@@ -1,8 +1,8 @@
-//! Counts the gRPC calls that pass through a server: a tower layer for tonic.
+//! A tower layer for tonic that counts the gRPC calls of a server.
 //!
-//! Counting happens on the bytes, below the generated code: the path names the method, the length
-//! prefixes in the bodies give the number of messages, the trailers give the status. What it costs
-//! is one hash lookup and two small boxes per call.
+//! It works on raw bytes, below the generated code: the path names the method, the length prefixes
+//! in the bodies give the number of messages, and the trailers give the status. It costs one hash
+//! lookup and two small allocations per call.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -19,10 +19,10 @@ use tower::Layer;
 use k3s_server_base::metrics::Metrics;
 use k3s_server_base::metrics::grpc::{CallTimer, GrpcMetrics};
 
-/// gRPC's status when a reply carries none.
+/// The gRPC status used when a response has none.
 const UNKNOWN: u16 = 2;
 
-/// Put it around a tonic server with `Server::builder().layer(…)`.
+/// The layer that counts calls. Add it to a tonic server with `Server::builder().layer(…)`.
 #[derive(Clone, Debug)]
 pub struct CountCalls {
     grpc: GrpcMetrics,
@@ -31,7 +31,7 @@ pub struct CountCalls {
 }
 
 impl CountCalls {
-    /// Counts into these metrics.
+    /// Creates a layer that records into `metrics`.
     pub fn new(metrics: &Metrics) -> Self {
         Self {
             grpc: metrics.grpc.clone(),
@@ -104,13 +104,13 @@ where
     }
 }
 
-/// The status in headers or trailers.
+/// Returns the gRPC status from headers or trailers.
 fn status(headers: &HeaderMap) -> Option<u16> {
     let code = headers.get("grpc-status")?;
     Some(code.to_str().ok().and_then(|code| code.parse().ok()).unwrap_or(UNKNOWN))
 }
 
-/// What to do with what a body carried.
+/// A recorder for the messages and trailers of one body.
 trait Tally: Send + Unpin + 'static {
     fn messages(&mut self, count: u64);
     fn trailers(&mut self, trailers: &HeaderMap);
@@ -138,7 +138,8 @@ impl Tally for Replies {
     }
 }
 
-/// A body that counts what passes. Dropped before its trailers, the call inside counts as canceled.
+/// A body that counts its bytes and messages. If it is dropped before its trailers, the call counts
+/// as canceled.
 struct CountedBody<T> {
     body: Body,
     bytes: Counter,
@@ -176,8 +177,8 @@ impl<T: Tally> hyper::body::Body for CountedBody<T> {
     }
 }
 
-/// Finds the ends of gRPC messages in a stream of chunks: one flag byte, four length bytes, the
-/// message.
+/// A parser that finds the ends of gRPC messages in a stream of chunks. Each message has a prefix
+/// of one flag byte and four length bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Messages {
     /// Bytes of the prefix seen so far.
@@ -188,7 +189,7 @@ struct Messages {
 }
 
 impl Messages {
-    /// How many messages end in this chunk.
+    /// Consumes a chunk, and returns the number of messages that end in it.
     fn ended_in(&mut self, mut chunk: &[u8]) -> u64 {
         let mut ended = 0;
         loop {

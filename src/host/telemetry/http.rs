@@ -1,19 +1,19 @@
-//! Serves metrics, health and version over HTTP/1.1 on port 2381, and makes the same pages for the
-//! client port.
+//! Serves metrics, health and version over HTTP/1.1 on port 2381, and provides the same endpoints
+//! for the client port.
 //!
-//! Paths, parameters, bodies and status codes are etcd's, because load balancers, kubelet probes
-//! and dashboards are configured for them. Read-only and without secrets; on loopback unless
-//! `etcd-expose-metrics` says otherwise.
+//! Paths, parameters, bodies and status codes match etcd's, because load balancers, kubelet probes
+//! and dashboards are configured for them. The endpoints are read-only and contain no secrets. They
+//! listen on loopback unless `etcd-expose-metrics` is set.
 //!
 //! # Shape
 //!
-//! The node is seen through [`HealthSource`], so all of this runs without one. [`router`] answers
-//! requests, [`serve`] runs connections from any source.
+//! The node is accessed through [`HealthSource`], so this module runs without one. [`router`]
+//! handles requests, and [`serve`] runs connections from any source.
 //!
 //! # Invariants
 //!
-//! - No request can make the daemon wait or grow: headers must arrive within [`HEADER_TIMEOUT`],
-//!   bodies are not read, a check that hangs fails after [`CHECK_TIMEOUT`].
+//! - No request can block the daemon or make it use unbounded memory: headers must arrive within
+//!   [`HEADER_TIMEOUT`], bodies are not read, and a stuck check fails after [`CHECK_TIMEOUT`].
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -38,16 +38,17 @@ use tokio_stream::{Stream, StreamExt};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::metrics::{CONTENT_TYPE, Metrics};
 
-/// A client has this long to send its request's headers, the wait between two requests included.
+/// The time within which a client must send a request's headers, including the idle time between
+/// requests.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A health check fails when it takes longer: etcd's request timeout.
+/// The timeout of a health check, which equals etcd's request timeout.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections may take this long to finish their last request when the daemon stops.
+/// The time that connections get to finish their last request when the daemon stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// etcd's alarms.
+/// An etcd alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// The space quota is used up.
@@ -65,21 +66,21 @@ impl Alarm {
     }
 }
 
-/// What the health endpoints ask a node.
+/// The node state that the health endpoints need.
 pub trait HealthSource: Send + Sync + 'static {
-    /// Whether the node knows a leader.
+    /// Returns whether the node knows a leader.
     fn has_leader(&self) -> bool;
-    /// Whether the node has no vote.
+    /// Returns whether the node is a learner, which has no vote.
     fn is_learner(&self) -> bool;
-    /// The raised alarms.
+    /// Returns the active alarms.
     fn alarms(&self) -> Vec<Alarm>;
-    /// A read agreed with a quorum. The error is its text as a client would see it.
+    /// Performs a linearizable read. The error is the text that a client would see.
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>>;
-    /// A read of this node's own state.
+    /// Performs a read of this node's local state.
     fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>>;
 }
 
-/// What `/version` answers.
+/// The body of the `/version` response.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionResponse {
     /// `etcdserver`, such as `3.6.5`.
@@ -90,7 +91,7 @@ pub struct VersionResponse {
     pub storage: &'static str,
 }
 
-/// What the endpoints share.
+/// The state shared by the request handlers.
 #[derive(Clone)]
 struct Endpoints {
     health: Arc<dyn HealthSource>,
@@ -98,7 +99,7 @@ struct Endpoints {
     version: VersionResponse,
 }
 
-/// The pages.
+/// Returns the router for the metrics, health and version endpoints.
 pub fn router(
     health: Arc<dyn HealthSource>,
     metrics: Arc<Metrics>,
@@ -117,7 +118,7 @@ pub fn router(
         .with_state(Endpoints { health, metrics, version })
 }
 
-/// etcd answers GET only, HEAD included in the refusal.
+/// Rejects every method except GET, including HEAD, as etcd does.
 async fn only_get(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
@@ -139,8 +140,7 @@ fn json(body: String) -> Response {
 }
 
 async fn show_metrics(State(endpoints): State<Endpoints>) -> Response {
-    // The numbers come from where they are kept, the store on the card among them: not on a thread
-    // that serves others.
+    // Use a blocking thread, because some metrics are read from the store on the card.
     match tokio::task::spawn_blocking(move || endpoints.metrics.text()).await {
         Ok(page) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response(),
         Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -152,8 +152,8 @@ async fn show_version(State(endpoints): State<Endpoints>) -> Response {
     json(format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#))
 }
 
-/// Every value of a query parameter; empty ones do not count. etcd's names hold no escaped
-/// characters.
+/// Returns all non-empty values of a query parameter. No percent-decoding is needed for the names
+/// that etcd uses.
 fn values<'q>(query: &'q str, name: &str) -> Vec<&'q str> {
     query
         .split('&')
@@ -184,7 +184,7 @@ async fn show_health(State(endpoints): State<Endpoints>, RawQuery(query): RawQue
     }
 }
 
-/// `/health`'s checks in etcd's order; the first that fails is the answer.
+/// Runs the checks of `/health` in etcd's order, and returns the first failure.
 async fn health_problem(
     health: &dyn HealthSource,
     excluded: &[&str],
@@ -305,9 +305,10 @@ async fn run_checks(
     plain(StatusCode::OK, body)
 }
 
-/// Serves connections until `stop` completes; then requests in progress get a moment to finish.
+/// Serves connections until `stop` completes, and then gives requests in progress a moment to
+/// finish.
 ///
-/// The number of connections is capped where they come from.
+/// The source of `incoming` is responsible for limiting the number of connections.
 pub async fn serve<I, Io>(mut incoming: I, router: Router, stop: impl Future<Output = ()>)
 where
     I: Stream<Item = io::Result<Io>> + Unpin,
@@ -336,7 +337,7 @@ where
     stopping.send_replace(true);
     let finished = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(STOP_TIMEOUT, finished).await.is_err() {
-        tracing::debug!("connections to the metrics port were cut off");
+        tracing::debug!("closed connections to the metrics port that did not finish in time");
     }
 }
 
@@ -359,7 +360,7 @@ where
     }
 }
 
-/// Completes when the value becomes true, or its sender is gone.
+/// Waits until the value becomes true or its sender is dropped.
 async fn begins(stopping: &mut watch::Receiver<bool>) {
     let _gone = stopping.wait_for(|stopping| *stopping).await.is_err();
 }

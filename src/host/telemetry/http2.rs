@@ -1,14 +1,14 @@
-//! Translates the `h2` library's log lines about clients into messages for an operator.
+//! Translates the `h2` library's log lines about clients into messages for the operator.
 //!
-//! `h2` refuses some requests before our code sees them, and has no setting for that. All that is
-//! left of it is a line of the library's own, which tells an operator nothing, or is not written at
-//! all. This module takes these lines out of the log and keeps what they mean until [`Heard::tell`]
-//! is called: a subscriber that handles a line cannot log another one at that moment.
+//! `h2` rejects some requests before our code sees them, and has no setting to change that. The
+//! only trace is one of its own log lines, which is either cryptic or filtered out. This module
+//! intercepts those lines and stores their meaning until [`InterceptedProblems::tell`] is called, because a
+//! subscriber cannot log while it is handling another line.
 //!
 //! # Invariants
 //!
-//! - Only lines that are known here are taken out. A test sends real requests, so a library that
-//!   words them again is noticed.
+//! - Only known lines are intercepted. A test sends real requests, so a change in the library's
+//!   wording is noticed.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,22 +19,21 @@ use tracing::field::{Field, Visit};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 
-/// Makes the library say what is taken out here: requests that break the rules are DEBUG to it.
+/// The filter that enables the intercepted lines. `h2` logs malformed requests at DEBUG level.
 pub(super) const FILTER: &str = "h2::server=debug";
 
-/// What a line of the library means.
+/// The client problem that a log line of `h2` indicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Meaning {
-    /// A request names the server in a form that HTTP/2 does not have. With the words of the
-    /// library, which show it.
+enum ClientProblem {
+    /// A request has an `:authority` that HTTP/2 does not allow. Holds the library's description.
     MalformedAuthority(String),
-    /// Another rule is broken.
+    /// A request violates another rule of HTTP/2.
     Malformed(String),
-    /// A connection is closed, because too many requests on it were given up.
-    TooManyGivenUp,
+    /// A connection was closed because the client cancelled too many requests.
+    TooManyResets,
 }
 
-impl Meaning {
+impl ClientProblem {
     fn of(target: &str, line: &str) -> Option<Self> {
         if !target.starts_with("h2::") {
             return None;
@@ -45,60 +44,62 @@ impl Meaning {
                 None => Self::Malformed(rule.to_owned()),
             });
         }
-        line.contains("streams reached limit").then_some(Self::TooManyGivenUp)
+        line.contains("streams reached limit").then_some(Self::TooManyResets)
     }
 
-    fn say(&self) {
+    fn log(&self) {
         match self {
             Self::MalformedAuthority(found) => announce!(
                 EventId::ClientOutdated,
                 { fields::REASON } = %found,
-                "requests of an old client are refused: etcd's client 3.5.0, as in K3s 1.22 to 1.23.1, and etcdctl 3.4 over http name the server in a form that HTTP/2 does not allow"
+                "rejecting requests from an outdated client: the etcd client 3.5.0 (in K3s 1.22 \
+                 to 1.23.1) and etcdctl 3.4 over http send an :authority header that HTTP/2 \
+                 does not allow"
             ),
             Self::Malformed(rule) => tracing::info!(
                 { fields::REASON } = %rule,
-                "requests of a client are refused: they break the rules of HTTP/2"
+                "rejecting requests from a client that violates HTTP/2"
             ),
-            Self::TooManyGivenUp => announce!(
+            Self::TooManyResets => announce!(
                 EventId::ClientCutOff,
-                "a client's connection was closed: it had given up more requests than this server remembers"
+                "closed a client's connection because it cancelled too many requests"
             ),
         }
     }
 }
 
-/// Distinct things that are remembered between two calls of [`Heard::tell`].
+/// The maximum number of distinct problems stored between two calls of [`InterceptedProblems::tell`].
 const KEPT_MAX: usize = 8;
 
-/// What was heard and not told yet. Clones are the same.
+/// A shared list of the problems that were intercepted but not yet logged.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Heard(Arc<Mutex<Vec<Meaning>>>);
+pub(super) struct InterceptedProblems(Arc<Mutex<Vec<ClientProblem>>>);
 
-impl Heard {
-    fn lock(&self) -> MutexGuard<'_, Vec<Meaning>> {
+impl InterceptedProblems {
+    fn lock(&self) -> MutexGuard<'_, Vec<ClientProblem>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the line is one of those that are said in other words.
-    pub(super) fn takes(&self, event: &Event<'_>) -> bool {
+    /// Intercepts `event` if it is a known line, and returns whether it did.
+    pub(super) fn intercept(&self, event: &Event<'_>) -> bool {
         let target = event.metadata().target();
         if !target.starts_with("h2::") {
             return false;
         }
         let mut line = Line::default();
         event.record(&mut line);
-        let Some(meaning) = Meaning::of(target, &line.0) else { return false };
+        let Some(problem) = ClientProblem::of(target, &line.0) else { return false };
         let mut kept = self.lock();
-        if kept.len() < KEPT_MAX && !kept.contains(&meaning) {
-            kept.push(meaning);
+        if kept.len() < KEPT_MAX && !kept.contains(&problem) {
+            kept.push(problem);
         }
         true
     }
 
-    /// Says it. Not to be called by a subscriber that is handling a line.
+    /// Logs the stored problems. Must not be called while a subscriber is handling a line.
     pub(super) fn tell(&self) {
         let kept = std::mem::take(&mut *self.lock());
-        kept.iter().for_each(Meaning::say);
+        kept.iter().for_each(ClientProblem::log);
     }
 }
 
@@ -118,19 +119,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_the_library_get_their_meaning() {
+    fn known_h2_log_lines_are_recognized() {
         let authority = "malformed headers: malformed authority (\"#initially=[a]\"): invalid";
-        let found = Meaning::MalformedAuthority("(\"#initially=[a]\"): invalid".to_owned());
-        let scheme = Meaning::Malformed("missing scheme".to_owned());
+        let found = ClientProblem::MalformedAuthority("(\"#initially=[a]\"): invalid".to_owned());
+        let scheme = ClientProblem::Malformed("missing scheme".to_owned());
         let resets = "recv_reset; remotely-reset pending-accept streams reached limit (64)";
         for (target, line, expected) in [
             ("h2::server", authority, Some(found)),
             ("h2::server", "malformed headers: missing scheme", Some(scheme)),
-            ("h2::proto::streams::recv", resets, Some(Meaning::TooManyGivenUp)),
+            ("h2::proto::streams::recv", resets, Some(ClientProblem::TooManyResets)),
             ("h2::proto::ping_pong", "recv PING ack that we never sent", None),
             ("k3s_server::wal", authority, None),
         ] {
-            assert_eq!(Meaning::of(target, line), expected, "{line}");
+            assert_eq!(ClientProblem::of(target, line), expected, "{line}");
         }
     }
 }

@@ -1,19 +1,19 @@
-//! Decides what a log event looks like in the systemd journal.
+//! Defines how log events appear in the systemd journal.
 //!
-//! `tracing-journald` speaks the journal's protocol; this is the only file that knows the crate.
-//! Field names are upper-cased and `.` becomes `_`. There is no prefix, so `message_id` is the
-//! journal's `MESSAGE_ID`, by which `journalctl -x` finds the explanation, and `k3s.term` is
-//! `K3S_TERM`. Fields of the spans around an event are sent with it, and values with line breaks
-//! arrive whole.
+//! `tracing-journald` implements the journal's protocol, and only this file uses that crate. Field
+//! names are upper-cased, and `.` becomes `_`. There is no prefix, so `message_id` becomes the
+//! journal's `MESSAGE_ID`, which `journalctl -x` uses to find the explanation, and `k3s.term`
+//! becomes `K3S_TERM`. The fields of enclosing spans are sent with an event, and values with line
+//! breaks are preserved.
 //!
 //! # Invariants
 //!
-//! - The crate sends on the calling thread over a blocking socket, so its layer is never handed to
-//!   the speakers themselves, only to the thread of [`super::forward`], which says why.
+//! - The crate writes to a blocking socket on the calling thread, so its layer is used only by the
+//!   thread of [`super::forward`], which explains why.
 //!
 //! # Not here
 //!
-//! Whether there is a journal to write to: [`super::logging`].
+//! Detecting whether there is a journal to write to: [`super::logging`].
 
 use std::io;
 
@@ -22,10 +22,11 @@ use tracing_subscriber::EnvFilter;
 
 use super::forward::{Flush, Forward, forward};
 
-/// The name the journal shows in front of each line.
+/// The syslog identifier that the journal shows in front of each line.
 const IDENTIFIER: &str = "k3s-server";
 
-/// The journal's layer for all threads; `filter` as for [`forward`]. Fails when no journal listens.
+/// Opens the journal, and returns a non-blocking layer for it. `filter` is passed to [`forward`].
+/// Fails if journald is not listening.
 pub fn open(filter: EnvFilter) -> io::Result<(Forward, Flush)> {
     let journal = Layer::new()?
         .with_field_prefix(None)
@@ -34,7 +35,8 @@ pub fn open(filter: EnvFilter) -> io::Result<(Forward, Flush)> {
     forward(journal, filter)
 }
 
-/// syslog's priority for a level. INFO is 6: "informational", not "notice" as the crate has it.
+/// Maps log levels to syslog priorities. INFO is 6 ("informational") rather than the crate's
+/// default, "notice".
 fn priorities() -> PriorityMappings {
     PriorityMappings {
         info: Priority::Informational,
@@ -43,8 +45,8 @@ fn priorities() -> PriorityMappings {
     }
 }
 
-/// Against the real crate, whose socket has a fixed path: each test runs in a mount namespace of
-/// its own, with an empty `/run` in which a stand-in for journald listens.
+/// Tests with the real crate, whose socket path is fixed. Each test runs in its own mount
+/// namespace, with an empty `/run` in which a fake journald listens.
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -62,15 +64,15 @@ mod tests {
 
     const DIRECTORY: &str = "/run/systemd/journal";
 
-    /// Makes a private, empty /run, says as systemd does that stderr is the journal, and runs the
-    /// rest of its arguments.
+    /// A script that mounts a private `/run`, declares stderr to be the journal as systemd does,
+    /// and runs its arguments.
     const SCRIPT: &str = "mount -t tmpfs tmpfs /run || exit 1
         JOURNAL_STREAM=$(stat -L -c %d:%i /proc/self/fd/2) exec \"$@\"";
 
-    /// Runs the test in its namespace and returns what it left on stderr; `None` where none can be
-    /// made.
+    /// Runs the test in a new namespace and returns its stderr, or `None` if no namespace can be
+    /// created.
     fn run_in_namespace(test: &str) -> Option<String> {
-        // As root, or as any user where user namespaces are allowed.
+        // This works as root, or as any user if user namespaces are allowed.
         for way in ["--mount", "--map-root-user --mount"] {
             let unshare = || {
                 let mut command = Command::new("unshare");
@@ -86,7 +88,7 @@ mod tests {
         None
     }
 
-    /// A stand-in for journald.
+    /// A fake journald.
     struct Journald(UnixDatagram);
 
     impl Journald {
@@ -97,7 +99,7 @@ mod tests {
             Self(socket)
         }
 
-        /// The next non-empty entry, decoded by the rules of the native protocol.
+        /// Receives the next non-empty entry, and decodes it from the native protocol.
         fn next(&self) -> BTreeMap<String, String> {
             let mut buffer = vec![0; 256 * 1024];
             loop {
@@ -206,15 +208,15 @@ mod tests {
         let journald = Journald::listen();
         let logs = start();
 
-        // More than the queue and any socket buffer hold. Sent by this thread, this would never
-        // end.
-        let said = LINES_MAX + 20_000;
-        for line in 0..said {
+        // Log more than the queue and any socket buffer can hold. Without the writer thread, this
+        // would block forever.
+        let total = LINES_MAX + 20_000;
+        for line in 0..total {
             tracing::info!({ fields::INDEX } = line, "line {line}");
         }
         let ending = thread::spawn(move || drop(logs));
         let (mut arrived, mut lost) = (0, 0);
-        while arrived + lost < said {
+        while arrived + lost < total {
             let entry = journald.next();
             if let Some(count) = entry.get("K3S_LINES_LOST") {
                 lost += count.parse::<usize>().unwrap();

@@ -1,4 +1,4 @@
-//! The call counters behind a real listener.
+//! Tests the gRPC call counters behind a real listener.
 
 use std::time::SystemTime;
 
@@ -6,7 +6,8 @@ use super::grpc::CountCalls;
 use k3s_server_base::metrics::{Metrics, Versions};
 use k3s_server_cluster::listen::{Caps, Listeners, Security};
 
-/// The whole way of a call: TLS, caps, call counters, a tonic service, and back.
+/// Exercises the whole path of a call: the listener with its limits, the counters, and a tonic
+/// service.
 #[tokio::test]
 async fn grpc_calls_through_the_listener_are_counted() {
     let versions = Versions { server: "3.6.5", cluster: "3.6", daemon: "0.1.0" };

@@ -1,13 +1,14 @@
-//! Decides where log lines go, and how they look on a terminal.
+//! Chooses where log lines go, and formats them for a terminal.
 //!
-//! To the journal if stderr is connected to it and its socket is there, else to stderr as text. The
-//! decision is a pure function of what the environment says, so that a daemon started by hand in a
-//! terminal prints where its user looks.
+//! Lines go to the journal if stderr is connected to it and its socket exists, and otherwise to
+//! stderr as text. The choice depends only on the environment, so a daemon that is started manually
+//! prints to its terminal.
 //!
 //! # Invariants
 //!
-//! - No task waits for the journal; see [`super::forward`]. Text on stderr is written by the task
-//!   itself: it is read while it appears, and must not stay behind when the process is killed.
+//! - No task blocks on the journal; see [`super::forward`]. Text on stderr is written
+//!   synchronously, because it is read as it appears and must not be lost when the process is
+//!   killed.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -33,66 +34,67 @@ use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_settings::config::{ProblemSeverity, Problems};
 
-/// Ours from INFO up; of the libraries only what is wrong. openraft warns of every heartbeat that a
-/// dead node does not answer, several times a second for as long as it is dead, and calls it an
-/// error that no caller waits for an answer any more. Whatever counts has an event of ours: a new
-/// leader, a member that cannot be reached, why Raft stopped.
+/// The default filter: INFO and above for our code, and only problems from libraries.
+///
+/// openraft warns about every failed heartbeat, several times a second for as long as a node is
+/// down, and logs an error when a caller stops waiting for a response. Everything that matters has
+/// an event of our own: a new leader, an unreachable member, and the reason why Raft stopped.
 const FILTER: &str = "warn,openraft=error,openraft::raft=off,k3s_server=info";
-/// The same with `--debug`, which is for our own steps: openraft's would be fifty lines a second on
-/// an idle server.
+/// The filter for `--debug`, which enables only our own debug lines. openraft would log fifty lines
+/// a second on an idle server.
 const FILTER_DEBUG: &str = "warn,openraft=error,openraft::raft=off,k3s_server=debug";
 
-/// The packages below the program's own.
+/// The library packages that a filter's module names are expanded to.
 const LAYERS: [&str; 8] =
     ["base", "store", "settings", "cluster", "api", "host", "data", "appliance"];
 
 /// The packages that a filter names as if each were a module: `k3s_server::raft`.
 const PACKAGES_AS_MODULES: [&str; 2] = ["raft", "k3s"];
 
-/// What the user asked for.
+/// The logging options from the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Logging {
-    /// `--debug`.
+    /// Whether `--debug` was given.
     pub debug: bool,
-    /// A filter such as `k3s_server::raft=debug,info`; stronger than `debug`.
+    /// A filter such as `k3s_server::raft=debug,info`, which overrides `debug`.
     pub filter: Option<String>,
 }
 
-/// Why logging could not be set up.
+/// An error while setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
-    /// The filter cannot be read.
+    /// The filter cannot be parsed.
     #[error(
-        "log filter is not usable: found `{filter}`, expected parts like `info` or `k3s_server::raft=debug`"
+        "invalid log filter: found `{filter}`, expected directives such as `info` or \
+         `k3s_server::raft=debug`"
     )]
     Filter {
-        /// What was found.
         filter: String,
-        /// Where it stops making sense.
         #[source]
         source: ParseError,
     },
-    /// Something in this process has set up logging before.
+    /// Logging was already set up in this process.
     #[error("logging is already set up")]
     AlreadySet,
 }
 
-/// Where lines go.
+/// The destination of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The systemd journal, with fields.
     Journal,
     /// Text on stderr.
     Text {
-        /// With colours.
+        /// Whether to use terminal colours.
         colour: bool,
     },
 }
 
-/// What the process can see of its surroundings.
+/// The parts of the process environment that determine the log destination.
 #[derive(Clone, Debug, Default)]
-struct Surroundings {
-    /// `$JOURNAL_STREAM`: device and inode of the stream systemd connected to the journal.
+struct LogEnvironment {
+    /// The value of `$JOURNAL_STREAM`: the device and inode of the stream that systemd connected to
+    /// the journal.
     journal_stream: Option<String>,
     /// Device and inode of stderr.
     stderr: Option<(u64, u64)>,
@@ -100,8 +102,8 @@ struct Surroundings {
     no_colour: bool,
 }
 
-impl Surroundings {
-    fn look() -> Self {
+impl LogEnvironment {
+    fn detect() -> Self {
         let stderr = std::fs::metadata("/proc/self/fd/2").ok();
         Self {
             journal_stream: std::env::var("JOURNAL_STREAM").ok(),
@@ -111,8 +113,8 @@ impl Surroundings {
         }
     }
 
-    /// The variable is inherited by everything systemd's child starts, a login shell included, so
-    /// it must also name our own stderr. With stderr pointed elsewhere, the text is wanted there.
+    /// Chooses the destination. `$JOURNAL_STREAM` is inherited by all descendants of a service,
+    /// including login shells, so the journal is used only if the variable matches our own stderr.
     fn output(&self) -> Output {
         let stream = self.stderr.map(|(device, inode)| format!("{device}:{inode}"));
         if stream.is_some() && stream == self.journal_stream {
@@ -123,14 +125,14 @@ impl Surroundings {
     }
 }
 
-/// Logging, set up. Keep it until the process ends: dropping it gets the last lines out, the reason
-/// of the end among them.
+/// A guard for the active logging setup. Keep it until the process ends: dropping it flushes the
+/// last lines, including the reason for the exit.
 #[derive(Debug)]
 #[must_use = "without it the last lines of the process are lost"]
 pub struct Logs {
-    /// Where lines go.
+    /// The destination of log lines.
     pub output: Output,
-    /// What was left out because it had just been said.
+    /// The rate limiter for repeated lines.
     pub repeats: Repeats,
     _flush: Option<Flush>,
 }
@@ -141,10 +143,10 @@ impl Drop for Logs {
     }
 }
 
-/// Sets up logging for the process. Call it once, first thing.
+/// Sets up logging for the process. Call it once, at the very start.
 pub fn init(logging: &Logging) -> Result<Logs, LoggingError> {
     let filter = filter(logging)?;
-    let output = Surroundings::look().output();
+    let output = LogEnvironment::detect().output();
     let repeats = Repeats::new(host::env().clock);
     let colour = match output {
         Output::Text { colour } => colour,
@@ -154,7 +156,7 @@ pub fn init(logging: &Logging) -> Result<Logs, LoggingError> {
                 set(journal.with(repeats.clone()))?;
                 return Ok(Logs { output, repeats, _flush: Some(flush) });
             }
-            // No socket: stderr still leads to the journal, as plain lines.
+            // Without the socket, stderr still reaches the journal as plain lines.
             Err(_) => false,
         },
     };
@@ -181,8 +183,9 @@ fn filter(logging: &Logging) -> Result<EnvFilter, LoggingError> {
         .map_err(|source| LoggingError::Filter { filter: text, source })
 }
 
-/// Adds `k3s_server_cluster::peers` and so on to `k3s_server::peers`. The target of a log line
-/// begins with its package, and a user need not know which package holds a module.
+/// Expands a directive such as `k3s_server::peers` to `k3s_server_cluster::peers` and every other
+/// package. A log target begins with its package, and users should not need to know which package
+/// holds a module.
 fn in_every_layer(filter: &str) -> String {
     let mut all = filter.to_owned();
     for module in filter.split(',').filter_map(|part| part.trim().strip_prefix("k3s_server::")) {
@@ -194,10 +197,11 @@ fn in_every_layer(filter: &str) -> String {
     all
 }
 
-/// One event as text: time, level, message, fields, and the remedy on a line of its own.
+/// A formatter for one event as text: time, level, message and fields, with the fix on its own
+/// line.
 ///
-/// Control characters from outside are shown, not obeyed, and further lines of a message are
-/// indented: nothing that a peer or a file sends us can look like a line of its own.
+/// Control characters are escaped and continuation lines are indented, so that text from a peer or
+/// a file cannot forge a log line.
 #[derive(Clone, Copy, Debug)]
 pub struct Text;
 
@@ -229,7 +233,7 @@ where
     }
 }
 
-/// Padded name and terminal colour.
+/// Returns a level's padded name and its terminal colour.
 const fn level(level: Level) -> (&'static str, u8) {
     match level {
         Level::ERROR => ("ERROR", 31),
@@ -291,7 +295,7 @@ fn printable(text: &str) -> String {
     out
 }
 
-/// Says what was wrong with the configuration without being an error.
+/// Logs the configuration's warnings.
 pub fn announce_warnings(problems: &Problems) {
     for problem in problems.iter().filter(|problem| problem.severity == ProblemSeverity::Warning) {
         announce!(
@@ -310,27 +314,27 @@ mod tests {
     use k3s_server_base::announce;
     use k3s_server_base::events::EventId;
 
-    fn surroundings() -> Surroundings {
-        Surroundings { stderr: Some((26, 4711)), ..Surroundings::default() }
+    fn environment() -> LogEnvironment {
+        LogEnvironment { stderr: Some((26, 4711)), ..LogEnvironment::default() }
     }
 
     #[test]
     fn stderr_connected_to_the_journal_means_journal() {
         let stream = Some("26:4711".to_owned());
-        let here = Surroundings { journal_stream: stream, ..surroundings() };
+        let here = LogEnvironment { journal_stream: stream, ..environment() };
         assert_eq!(here.output(), Output::Journal);
     }
 
     /// A login shell inherits JOURNAL_STREAM from the session that systemd started.
     #[test]
     fn inherited_variable_does_not_hide_lines_from_a_terminal() {
-        let here = Surroundings {
+        let here = LogEnvironment {
             journal_stream: Some("26:1".to_owned()),
             terminal: true,
-            ..surroundings()
+            ..environment()
         };
         assert_eq!(here.output(), Output::Text { colour: true });
-        let dumb = Surroundings { no_colour: true, ..here };
+        let dumb = LogEnvironment { no_colour: true, ..here };
         assert_eq!(dumb.output(), Output::Text { colour: false });
     }
 
@@ -356,14 +360,14 @@ mod tests {
         }
     }
 
-    fn text_of(say: impl FnOnce()) -> String {
+    fn text_of(emit: impl FnOnce()) -> String {
         let sink = Sink::default();
         let writer = sink.clone();
         let layer = tracing_subscriber::fmt::layer()
             .with_ansi(false)
             .with_writer(move || writer.clone())
             .event_format(Text);
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), say);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), emit);
         let bytes = sink.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
@@ -382,9 +386,9 @@ mod tests {
             tracing::warn!(target: "zbus::connection", "something is wrong");
         });
         let bytes = sink.0.lock().unwrap().clone();
-        let said = String::from_utf8(bytes).unwrap();
-        assert!(said.contains("of ours") && said.contains("something is wrong"), "{said}");
-        assert_eq!(said.lines().count(), 2, "{said}");
+        let logged = String::from_utf8(bytes).unwrap();
+        assert!(logged.contains("of ours") && logged.contains("something is wrong"), "{logged}");
+        assert_eq!(logged.lines().count(), 2, "{logged}");
     }
 
     #[test]
@@ -400,9 +404,9 @@ mod tests {
             tracing::debug!(target: "k3s_server_cluster::peers", "a step of another module");
             tracing::debug!("a step of this module");
         });
-        let said = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
-        assert!(said.contains("of Raft") && said.contains("of this module"), "{said}");
-        assert_eq!(said.lines().count(), 2, "{said}");
+        let logged = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
+        assert!(logged.contains("of Raft") && logged.contains("of this module"), "{logged}");
+        assert_eq!(logged.lines().count(), 2, "{logged}");
     }
 
     #[test]

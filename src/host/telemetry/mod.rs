@@ -1,20 +1,20 @@
-//! Shows what the daemon does: the journal, the terminal, and HTTP on port 2381.
+//! The daemon's observability: logging to the journal or a terminal, and HTTP on port 2381.
 //!
 //! # Shape
 //!
-//! [`logging`] chooses between [`journal`] and text; [`repeat`] keeps both from saying the same
-//! thing all day, and [`http2`] from speaking in a library's words. [`http`] serves metrics and
-//! health, [`grpc`] counts calls.
+//! [`logging`] chooses between the [`journal`] and text. [`repeat`] rate-limits repeated lines, and
+//! [`http2`] translates the `h2` library's messages. [`http`] serves metrics and health, and
+//! [`grpc`] counts calls.
 //!
 //! # Invariants
 //!
-//! - Observing never blocks what it observes: a stalled journal loses lines, a scrape reads
+//! - Observability never blocks the server: a stalled journal loses lines, and a scrape reads
 //!   atomics.
-//! - A metric name is an interface; it never changes its meaning.
+//! - A metric name is an interface, and never changes its meaning.
 //!
 //! # Not here
 //!
-//! What is said, and the names of its fields: [`k3s_server_base::events`]. Counting:
+//! The events and their field names: [`k3s_server_base::events`]. The counters:
 //! [`k3s_server_base::metrics`].
 
 pub mod forward;

@@ -1,21 +1,22 @@
-//! Limits repeated log lines: the first few are written, then one count a minute.
+//! Rate-limits repeated log lines: the first few are written, followed by one count per minute.
 //!
-//! A peer that is gone, a client with a wrong certificate, a card that pauses: each can say the
-//! same thing several times a second for days. On a board whose journal is on the card that is
-//! wear; anywhere it hides what matters. journald's own limit is no help: it drops whatever comes,
-//! ours only what was already said.
+//! An unreachable peer, a client with a wrong certificate or a stalling card can each produce the
+//! same line several times a second for days. That wears a card that holds the journal, and hides
+//! important lines. journald's own rate limit does not help, because it drops any line, whereas
+//! this one drops only repeats.
 //!
 //! # Shape
 //!
-//! [`Window`] (pure) decides for one text. [`Repeats`] is a layer in front of those that write;
-//! [`Repeats::tell`] says what was left out. `server` calls it every few seconds.
+//! [`Window`] decides for one message, without I/O. [`Repeats`] is a layer in front of the writing
+//! layers, and [`Repeats::tell`] logs the counts of suppressed lines. `server` calls it every few
+//! seconds.
 //!
 //! # Invariants
 //!
-//! - The first [`BURST`] lines of a minute are written as they come. Of those left out the number
-//!   is told, at the same level.
-//! - What the operator turned on to see everything (DEBUG, TRACE) is not limited.
-//! - At most [`TEXTS_MAX`] texts are remembered; what does not fit is written.
+//! - The first [`BURST`] lines of a minute are written immediately. The number of suppressed lines
+//!   is logged later, at the same level.
+//! - DEBUG and TRACE lines are not limited, because the operator enabled them to see everything.
+//! - At most [`TEXTS_MAX`] messages are tracked. Further messages are always written.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -27,42 +28,42 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use crate::telemetry::http2::Heard;
+use crate::telemetry::http2::InterceptedProblems;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields, trouble};
 
-/// Lines of one text that are written in a window.
+/// The number of identical lines that are written per window.
 const BURST: u32 = 5;
 
-/// For how long a text is watched from its first line on.
+/// The length of a window, measured from a message's first line.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Texts that are watched at the same time.
+/// The maximum number of messages that are tracked at the same time.
 const TEXTS_MAX: usize = 256;
 
-/// Longest text that is remembered.
+/// The length to which a tracked message is truncated.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// One text in one window.
+/// The counts for one message in one window.
 #[derive(Clone, Copy, Debug)]
 struct Window {
     began: Instant,
     written: u32,
-    left_out: u32,
+    suppressed: u32,
 }
 
 impl Window {
     const fn new(now: Instant) -> Self {
-        Self { began: now, written: 0, left_out: 0 }
+        Self { began: now, written: 0, suppressed: 0 }
     }
 
-    /// Whether one more line is written.
+    /// Counts one more line, and returns whether to write it.
     const fn admit(&mut self) -> bool {
         let admitted = self.written < BURST;
         if admitted {
             self.written += 1;
         } else {
-            self.left_out += 1;
+            self.suppressed += 1;
         }
         admitted
     }
@@ -72,7 +73,7 @@ impl Window {
     }
 }
 
-/// What identifies a line.
+/// The message and event id by which repeated lines are recognized.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Text {
     message: String,
@@ -107,12 +108,12 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// The layer. Cheap to clone; see the module documentation.
+/// A shared layer that suppresses repeated log lines.
 #[derive(Clone)]
 pub struct Repeats {
     clock: Arc<dyn Clock>,
     texts: Arc<Mutex<HashMap<(Level, Text), Window>>>,
-    heard: Heard,
+    heard: InterceptedProblems,
 }
 
 impl fmt::Debug for Repeats {
@@ -122,29 +123,28 @@ impl fmt::Debug for Repeats {
 }
 
 impl Repeats {
-    /// Nothing was said yet.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, texts: Arc::default(), heard: Heard::default() }
+        Self { clock, texts: Arc::default(), heard: InterceptedProblems::default() }
     }
 
     fn texts(&self) -> MutexGuard<'_, HashMap<(Level, Text), Window>> {
         self.texts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the line is written. A text whose window is over and of which nothing was left out
-    /// begins a new one.
+    /// Returns whether to write this line. A new window starts if the previous one has ended
+    /// without suppressing anything.
     fn admit(&self, level: Level, text: Text) -> bool {
         let now = self.clock.now();
         let mut texts = self.texts();
         let key = (level, text);
         if let Some(window) = texts.get_mut(&key) {
-            if window.is_over(now) && window.left_out == 0 {
+            if window.is_over(now) && window.suppressed == 0 {
                 *window = Window::new(now);
             }
             return window.admit();
         }
         if TEXTS_MAX <= texts.len() {
-            texts.retain(|_, window| !window.is_over(now) || 0 < window.left_out);
+            texts.retain(|_, window| !window.is_over(now) || 0 < window.suppressed);
         }
         if texts.len() < TEXTS_MAX {
             let mut window = Window::new(now);
@@ -154,8 +154,8 @@ impl Repeats {
         true
     }
 
-    /// Says what a library said of clients, and what was left out in windows that are over, or in
-    /// all of them. To be called every few seconds, and at the end.
+    /// Logs the intercepted `h2` problems, and the suppressed counts of all windows that have
+    /// ended, or of all windows if `all` is set. Call it every few seconds, and at exit.
     pub fn tell(&self, all: bool) {
         self.heard.tell();
         let now = self.clock.now();
@@ -163,19 +163,24 @@ impl Repeats {
         let mut over = Vec::new();
         self.texts().retain(|key, window| {
             let is_over = all || window.is_over(now);
-            if is_over && 0 < window.left_out {
+            if is_over && 0 < window.suppressed {
                 over.push((key.clone(), *window));
             }
             !is_over
         });
-        // Not while the table is locked: the lines come by here.
+        // Log only after releasing the lock, because these lines pass through this layer too.
         for ((level, text), window) in over {
-            say(level, &text, window.left_out, now.saturating_duration_since(window.began));
+            log_suppressed(
+                level,
+                &text,
+                window.suppressed,
+                now.saturating_duration_since(window.began),
+            );
         }
     }
 }
 
-fn say(level: Level, text: &Text, count: u32, time: Duration) {
+fn log_suppressed(level: Level, text: &Text, count: u32, time: Duration) {
     let (message, id, seconds) = (&text.message, text.id.as_deref(), time.as_secs().max(1));
     macro_rules! at {
         ($level:ident) => {
@@ -196,7 +201,7 @@ fn say(level: Level, text: &Text, count: u32, time: Duration) {
 
 impl<S: Subscriber> Layer<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _context: Context<'_, S>) -> bool {
-        if self.heard.takes(event) {
+        if self.heard.intercept(event) {
             return false;
         }
         let level = *event.metadata().level();
@@ -239,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Runs it with a limited log, and returns the lines.
+    /// Runs `act` with a rate-limited log, and returns the lines written.
     fn lines(act: impl FnOnce(&Repeats, &ManualClock)) -> Vec<String> {
         let clock = ManualClock::new();
         let repeats = Repeats::new(Arc::new(clock.clone()));
@@ -257,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_repeats_is_told_with_its_number() {
+    fn repeated_line_is_summarized_with_its_count() {
         let lines = lines(|repeats, clock| {
             for _ in 0..42 {
                 tracing::warn!(peer = "x", "pi-2 does not answer");
@@ -273,13 +278,13 @@ mod tests {
         assert_eq!(count("pi-2 does not answer peer"), 5);
         assert_eq!(count("pi-2 does not answer (repeated 37 times in 60 s)"), 1, "{lines:#?}");
         assert_eq!(count("something else (repeated 37 times in 60 s)"), 1);
-        assert_eq!(count("all of it"), 42, "what was turned on to be seen is seen");
-        let told = lines.iter().find(|line| line.contains("pi-2 does not answer (rep")).unwrap();
-        assert!(told.trim_start().starts_with("WARN"), "{told}");
+        assert_eq!(count("all of it"), 42, "debug lines are not limited");
+        let summary = lines.iter().find(|line| line.contains("pi-2 does not answer (rep")).unwrap();
+        assert!(summary.trim_start().starts_with("WARN"), "{summary}");
     }
 
     #[test]
-    fn a_line_now_and_then_is_never_left_out_and_the_end_tells_the_rest() {
+    fn occasional_line_is_never_suppressed_and_exit_flushes_the_counts() {
         let lines = lines(|repeats, clock| {
             for _ in 0..20 {
                 tracing::warn!("rare");
@@ -291,13 +296,13 @@ mod tests {
             repeats.tell(true);
         });
         assert_eq!(lines.iter().filter(|line| line.contains("rare")).count(), 20);
-        let told = lines.last().unwrap();
-        assert!(told.contains("no leader (repeated 2 times in 1 s)"), "{told}");
-        assert!(told.contains(&EventId::LeaderLost.to_string()), "{told}");
+        let summary = lines.last().unwrap();
+        assert!(summary.contains("no leader (repeated 2 times in 1 s)"), "{summary}");
+        assert!(summary.contains(&EventId::LeaderLost.to_string()), "{summary}");
     }
 
     #[test]
-    fn endless_different_texts_are_all_written_and_not_all_remembered() {
+    fn distinct_messages_are_all_written_with_bounded_memory() {
         let lines = lines(|repeats, _clock| {
             for number in 0..TEXTS_MAX * 2 {
                 tracing::info!("number {number}");

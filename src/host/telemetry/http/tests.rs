@@ -1,4 +1,4 @@
-//! The endpoints over a real HTTP connection, with the node replaced by a few switches.
+//! Tests the endpoints over a real HTTP connection, with a fake node.
 
 use std::sync::Mutex;
 use std::time::SystemTime;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use super::*;
 use k3s_server_base::metrics::Versions;
 
-/// A node whose health is whatever the test says.
+/// A fake node with configurable health.
 #[derive(Clone, Debug)]
 struct Node {
     leader: bool,
@@ -64,7 +64,7 @@ fn metrics() -> Arc<Metrics> {
     Arc::new(Metrics::new(versions, SystemTime::UNIX_EPOCH))
 }
 
-/// A connection to a server with this node behind it.
+/// Starts a server for `node`, and returns a connection to it.
 fn connect(node: Node, metrics: &Arc<Metrics>) -> (DuplexStream, tokio::task::JoinHandle<()>) {
     let (client, server) = tokio::io::duplex(64 * 1024);
     let version = VersionResponse { server: "3.6.5", cluster: "3.6.0", storage: "3.6.0" };
@@ -74,7 +74,7 @@ fn connect(node: Node, metrics: &Arc<Metrics>) -> (DuplexStream, tokio::task::Jo
     (client, served)
 }
 
-/// Status and body of one request.
+/// Sends one request, and returns the status and the body.
 async fn ask(node: Node, method: &str, path: &str) -> (u16, String) {
     let (status, _, body) = ask_counting(node, method, path, &metrics()).await;
     (status, body)
@@ -97,7 +97,7 @@ async fn ask_counting(
 }
 
 #[tokio::test]
-async fn healthy_node_answers_as_etcd_does() {
+async fn healthy_node_responds_like_etcd() {
     let body = r#"{"health":"true","reason":""}"#;
     assert_eq!(ask(Node::default(), "GET", "/health").await, (200, body.to_owned()));
     let version = r#"{"etcdserver":"3.6.5","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
@@ -159,7 +159,7 @@ async fn single_checks_have_their_own_path() {
 }
 
 #[tokio::test]
-async fn only_get_is_answered() {
+async fn only_get_is_allowed() {
     for path in ["/health", "/readyz", "/metrics"] {
         let (status, head, _) = ask_counting(Node::default(), "POST", path, &metrics()).await;
         assert_eq!(status, 405, "{path}");
@@ -177,7 +177,7 @@ async fn check_that_hangs_fails_after_its_timeout() {
     assert!(started.elapsed() >= CHECK_TIMEOUT);
 }
 
-/// Otherwise a few idle connections keep all other clients out (the slow-loris attack).
+/// Without this, a few idle connections could lock out all other clients (a slowloris attack).
 #[tokio::test(start_paused = true)]
 async fn connection_without_headers_is_closed() {
     let (mut client, _served) = connect(Node::default(), &metrics());
