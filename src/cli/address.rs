@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Arg;
+use clap::{Args, Subcommand};
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::with_keys;
+use super::options::ConfigFlags;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::record::{self};
 use k3s_server_appliance::cluster_address::setting::AddressSetting;
@@ -25,47 +25,58 @@ use k3s_server_settings::config::{Config, usable_as_cluster_address};
 const HOLDER_POLLS: u32 = 120;
 const HOLDER_POLL: Duration = Duration::from_millis(250);
 
-pub(super) fn parser() -> clap::Command {
-    let address = Arg::new("address")
-        .required(true)
-        .value_name("ADDRESS")
-        .value_parser(clap::value_parser!(IpAddr))
-        .help("A free IPv4 address in the servers' network, outside the router's DHCP range");
-    with_keys(clap::Command::new("address"), false)
-        .about("Show, set or remove the address that one living server holds for the cluster")
-        .disable_help_subcommand(true)
-        .subcommands([
-            with_keys(clap::Command::new("set"), false)
-                .about("Give the cluster this address, in place of the one that it has")
-                .long_about(
-                    "Give the cluster this address, in place of the one that it has. For root on a server \
+#[derive(Args)]
+#[command(about = "Show, set or remove the address that one living server holds for the cluster")]
+pub(super) struct AddressArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[command(subcommand)]
+    command: Option<AddressCommand>,
+}
+
+#[derive(Subcommand)]
+enum AddressCommand {
+    #[command(about = "Give the cluster this address, in place of the one that it has")]
+    #[command(
+        long_about = "Give the cluster this address, in place of the one that it has. For root on a server \
                      whose K3s runs. An address that another device answers for is refused. K3s on this \
-                     server is restarted once if its certificate lacks the address; pods go on meanwhile.",
-                )
-                .arg(address),
-            with_keys(clap::Command::new("remove"), false)
-                .about("Leave the cluster without an address; the servers keep their own"),
-            clap::Command::new("hand-over")
-                .about("Move the address to another server; what k3s.service runs before it stops")
-                .hide(true),
-            clap::Command::new("serve")
-                .about("Do the network's part; what k3s-server-cluster-address@.service runs")
-                .hide(true),
-        ])
+                     server is restarted once if its certificate lacks the address; pods go on meanwhile."
+    )]
+    Set {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[arg(
+            help = "A free IPv4 address in the servers' network, outside the router's DHCP range"
+        )]
+        address: IpAddr,
+    },
+    #[command(about = "Leave the cluster without an address; the servers keep their own")]
+    Remove {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
+    /// Move the address to another server (run by k3s.service before it stops)
+    #[command(hide = true)]
+    HandOver,
+    /// Configure the network interface (run by k3s-server-cluster-address@.service)
+    #[command(hide = true)]
+    Serve,
 }
 
 /// The units' commands read no configuration.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    match (call.subcommand(), call.value("address")) {
-        (_, Some(address)) => block_on(set(&call.config()?, address, call.out))?,
-        (Some("remove"), _) => block_on(remove(&call.config()?, call.out))?,
-        (Some("hand-over"), _) => {
+pub(super) fn run(args: AddressArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    match args.command {
+        Some(AddressCommand::Set { address, .. }) => {
+            block_on(set(&call.config()?, address, call.out))?
+        }
+        Some(AddressCommand::Remove { .. }) => block_on(remove(&call.config()?, call.out))?,
+        Some(AddressCommand::HandOver) => {
             cluster_address::hand_over(Path::new(run_dir::DAEMON));
             Ok(())
         }
-        (Some(_), _) => block_on(unit::run())?
+        Some(AddressCommand::Serve) => block_on(unit::run())?
             .map_err(|error| CommandFailure::failed(format!("the cluster address: {error}"))),
-        (None, _) => block_on(show(&call.config()?, call.out))?,
+        None => block_on(show(&call.config()?, call.out))?,
     }
 }
 

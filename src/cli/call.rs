@@ -1,13 +1,12 @@
 //! One call of a command: its arguments, the world around it, and where it prints.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write};
-use std::path::PathBuf;
 
 use clap::ArgMatches;
 
 use super::environment::CommandEnvironment;
 use super::failure::CommandFailure;
-use super::options::{Format, SERVER, given, without_supervisor};
+use super::options::{TargetFlags, given, without_supervisor};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
@@ -17,10 +16,6 @@ use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSourc
 /// What every command gets.
 pub(super) struct Call<'a> {
     pub(super) world: &'a CommandEnvironment,
-    /// The words after the program's name: `["member", "remove"]`.
-    pub(super) path: Vec<&'a str>,
-    /// The arguments of the last of them.
-    pub(super) matches: &'a ArgMatches,
     /// The keys that were given as flags. `token --config FILE rotate` means that file, too.
     pub(super) given: Vec<CommandLineArgument>,
     pub(super) out: &'a mut dyn Write,
@@ -29,52 +24,11 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     pub(super) fn new(
         world: &'a CommandEnvironment,
-        all: &'a ArgMatches,
+        matches: &ArgMatches,
         out: &'a mut dyn Write,
     ) -> Self {
-        let mut call = Self { world, path: Vec::new(), matches: all, given: Vec::new(), out };
-        while let Some((name, matches)) = call.matches.subcommand() {
-            call.path.push(name);
-            call.matches = matches;
-            call.given.extend(given(matches));
-        }
-        call
-    }
-
-    /// The second word, if there is one.
-    pub(super) fn subcommand(&self) -> Option<&'a str> {
-        self.path.get(1).copied()
-    }
-
-    /// The value of an argument, if the command has it and it was given.
-    pub(super) fn value<T: Clone + Send + Sync + 'static>(&self, name: &str) -> Option<T> {
-        self.matches.try_get_one::<T>(name).ok().flatten().cloned()
-    }
-
-    /// The same for an argument that may be repeated.
-    pub(super) fn values<T: Clone + Send + Sync + 'static>(&self, name: &str) -> Vec<T> {
-        self.matches.try_get_many::<T>(name).ok().flatten().into_iter().flatten().cloned().collect()
-    }
-
-    /// The value of an argument that the parser demands.
-    pub(super) fn word(&self, name: &str) -> String {
-        self.value(name).unwrap_or_default()
-    }
-
-    pub(super) fn flag(&self, name: &str) -> bool {
-        self.value(name).unwrap_or(false)
-    }
-
-    pub(super) fn directory(&self) -> PathBuf {
-        self.value("directory").unwrap_or_default()
-    }
-
-    pub(super) fn format(&self) -> Format {
-        match self.word("output").as_str() {
-            "json" => Format::Json,
-            "yaml" => Format::Yaml,
-            _ => Format::Text,
-        }
+        let levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
+        Self { world, given: levels.flat_map(given).collect(), out }
     }
 
     /// Where the configuration comes from.
@@ -109,11 +63,11 @@ impl<'a> Call<'a> {
 
     /// The server to ask, and with which files. A configuration that is wrong is no obstacle if
     /// everything was named.
-    pub(super) fn connection(&self) -> Result<ClientTarget, CommandFailure> {
-        let named = [self.values::<String>("endpoint"), self.values(SERVER)].concat();
-        let named = named.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
+    pub(super) fn connection(&self, target: &TargetFlags) -> Result<ClientTarget, CommandFailure> {
+        let named =
+            target.endpoint.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
         let endpoints: Vec<String> = named.map(without_supervisor).collect();
-        let files = ["cacert", "cert", "key"].map(|name| self.value::<PathBuf>(name));
+        let files = [&target.cacert, &target.cert, &target.key].map(Clone::clone);
         if let (false, [Some(authority), Some(certificate), Some(key)]) =
             (endpoints.is_empty(), files.clone())
         {
@@ -150,6 +104,7 @@ pub(super) fn confirm(question: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches as _;
     use expect_test::expect;
 
     use super::*;
@@ -167,8 +122,10 @@ mod tests {
         let world =
             CommandEnvironment { arguments: Vec::new(), variables, host, paths, width: None };
         let matches = parser(None).get_matches_from(format!("k3s-server {line}").split(' '));
+        let (_, last) = matches.subcommand().and_then(|(_, first)| first.subcommand()).unwrap();
+        let target = TargetFlags::from_arg_matches(last).unwrap();
         let ClientTarget { endpoints, files } =
-            Call::new(&world, &matches, &mut io::sink()).connection()?;
+            Call::new(&world, &matches, &mut io::sink()).connection(&target)?;
         let files = [files.authority, files.certificate, files.key];
         let files = files.map(|path| path.display().to_string());
         Ok(format!("{} {}\n", endpoints.join(" "), files.join(" ")))
@@ -179,16 +136,25 @@ mod tests {
         let file = "db-dir: /d\nclient-listen: [0.0.0.0:7379, \"[::]:7379\"]\n";
         let lines = [
             "flags show",
-            "token --db-dir=/before rotate",
+            "flags show --db-dir=/other",
             "member remove pi-2 --endpoint https://a:1,b:2 --endpoint=c:3",
             "member promote c1 --cert=/c --key=/k",
         ];
         expect![[r#"
             https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
-            https://127.0.0.1:7379 https://[::1]:7379 /before/tls/ca.crt /before/tls/client.crt /before/tls/client.key
+            https://127.0.0.1:7379 https://[::1]:7379 /other/tls/ca.crt /other/tls/client.crt /other/tls/client.key
             https://a:1 b:2 c:3 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
             https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /c /k
         "#]].assert_eq(&lines.map(|line| asked(file, line).unwrap()).concat());
+    }
+
+    #[test]
+    fn a_key_may_precede_the_subcommand() {
+        let matches =
+            parser(None).get_matches_from(["k3s-server", "token", "--db-dir=/d", "rotate"]);
+        let (world, out) = (CommandEnvironment::of_process(), &mut io::sink());
+        let given = Call::new(&world, &matches, out).given;
+        assert_eq!(given.iter().map(|one| one.key.name).collect::<Vec<_>>(), ["db-dir"]);
     }
 
     #[test]

@@ -3,14 +3,14 @@
 use std::io::{self, Write};
 use std::net::IpAddr;
 
-use clap::{Arg, ArgAction};
+use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use super::call::Call;
 use super::check::origin;
 use super::failure::CommandFailure;
 use super::flags;
-use super::options::{Format, output, with_keys};
+use super::options::{ConfigFlags, Format, TextOrJson};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
@@ -22,76 +22,76 @@ use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
 
-/// Arguments of `config new-board`.
-struct Order {
-    name: Option<String>,
-    host: Option<String>,
-    is_worker: bool,
+#[derive(Subcommand)]
+#[command(about = "Look at the configuration, or print that of a new board")]
+pub(super) enum ConfigCommand {
+    #[command(
+        about = "Print the merged configuration and where each value comes from, without secrets"
+    )]
+    Show {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[command(flatten)]
+        format: TextOrJson,
+        #[arg(help = "Show defaults too")]
+        #[arg(long)]
+        all: bool,
+    },
+    NewBoard(NewBoardArgs),
+    /// Print one value as written, and its source on a second line (for the board's scripts)
+    #[command(hide = true)]
+    Get {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        key: String,
+    },
 }
 
-pub(super) fn parser() -> clap::Command {
-    clap::Command::new("config")
-                .about("Look at the configuration, or print that of a new board")
-                .subcommand_required(true)
-                .disable_help_subcommand(true)
-                .subcommand(
-                    with_keys(clap::Command::new("show"), false)
-                        .about("Print the merged configuration and where each value comes from, without secrets")
-                        .arg(output())
-                        .arg(
-                            Arg::new("all")
-                                .long("all")
-                                .action(ArgAction::SetTrue)
-                                .help("Show defaults too"),
-                        ),
-                )
-                .subcommand(new_board_parser())
-                .subcommand(
-                    with_keys(clap::Command::new("get"), false)
-                        .about("Print one value as it is written, then its place; for the board's scripts")
-                        .hide(true)
-                        .arg(Arg::new("key").required(true)),
-                )
-}
-
-fn new_board_parser() -> clap::Command {
-    with_keys(clap::Command::new("new-board"), false)
-        .about("Print the configuration file of a new board or card, with the token and the cluster's flags")
-        .long_about(
-            "Print the configuration file of a new board or card: the address of this cluster, its token, and the \
+#[derive(Args)]
+#[command(
+    about = "Print the configuration file of a new board or card, with the token and the cluster's flags"
+)]
+#[command(
+    long_about = "Print the configuration file of a new board or card: the address of this cluster, its token, and the \
              settings that are the same on all servers. Run it as root on a server. A card with the name of a dead server \
-             takes that one's place.",
-        )
-        .arg(Arg::new("board").value_name("NAME").help("Name of the board [default: its host name]"))
-        .arg(
-            Arg::new("host")
-                .long("host")
-                .value_name("NAME")
-                .help("Name or address by which the board reaches the cluster [default: the cluster address, else a server's]"),
-        )
-        .arg(
-            Arg::new("worker")
-                .long("worker")
-                .action(ArgAction::SetTrue)
-                .help("For a board that runs pods and holds no datastore"),
-        )
+             takes that one's place."
+)]
+pub(super) struct NewBoardArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "Name of the board [default: its host name]")]
+    #[arg(value_name = "NAME")]
+    board: Option<String>,
+    #[arg(
+        help = "Name or address by which the board reaches the cluster [default: the cluster address, else a server's]"
+    )]
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    #[arg(help = "For a board that runs pods and holds no datastore")]
+    #[arg(long)]
+    worker: bool,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    if call.subcommand() == Some("show") {
-        return Ok(show(&call.config()?, call.format(), call.flag("all"), call.out)?);
+pub(super) fn run(command: ConfigCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    match command {
+        ConfigCommand::Show { format, all, .. } => {
+            Ok(show(&call.config()?, format.output, all, call.out)?)
+        }
+        ConfigCommand::NewBoard(args) => new_board(&call.config_of_k3s()?, &args, call.out),
+        ConfigCommand::Get { key, .. } => {
+            let written = config::written(&call.request());
+            let key = config::keys::find(&key).filter(|key| !key.is_secret());
+            let found = key.and_then(|key| written.one(key.name));
+            Ok(found.map_or(Ok(()), |it| writeln!(call.out, "{}\n{}", it.text, it.origin))?)
+        }
     }
-    if call.subcommand() == Some("get") {
-        let (written, key) = (config::written(&call.request()), call.value::<String>("key"));
-        let key = key.as_deref().and_then(config::keys::find).filter(|key| !key.is_secret());
-        let found = key.and_then(|key| written.one(key.name));
-        return Ok(found.map_or(Ok(()), |it| writeln!(call.out, "{}\n{}", it.text, it.origin))?);
-    }
-    let (name, host, is_worker) = (call.value("board"), call.value("host"), call.flag("worker"));
-    new_board(&call.config_of_k3s()?, &Order { name, host, is_worker }, call.out)
 }
 
-fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), CommandFailure> {
+fn new_board(
+    config: &Config,
+    args: &NewBoardArgs,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
     let failed = |error: &dyn std::fmt::Display| {
         CommandFailure::failed(error.to_string())
             .fix("run this as root, on a server where k3s-server and K3s are running")
@@ -102,12 +102,12 @@ fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), 
     let known = known.map_err(|error| failed(&error))?;
     // A K3s that has run before this datastore has a CA of its own, which the token does not name.
     let theirs = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
-    let is_other = order.is_worker && theirs.is_ok_and(|found| found != taken.authority);
+    let is_other = args.worker && theirs.is_ok_and(|found| found != taken.authority);
     let token = if is_other { taken.password.text() } else { taken.token };
-    let server = server_url(config, order)?;
-    let flags = (!order.is_worker).then_some(&known.record);
+    let server = server_url(config, args)?;
+    let flags = (!args.worker).then_some(&known.record);
     let file =
-        NewBoard { name: order.name.as_deref(), server: &server, token: &token, flags }.file();
+        NewBoard { name: args.board.as_deref(), server: &server, token: &token, flags }.file();
     if let Some(problems) = problems_of(&[("the new file".into(), file.clone())]) {
         return Err(CommandFailure::failed(format!(
             "no board would start with this file:\n{problems}"
@@ -117,9 +117,9 @@ fn new_board(config: &Config, order: &Order, out: &mut dyn Write) -> Result<(), 
 }
 
 /// The cluster address, else this server's, unless the new card is for this very board.
-fn server_url(config: &Config, order: &Order) -> Result<String, CommandFailure> {
+fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFailure> {
     let is_own =
-        order.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
+        args.board.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
     let shared = client::block_on(setting::ask(config))?.ok().flatten();
     let found = if let Some(address) = shared {
         Some(address.to_string())
@@ -130,14 +130,14 @@ fn server_url(config: &Config, order: &Order) -> Result<String, CommandFailure> 
     } else {
         config.node_ips.first().map(IpAddr::to_string)
     };
-    let host = order.host.clone().or(found).ok_or_else(|| {
+    let host = args.host.clone().or(found).ok_or_else(|| {
         CommandFailure::failed("no address of a server is known for this board")
             .fix("name it with --host")
     })?;
     let host =
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
     // To a server that joins, 6443 stands for the port of the other servers.
-    let port = if order.is_worker { config.text("https-listen-port") } else { "6443" };
+    let port = if args.worker { config.text("https-listen-port") } else { "6443" };
     Ok(format!("https://{host}:{port}"))
 }
 

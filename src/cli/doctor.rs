@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Arg;
+use clap::Args;
 use k3s_server_appliance::doctor::{self, LENGTH_MAX, TestResult};
 use k3s_server_base::env::host;
 use k3s_server_k3s::worker;
@@ -11,39 +11,36 @@ use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::Format;
-use super::options::{output, with_keys};
+use super::options::{ConfigFlagsWithDbDir, Format, TextOrJson};
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("doctor"), false)
-        .about("Test this board, and print a report without secrets")
-        .long_about(
-            "Test this board within two minutes: the kernel's features for K3s, a packet through a \
+#[derive(Args)]
+#[command(about = "Test this board, and print a report without secrets")]
+#[command(
+    long_about = "Test this board within two minutes: the kernel's features for K3s, a packet through a \
              bridged veth, the clock, the card's fsync times alone and beside a writer, and the \
              supply with all cores busy. Run it as root, with or without a running server. It \
              writes about 30 MiB and leaves nothing behind. The report holds no token, name, \
-             address or serial number.",
-        )
-        .mut_arg("db-dir", |flag| flag.hide(false))
-        .arg(output())
-        .arg(
-            Arg::new("seconds")
-                .long("seconds")
-                .value_name("SECONDS")
-                .value_parser(clap::value_parser!(u64).range(1..=LENGTH_MAX.as_secs()))
-                .help("Longest time for the card's test, and for the load [default: 20]"),
-        )
-        .after_help("Exit status: 0 no test failed, 1 a test failed, 64 wrong usage.")
+             address or serial number."
+)]
+#[command(after_help = "Exit status: 0 no test failed, 1 a test failed, 64 wrong usage.")]
+pub(super) struct DoctorArgs {
+    #[command(flatten)]
+    keys: ConfigFlagsWithDbDir,
+    #[command(flatten)]
+    format: TextOrJson,
+    #[arg(help = "Longest time for the card's test, and for the load [default: 20]")]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=LENGTH_MAX.as_secs()))]
+    seconds: Option<u64>,
 }
 
 /// Text is printed test by test, so that a board that dies under one has shown the others.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = call.config().ok();
     let is_worker = config.as_ref().is_some_and(worker::is_worker);
     let db_dir = config.map(|config| config.db_dir.clone());
     let (db_dir, length) =
-        (db_dir.as_deref(), call.value("seconds").map_or(LENGTH_MAX, Duration::from_secs));
-    let (format, out) = (call.format(), &mut *call.out);
+        (db_dir.as_deref(), args.seconds.map_or(LENGTH_MAX, Duration::from_secs));
+    let (format, out) = (args.format.output, &mut *call.out);
     let (mut findings, mut printed) = (Vec::new(), Ok(()));
     let mut tell = |finding: doctor::DoctorFinding| {
         if format == Format::Text && printed.is_ok() {

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use clap::Arg;
+use clap::Subcommand;
 use serde_json::json;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -10,9 +10,8 @@ use tonic::transport::Channel;
 use super::admin::{AdminError, majority};
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::Format;
-use super::options::{AFTER_HELP, AnyText, formats, on_server};
-use super::rollout;
+use super::options::{AFTER_HELP, AnyText, Format, TableJsonOrYaml, TargetFlags};
+use super::rollout::WaitFlag;
 use super::table;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::reconfigure::{self, RemainingSecrets, plans};
@@ -31,44 +30,49 @@ use k3s_server_settings::critical_flags::{
 /// For the shell to offer.
 const CRITICAL: &[&str] = &Flag::NAMES;
 
-pub(super) fn parser() -> clap::Command {
-    clap::Command::new("flags")
-        .about("The flags that are the same on all servers: look at them, change one")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommand(
-            on_server(clap::Command::new("show"))
-                .about("Print the flags of the cluster: since when, set by whom, and where this server differs")
-                .arg(formats(&["table", "json", "yaml"]))
-                .after_help(AFTER_HELP),
-        )
-        .subcommand(
-            on_server(clap::Command::new("set"))
-                .about("Give a flag another value in the whole cluster")
-                .long_about(
-                    "Give a flag another value in the whole cluster. A rollout writes it into the configuration of every server and \
-                     restarts K3s, one board at a time. Without systemd or K3s the command prints the steps. Networks, DNS address and domain of a living cluster cannot change.",
-                )
-                .arg(Arg::new("flag").required(true).value_name("FLAG").value_parser(AnyText(CRITICAL)).help("Its name"))
-                .arg(
-                    Arg::new("value")
-                        .required(true)
-                        .value_name("VALUE")
-                        .allow_hyphen_values(true)
-                        .help("As on the command line of server; \"\" for the default"),
-                )
-                .arg(rollout::no_wait())
-                .after_help(AFTER_HELP),
-        )
+#[derive(Subcommand)]
+#[command(about = "The flags that are the same on all servers: look at them, change one")]
+pub(super) enum FlagsCommand {
+    #[command(
+        about = "Print the flags of the cluster: since when, set by whom, and where this server differs"
+    )]
+    #[command(after_help = AFTER_HELP)]
+    Show {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[command(flatten)]
+        format: TableJsonOrYaml,
+    },
+    #[command(about = "Give a flag another value in the whole cluster")]
+    #[command(
+        long_about = "Give a flag another value in the whole cluster. A rollout writes it into the configuration of every server and \
+                     restarts K3s, one board at a time. Without systemd or K3s the command prints the steps. Networks, DNS address and domain of a living cluster cannot change."
+    )]
+    #[command(after_help = AFTER_HELP)]
+    Set {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[arg(help = "Its name")]
+        #[arg(value_parser = AnyText(CRITICAL))]
+        flag: String,
+        #[arg(help = "As on the command line of server; \"\" for the default")]
+        #[arg(allow_hyphen_values = true)]
+        value: String,
+        #[command(flatten)]
+        wait: WaitFlag,
+    },
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let connection = call.connection()?;
-    if call.subcommand() == Some("show") {
-        return Ok(block_on(show(&connection, call.format(), call.out))??);
-    }
-    let (flag, value, waits) = (call.word("flag"), call.word("value"), rollout::waits(call));
-    Ok(block_on(set(&connection, &flag, &value, waits, call.out))??)
+pub(super) fn run(command: FlagsCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let done = match command {
+        FlagsCommand::Show { target, format } => {
+            block_on(show(&call.connection(&target)?, format.output, call.out))
+        }
+        FlagsCommand::Set { target, flag, value, wait } => {
+            block_on(set(&call.connection(&target)?, &flag, &value, wait.waits(), call.out))
+        }
+    };
+    Ok(done??)
 }
 
 /// What a server knows of the flags.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Arg;
+use clap::Args;
 
 use super::call::Call;
 use super::failure::CommandFailure;
@@ -12,36 +12,33 @@ use k3s_server_base::run_dir;
 use k3s_server_base::systemd::health::{self, ReleaseHealth};
 use k3s_server_cluster::client::block_on;
 
-pub(super) fn parser() -> clap::Command {
-    clap::Command::new("health")
-        .about("Tell, after an update, whether this release works on this server")
-        .long_about(
-            "Tell, after an update, whether this release works on this server: for systems that go back to the old image \
+#[derive(Args)]
+#[command(about = "Tell, after an update, whether this release works on this server")]
+#[command(
+    long_about = "Tell, after an update, whether this release works on this server: for systems that go back to the old image \
              otherwise (see k3s-server-health.service). A configuration that is refused, a log or a state that does not open, \
              certificates that cannot be used are this release's fault. Other servers that are down are not: a server that has \
-             its own in order and waits for them is well.",
-        )
-        .arg(
-            Arg::new("timeout")
-                .long("timeout")
-                .value_name("SECONDS")
-                .value_parser(clap::value_parser!(u64).range(1..=86_400))
-                .help("Seconds to wait for the server to become healthy before it counts as broken [default: 300]"),
-        )
-        .arg(
-            Arg::new("runtime-dir")
-                .long("runtime-dir")
-                .value_name("DIR")
-                .value_parser(clap::value_parser!(PathBuf))
-                .help("The unit's runtime directory [default: /run/k3s-server]"),
-        )
-        .after_help("Exit status: 0 it works, or waits for other servers; 1 it is broken; 64 wrong usage.")
+             its own in order and waits for them is well."
+)]
+#[command(after_help = EXIT_STATUS)]
+pub(super) struct HealthArgs {
+    #[arg(
+        help = "Seconds to wait for the server to become healthy before it counts as broken [default: 300]"
+    )]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    timeout: Option<u64>,
+    #[arg(help = "The unit's runtime directory [default: /run/k3s-server]")]
+    #[arg(long, value_name = "DIR")]
+    runtime_dir: Option<PathBuf>,
 }
 
+const EXIT_STATUS: &str =
+    "Exit status: 0 it works, or waits for other servers; 1 it is broken; 64 wrong usage.";
+
 /// Exit status 0: this release may stay on this server. 1: it is what is broken.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let directory: PathBuf = call.value("runtime-dir").unwrap_or_else(|| run_dir::DAEMON.into());
-    let patience = call.value("timeout").map_or(health::PATIENCE, Duration::from_secs);
+pub(super) fn run(args: HealthArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let directory = args.runtime_dir.unwrap_or_else(|| run_dir::DAEMON.into());
+    let patience = args.timeout.map_or(health::PATIENCE, Duration::from_secs);
     match block_on(health::watch(&directory, &*host::env().clock, patience))? {
         ReleaseHealth::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
         ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}"))

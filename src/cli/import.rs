@@ -3,56 +3,65 @@
 use std::io;
 use std::path::PathBuf;
 
-use clap::Arg;
+use clap::Args;
 
 use super::call::Call;
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, directory_argument, switch, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags, DirectoryArgument};
 use k3s_server_data::import::protocol::ImportRefusal;
-use k3s_server_data::import::{self, ImportCommandError, ImportRequest, TAKE};
+use k3s_server_data::import::{self, ImportCommandError, ImportRequest};
 use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_settings::config::{Config, Loaded};
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("import"), false)
-        .about("Bring in the data of the K3s on this host, or tell what would come")
-        .long_about(
-            "Bring in the data of the K3s on this host: its SQLite datastore, its embedded etcd, or \
+#[derive(Args)]
+#[command(about = "Bring in the data of the K3s on this host, or tell what would come")]
+#[command(
+    long_about = "Bring in the data of the K3s on this host: its SQLite datastore, its embedded etcd, or \
              a snapshot. Keys, revisions and leases stay as they are. Needs root, a stopped K3s and \
              an empty `db-dir`. The old datastore is only read. An embedded etcd is renamed \
              afterwards, because K3s would go on with it. The first start with `cluster-init: true` \
-             does all this by itself.",
-        )
-        .arg(
-            Arg::new("source")
-                .value_name("PATH")
-                .value_parser(clap::value_parser!(PathBuf))
-                .help("Another datastore: a state.db, an etcd directory, a snapshot (.db or .zip) [default: that of the K3s in data-dir]"),
-        )
-        .arg(switch("dry-run", "Tell what would come, how long it takes, what room it needs and what is odd; change nothing"))
-        .arg(
-            switch("back", "Give K3s the etcd back that an import has set aside")
-                .conflicts_with_all(["source", "dry-run"]),
-        )
-        .arg(switch("before-start", "Leave what is wrong to the start that follows").hide(true))
-        .arg(switch("after-start", "Take K3s' own etcd out of its way").hide(true))
-        .after_help(AFTER_HELP)
+             does all this by itself."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct ImportArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(
+        help = "Another datastore: a state.db, an etcd directory, a snapshot (.db or .zip) [default: that of the K3s in data-dir]"
+    )]
+    #[arg(value_name = "PATH")]
+    source: Option<PathBuf>,
+    #[arg(
+        help = "Tell what would come, how long it takes, what room it needs and what is odd; change nothing"
+    )]
+    #[arg(long)]
+    dry_run: bool,
+    #[arg(help = "Give K3s the etcd back that an import has set aside")]
+    #[arg(long, conflicts_with_all = ["source", "dry_run"])]
+    back: bool,
+    /// Run as the unit's hook before the start, which then reports configuration errors itself
+    #[arg(long, hide = true)]
+    before_start: bool,
+    /// Run as the unit's hook after the start: rename K3s' embedded etcd directory
+    #[arg(long, hide = true)]
+    after_start: bool,
 }
 
-pub(super) fn take_parser() -> clap::Command {
-    clap::Command::new(TAKE)
-        .about("The part of an import that the owner of the data directory does")
-        .hide(true)
-        .arg(directory_argument())
+/// Run the unprivileged half of an import, as the owner of the data directory
+#[derive(Args)]
+#[command(hide = true)]
+pub(super) struct TakeArgs {
+    #[command(flatten)]
+    target: DirectoryArgument,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let request = match call.value("source") {
-        _ if call.flag("before-start") => ImportRequest::BeforeStart,
-        _ if call.flag("after-start") => ImportRequest::AfterStart,
-        _ if call.flag("back") => ImportRequest::Back,
-        source if call.flag("dry-run") => ImportRequest::DryRun(source),
+pub(super) fn run(args: ImportArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let request = match args.source {
+        _ if args.before_start => ImportRequest::BeforeStart,
+        _ if args.after_start => ImportRequest::AfterStart,
+        _ if args.back => ImportRequest::Back,
+        source if args.dry_run => ImportRequest::DryRun(source),
         source => ImportRequest::Import(source),
     };
     let config = match call.load() {
@@ -67,8 +76,8 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
 }
 
 /// Converts what root hands over by the pipes of this process.
-pub(super) fn take(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    import::take(&call.directory()).map_err(not_imported)
+pub(super) fn take(args: &TakeArgs) -> Result<(), CommandFailure> {
+    import::take(&args.target.directory).map_err(not_imported)
 }
 
 /// The configuration for an import: with K3s' settings, which are kept unless it is a dry run.

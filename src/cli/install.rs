@@ -11,12 +11,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Arg;
+use clap::Args;
 
 use super::call::Call;
 use super::failure::{CommandFailure, Exit, failed};
 use super::k3s::install::{ON_BOOT_PARTITION, finish, teller};
-use super::options::{AFTER_HELP, given, switch, with_keys, with_two_dashes};
+use super::options::{AFTER_HELP, given, with_keys, with_two_dashes};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity;
@@ -55,39 +55,39 @@ const FOUNDING: [&str; 3] = ["server", "token", "token-file"];
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
-pub(super) fn parser() -> clap::Command {
-    clap::Command::new("install")
-        .about("Configure this board and install K3s, from the arguments and variables of K3s' installer")
-        .long_about(
-            "Configure this board, install K3s and start both, from the arguments and variables of K3s' installer; \
+#[derive(Args)]
+#[command(
+    about = "Configure this board and install K3s, from the arguments and variables of K3s' installer"
+)]
+#[command(
+    long_about = "Configure this board, install K3s and start both, from the arguments and variables of K3s' installer; \
              install.sh runs this. Flags and K3S_ variables are written to /etc/k3s/config.yaml. If that file is there, \
              it stays, and must agree with them. Without `server` or `agent`, K3S_URL makes a worker. K3s comes from \
              --k3s-mirror, if that is given.\n\n\
              INSTALL_K3S_VERSION or INSTALL_K3S_CHANNEL chooses the release of K3s. INSTALL_K3S_EXEC holds arguments that \
              come before the others. INSTALL_K3S_SKIP_DOWNLOAD=true keeps the K3s that is there, and \
-             INSTALL_K3S_SKIP_START=true starts nothing. Every other INSTALL_K3S_ variable is refused.",
-        )
-        .arg(switch("dry-run", "Check all of it, and change nothing"))
-        .arg(
-            Arg::new("arguments")
-                .value_name("ARGUMENT")
-                .num_args(0..)
-                .trailing_var_arg(true)
-                .allow_hyphen_values(true)
-                .help("`server` or `agent`, then the flags of `k3s server`"),
-        )
-        .after_help(AFTER_HELP)
+             INSTALL_K3S_SKIP_START=true starts nothing. Every other INSTALL_K3S_ variable is refused."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct InstallArgs {
+    #[arg(help = "Check all of it, and change nothing")]
+    #[arg(long)]
+    dry_run: bool,
+    #[arg(help = "`server` or `agent`, then the flags of `k3s server`")]
+    #[arg(value_name = "ARGUMENT", num_args = 0.., trailing_var_arg = true)]
+    #[arg(allow_hyphen_values = true)]
+    arguments: Vec<String>,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let line = Line::read(&call.values("arguments"), &call.world.variables)?;
+pub(super) fn run(args: &InstallArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let line = Line::read(&args.arguments, &call.world.variables)?;
     // The unit has neither the flags nor the variables.
     let files =
         ConfigSources { command_line: Vec::new(), environment: Variables::new(), ..call.request() };
     let Plan { config, file } = plan(&line, files.clone())?;
     beside_k3s(&config, &call.places())?;
     let download = download(&line, &config)?;
-    if call.flag("dry-run") {
+    if args.dry_run {
         return Ok(writeln!(call.out, "nothing stands in the way; nothing was changed")?);
     }
     let (path, mut say) = (&call.world.paths.default_file, teller(call.out));

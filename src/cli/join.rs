@@ -3,36 +3,37 @@
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
-use clap::{Arg, ArgAction};
+use clap::Args;
 
 use super::call::{Call, confirm};
 use super::check::refusal;
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::join;
 use k3s_server_data::recovery;
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("join"), false)
-        .about("Leave the cluster that this server has data of, and join the one that its file names")
-        .long_about(
-            "Leave the cluster that this server has data of, and join the one that `server` and `token` in its \
+#[derive(Args)]
+#[command(
+    about = "Leave the cluster that this server has data of, and join the one that its file names"
+)]
+#[command(
+    long_about = "Leave the cluster that this server has data of, and join the one that `server` and `token` in its \
              configuration file name. The next start does it: the old data is set aside in the data directory, not \
              deleted. For a server that began alone by mistake, that is left over from a former cluster, or that is on \
-             the wrong side of a reset.",
-        )
-        .arg(
-            Arg::new("yes")
-                .long("yes")
-                .action(ArgAction::SetTrue)
-                .help("Do not ask"),
-        )
-        .after_help(AFTER_HELP)
+             the wrong side of a reset."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct JoinArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "Do not ask")]
+    #[arg(long)]
+    yes: bool,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &JoinArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
     let refusal = || match refusal(config, Arc::new(join::NetworkDialer)) {
@@ -44,15 +45,8 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
         }
         None => None,
     };
-    recovery::join_command::run(
-        &host::env(),
-        config,
-        call.flag("yes"),
-        &refusal,
-        &confirm,
-        call.out,
-    )
-    .map_err(|error| {
-        failed(&error).of_configuration_if(error.is_configuration()).remedied(error.remedy())
-    })
+    recovery::join_command::run(&host::env(), config, args.yes, &refusal, &confirm, call.out)
+        .map_err(|error| {
+            failed(&error).of_configuration_if(error.is_configuration()).remedied(error.remedy())
+        })
 }

@@ -3,30 +3,32 @@
 use std::fs;
 use std::io::{self, Write};
 
-use clap::Arg;
+use clap::Args;
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::with_keys;
+use super::options::ConfigFlags;
 use k3s_server_appliance::boards::{self, ReportedBoard};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
-pub(super) fn parser() -> clap::Command {
-    let host = Arg::new("host")
-        .long("host")
-        .value_name("NAME")
-        .help("Name or address by which the PC reaches this board [default: the cluster address, else each server's own]");
-    with_keys(clap::Command::new("kubeconfig"), false)
-        .about("Print a kubeconfig for your PC: with it, kubectl administers the cluster")
-        .arg(host)
+#[derive(Args)]
+#[command(about = "Print a kubeconfig for your PC: with it, kubectl administers the cluster")]
+pub(super) struct KubeconfigArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(
+        help = "Name or address by which the PC reaches this board [default: the cluster address, else each server's own]"
+    )]
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
 }
 
 /// For `--host` if it is given, else for the cluster address, else for this board and every server.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (config, host) = (&call.config_of_k3s()?, call.value::<String>("host"));
+pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let (config, host) = (&call.config_of_k3s()?, args.host);
     let out = &mut *call.out;
     let path = kubeconfig::path(config);
     let text = fs::read_to_string(&path).map_err(|error| {

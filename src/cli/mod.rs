@@ -1,6 +1,6 @@
 //! The command line: each command has a file with its arguments, its action and its output.
 //!
-//! [`COMMANDS`] lists them. A command gets a [`Call`], and ends well or with a [`CommandFailure`].
+//! [`Command`] lists them. A command gets its arguments and a [`Call`], and ends well or with a [`CommandFailure`].
 //!
 //! # Invariants
 //!
@@ -39,17 +39,19 @@ mod upgrade;
 mod wal;
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Arg;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::error::ErrorKind;
+use clap::{FromArgMatches as _, Subcommand};
 use clap_complete::Shell;
 
 use self::call::Call;
 pub use self::environment::CommandEnvironment;
 use self::failure::CommandFailure;
 pub use self::failure::Exit;
-use self::options::{AFTER_HELP, directory_argument, with_two_dashes};
+use self::options::{AFTER_HELP, with_two_dashes};
 use k3s_server_base::wrap::hanging;
 
 const NAME: &str = "k3s-server";
@@ -57,67 +59,116 @@ const NAME: &str = "k3s-server";
 /// Widest help text, whatever the terminal.
 const WIDTH_MAX: usize = 100;
 
-/// A command's parser, and what carries it out.
-type Command = (fn() -> clap::Command, fn(&mut Call<'_>) -> Result<(), CommandFailure>);
+/// All commands, in the order in which the help lists them.
+#[derive(Subcommand)]
+enum Command {
+    Status(status::StatusArgs),
+    Doctor(doctor::DoctorArgs),
+    Check(check::CheckArgs),
+    #[command(subcommand)]
+    Notify(notify::NotifyCommand),
 
-/// All commands, in the groups and the order of `help`.
-const COMMANDS: [(&str, &[Command]); 5] = [
-    (
-        "Look",
-        &[
-            (status::parser, status::run),
-            (doctor::parser, doctor::run),
-            (check::parser, check::run),
-            (notify::parser, notify::run),
-        ],
-    ),
-    (
-        "Set up",
-        &[
-            (install::parser, install::run),
-            (k3s::parser, k3s::run),
-            (import::parser, import::run),
-            (config::parser, config::run),
-            (kubeconfig::parser, kubeconfig::run),
-            (address::parser, address::run),
-            (token::parser, token::run),
-        ],
-    ),
-    (
-        "Operate",
-        &[
-            (upgrade::parser, upgrade::run),
-            (rollout::restart_parser, rollout::begin),
-            (rollout::reboot_parser, rollout::begin),
-            (rollout::parser, rollout::run),
-            (flags::parser, flags::run),
-            (member::parser, member::run),
-        ],
-    ),
-    (
-        "Back up and recover",
-        &[
-            (snapshot::parser, snapshot::run),
-            (restore::parser, restore::run),
-            (quarantine::parser, quarantine::run),
-            (resolve_split::parser, resolve_split::run),
-            (join::parser, join::run),
-            (wal::parser, wal::run),
-        ],
-    ),
-    (
-        "For units and scripts",
-        &[
-            (server::parser, server::run),
-            (health::parser, health::run),
-            (completion_parser, completion),
-            (|| clap::Command::new("version").about("Print the version"), |call| version(call.out)),
-            (server::first_steps_parser, server::first_steps),
-            (import::take_parser, import::take),
-            (man_parser, |call| Ok(man::write(&parser(None), &call.directory())?)),
-        ],
-    ),
+    Install(install::InstallArgs),
+    #[command(subcommand)]
+    K3s(k3s::K3sCommand),
+    Import(import::ImportArgs),
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    Kubeconfig(kubeconfig::KubeconfigArgs),
+    Address(address::AddressArgs),
+    Token(token::TokenArgs),
+
+    Upgrade(upgrade::UpgradeArgs),
+    Restart(rollout::RestartArgs),
+    Reboot(rollout::RebootArgs),
+    #[command(subcommand)]
+    Rollout(rollout::RolloutCommand),
+    #[command(subcommand)]
+    Flags(flags::FlagsCommand),
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+
+    #[command(subcommand)]
+    EtcdSnapshot(snapshot::EtcdSnapshotCommand),
+    Restore(restore::RestoreArgs),
+    #[command(subcommand, name = "aside")]
+    Quarantine(quarantine::QuarantineCommand),
+    #[command(name = "yield")]
+    ResolveSplit(resolve_split::ResolveSplitArgs),
+    Join(join::JoinArgs),
+    #[command(subcommand)]
+    Wal(wal::WalCommand),
+
+    Server(server::ServerArgs),
+    Health(health::HealthArgs),
+    #[command(about = "Print a completion script")]
+    Completion {
+        #[arg(value_parser = PossibleValuesParser::new(SHELLS).try_map(|name| name.parse::<Shell>()))]
+        shell: Shell,
+    },
+    /// Print the version
+    Version,
+    /// Fail with instructions if no configuration exists (run by the unit and the package)
+    #[command(hide = true)]
+    FirstSteps,
+    #[command(name = k3s_server_data::import::TAKE)]
+    ImportTake(import::TakeArgs),
+    /// Write the man pages
+    #[command(hide = true)]
+    Man {
+        /// Directory to write them to
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+}
+
+/// The headings of the help's command list, each with the first command below it.
+const HEADINGS: [(&str, &str); 5] = [
+    ("Look", "status"),
+    ("Set up", "install"),
+    ("Operate", "upgrade"),
+    ("Back up and recover", "etcd-snapshot"),
+    ("For units and scripts", "server"),
 ];
+
+const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
+
+impl Command {
+    fn run(self, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+        match self {
+            Self::Status(args) => status::run(&args, call),
+            Self::Doctor(args) => doctor::run(&args, call),
+            Self::Check(args) => check::run(&args, call),
+            Self::Notify(notify::NotifyCommand::Test { .. }) => notify::test(call),
+            Self::Install(args) => install::run(&args, call),
+            Self::K3s(command) => k3s::run(command, call),
+            Self::Import(args) => import::run(args, call),
+            Self::Config(command) => config::run(command, call),
+            Self::Kubeconfig(args) => kubeconfig::run(args, call),
+            Self::Address(args) => address::run(args, call),
+            Self::Token(args) => token::run(args, call),
+            Self::Upgrade(args) => upgrade::run(&args, call),
+            Self::Restart(args) => rollout::restart(args, call),
+            Self::Reboot(args) => rollout::reboot(args, call),
+            Self::Rollout(command) => rollout::run(command, call),
+            Self::Flags(command) => flags::run(command, call),
+            Self::Member(command) => member::run(command, call),
+            Self::EtcdSnapshot(command) => snapshot::run(command, call),
+            Self::Restore(args) => restore::run(&args, call),
+            Self::Quarantine(command) => quarantine::run(command, call),
+            Self::ResolveSplit(args) => resolve_split::run(args, call),
+            Self::Join(args) => join::run(&args, call),
+            Self::Wal(command) => wal::run(command, call),
+            Self::Server(_) => server::run(call),
+            Self::Health(args) => health::run(args, call),
+            Self::Completion { shell } => completion(shell, call.out),
+            Self::Version => version(call.out),
+            Self::FirstSteps => server::first_steps(call),
+            Self::ImportTake(args) => import::take(&args),
+            Self::Man { directory } => Ok(man::write(&parser(None), &directory)?),
+        }
+    }
+}
 
 /// Runs the program with the arguments, environment and streams of this process.
 pub fn run() -> ExitCode {
@@ -138,9 +189,12 @@ pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Wri
 }
 
 fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), CommandFailure> {
-    let mut parser = parser(world.width);
-    let matches = match parser.try_get_matches_from_mut(with_two_dashes(&world.arguments)) {
-        Ok(matches) => matches,
+    // The parser has every key for every command. It is dropped here, so that the daemon does not
+    // keep it in memory.
+    let parsed = parser(world.width).try_get_matches_from(with_two_dashes(&world.arguments));
+    let parsed = parsed.and_then(|matches| Ok((Command::from_arg_matches(&matches)?, matches)));
+    let (command, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) if error.kind() == ErrorKind::DisplayVersion => return version(out),
         Err(error) if error.kind() == ErrorKind::DisplayHelp => {
             return Ok(write!(out, "{}", error.render())?);
@@ -150,18 +204,15 @@ fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), Comm
             return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
         }
     };
-    let is_meant = |one: &clap::Command| Some(one.get_name()) == matches.subcommand_name();
-    let place = parser.get_subcommands().position(is_meant);
-    let found = place.and_then(|place| COMMANDS.iter().flat_map(|(_, group)| *group).nth(place));
-    let Some((_, run)) = found else { unreachable!("clap asks for one of its subcommands") };
-    // It has every key for every command, and the daemon would keep it for good.
-    drop(parser);
-    run(&mut Call::new(world, &matches, out))
+    command.run(&mut Call::new(world, &matches, out))
 }
 
 /// The parser. Every subcommand that reads the configuration takes all keys as flags.
 pub fn parser(width: Option<usize>) -> clap::Command {
-    let mut parser = clap::Command::new(NAME)
+    let parser = Command::augment_subcommands(clap::Command::new(NAME))
+        .mut_subcommands(|command| {
+            command.arg_required_else_help(false).disable_help_subcommand(true)
+        })
         .version(env!("CARGO_PKG_VERSION"))
         .about("etcd-compatible, replicated datastore for highly available K3s on SD cards")
         .after_help(AFTER_HELP)
@@ -169,19 +220,16 @@ pub fn parser(width: Option<usize>) -> clap::Command {
         .max_term_width(WIDTH_MAX);
     // clap has one heading for all subcommands.
     let mut list = String::new();
-    for (heading, group) in COMMANDS {
-        list.push_str(&format!("{heading}:\n"));
-        for command in group.iter().map(|(parser, _)| parser()) {
-            if let Some(about) = command.get_about().filter(|_| !command.is_hide_set()) {
-                let name = format!("  {:<15}", command.get_name());
-                list.push_str(&format!("{}\n", hanging(&name, &about.to_string())));
-            }
-            parser = parser.subcommand(command);
+    for command in parser.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = command.get_name();
+        if let Some((heading, _)) = HEADINGS.iter().find(|(_, first)| *first == name) {
+            list.push_str(&format!("\n{heading}:\n"));
         }
-        list.push('\n');
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        list.push_str(&format!("{}\n", hanging(&format!("  {name:<15}"), &about)));
     }
     let parser = parser.help_template(format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}Options:\n{{options}}\n\n\
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
          `{NAME} help COMMAND` shows the help of one command.{{after-help}}"
     ));
     match width {
@@ -194,23 +242,11 @@ fn version(out: &mut dyn Write) -> Result<(), CommandFailure> {
     Ok(writeln!(out, "{NAME} version {}", env!("CARGO_PKG_VERSION"))?)
 }
 
-fn man_parser() -> clap::Command {
-    let directory = directory_argument().help("Directory to write them to");
-    clap::Command::new("man").about("Write the man pages").hide(true).arg(directory)
-}
-
-fn completion_parser() -> clap::Command {
-    let shell = Arg::new("shell").required(true).value_name("SHELL");
-    clap::Command::new("completion")
-        .about("Print a completion script")
-        .arg(shell.value_parser(["bash", "zsh", "fish"]))
-}
-
-fn completion(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (shell, mut script) = (call.word("shell").parse().unwrap_or(Shell::Bash), Vec::new());
+fn completion(shell: Shell, out: &mut dyn Write) -> Result<(), CommandFailure> {
+    let mut script = Vec::new();
     clap_complete::generate(shell, &mut parser(None), NAME, &mut script);
     let script = if shell == Shell::Bash { with_one_name(&script) } else { script };
-    Ok(call.out.write_all(&script)?)
+    Ok(out.write_all(&script)?)
 }
 
 /// The script for Bash keeps in a variable which subcommand it is at. For a program with a hyphen

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use clap::Subcommand;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::notify::{self, test_message};
 use k3s_server_base::proto::node::TestMessagesReply;
@@ -11,26 +12,29 @@ use k3s_server_settings::config::{Config, MessageFormat, Receiver};
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::with_keys;
+use super::options::ConfigFlags;
 
-pub(super) fn parser() -> clap::Command {
-    let test = with_keys(clap::Command::new("test"), false)
-        .about("Send a message to notify-url, and call heartbeat-url")
-        .long_about(
-            "Send a message to notify-url and call heartbeat-url, as this board's configuration \
+#[derive(Subcommand)]
+#[command(about = "Try the messages to the owner")]
+pub(super) enum NotifyCommand {
+    #[command(about = "Send a message to notify-url, and call heartbeat-url")]
+    #[command(
+        long_about = "Send a message to notify-url and call heartbeat-url, as this board's configuration \
              has them now, and name the running servers that have no notify-url. The running server \
-             sends them, with its proxy and sandbox; without one, this command does. The URLs are not printed.",
-        )
-        .after_help("Exit status: 0 delivered, 1 not delivered, 64 wrong usage, 78 no URL is set.");
-    clap::Command::new("notify")
-        .about("Try the messages to the owner")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommand(test)
+             sends them, with its proxy and sandbox; without one, this command does. The URLs are not printed."
+    )]
+    #[command(after_help = EXIT_STATUS)]
+    Test {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
 }
 
+const EXIT_STATUS: &str =
+    "Exit status: 0 delivered, 1 not delivered, 64 wrong usage, 78 no URL is set.";
+
 /// Tries both URLs, whatever becomes of the first.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, out) = (&call.config()?, &mut *call.out);
     let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
     if receiver.is_none() && heartbeat.is_none() {

@@ -4,17 +4,14 @@
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use clap::builder::{PossibleValue, StringValueParser, TypedValueParser};
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
+use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{CommandLineArgument, ConfigKey, Repeat, ValueKind};
 
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 done, 1 failed, 64 wrong usage, 78 wrong configuration.";
-
-/// K3s' name for the server to ask.
-pub(super) const SERVER: &str = "etcd-server";
 
 /// Form of an output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,34 +31,59 @@ pub(super) fn without_supervisor(endpoint: &str) -> String {
         .map_or_else(|| endpoint.to_owned(), |host| format!("{host}:2379"))
 }
 
-/// A flag without a value.
-pub(super) fn switch(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+/// The flags that are generated from the table of configuration keys. Flatten this into every
+/// command that reads the configuration; their values reach [`super::call::Call::given`].
+///
+/// The help lists only `--config`, unless `SHOWN` is set.
+pub(super) struct ConfigFlags<const SHOWN: bool = false>;
+
+impl<const SHOWN: bool> Args for ConfigFlags<SHOWN> {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        with_keys(command, SHOWN)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
 }
 
-/// Adds what leads to a running server.
-pub(super) fn on_server(command: clap::Command) -> clap::Command {
-    let file = |name: &'static str, help: &'static str| {
-        Arg::new(name)
-            .long(name)
-            .value_name("FILE")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help(help)
-            .help_heading("Server to ask")
-    };
-    with_keys(command, false)
-        .mut_arg("db-dir", |flag| flag.hide(false))
-        .arg(
-            Arg::new("endpoint")
-                .long("endpoint")
-                .value_name("URL")
-                .action(ArgAction::Append)
-                .help("Client API of any server [default: this host's own]")
-                .help_heading("Server to ask"),
-        )
-        .arg(file("cacert", "Certificate authority [default: tls/ca.crt in db-dir]"))
-        .arg(file("cert", "Client certificate [default: tls/client.crt in db-dir]"))
-        .arg(file("key", "Its key [default: tls/client.key in db-dir]"))
+impl<const SHOWN: bool> FromArgMatches for ConfigFlags<SHOWN> {
+    fn from_arg_matches(_: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self)
+    }
+
+    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
+        Ok(())
+    }
+}
+
+/// [`ConfigFlags`] for a command whose help also lists `--db-dir`.
+#[derive(Args)]
+#[command(mut_arg("db-dir", |flag| flag.hide(false)))]
+pub(super) struct ConfigFlagsWithDbDir {
+    #[command(flatten)]
+    keys: ConfigFlags,
+}
+
+pub(super) const TARGET_HEADING: &str = "Server to ask";
+
+/// The flags that select the running server to connect to, and the TLS files to use.
+#[derive(Args)]
+pub(super) struct TargetFlags {
+    #[command(flatten)]
+    keys: ConfigFlagsWithDbDir,
+    #[arg(help = "Client API of any server [default: this host's own]")]
+    #[arg(long, value_name = "URL", help_heading = TARGET_HEADING)]
+    pub(super) endpoint: Vec<String>,
+    #[arg(help = "Certificate authority [default: tls/ca.crt in db-dir]")]
+    #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
+    pub(super) cacert: Option<PathBuf>,
+    #[arg(help = "Client certificate [default: tls/client.crt in db-dir]")]
+    #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
+    pub(super) cert: Option<PathBuf>,
+    #[arg(help = "Its key [default: tls/client.key in db-dir]")]
+    #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
+    pub(super) key: Option<PathBuf>,
 }
 
 /// Adds every key as a flag. Where they are not what the subcommand is about, only `config` is
@@ -108,32 +130,47 @@ fn help(key: &ConfigKey) -> String {
     help
 }
 
-pub(super) fn output() -> Arg {
-    Arg::new("output")
-        .long("output")
-        .short('o')
-        .value_name("FORMAT")
-        .value_parser(["text", "json"])
-        .default_value("text")
-        .help("Form of the output")
+/// The `--output` flag of a command that prints text or JSON.
+#[derive(Args)]
+pub(super) struct TextOrJson {
+    #[arg(help = "Form of the output")]
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    #[arg(value_parser = format_parser(&["text", "json"]))]
+    pub(super) output: Format,
 }
 
-pub(super) fn formats(names: &[&'static str]) -> Arg {
-    Arg::new("output")
-        .long("output")
-        .short('o')
-        .value_name("FORMAT")
-        .value_parser(clap::builder::PossibleValuesParser::new(names))
-        .default_value("table")
-        .help("Form of the output")
+/// The `--output` flag of a command that prints a table or JSON.
+#[derive(Args)]
+pub(super) struct TableOrJson {
+    #[arg(help = "Form of the output")]
+    #[arg(short, long, value_name = "FORMAT", default_value = "table")]
+    #[arg(value_parser = format_parser(&["table", "json"]))]
+    pub(super) output: Format,
 }
 
-pub(super) fn directory_argument() -> Arg {
-    Arg::new("directory")
-        .required(true)
-        .value_name("DIR")
-        .value_parser(clap::value_parser!(PathBuf))
-        .help("Directory of the node (db-dir)")
+/// The `--output` flag of a command that prints a table, JSON or YAML.
+#[derive(Args)]
+pub(super) struct TableJsonOrYaml {
+    #[arg(help = "Form of the output")]
+    #[arg(short, long, value_name = "FORMAT", default_value = "table")]
+    #[arg(value_parser = format_parser(&["table", "json", "yaml"]))]
+    pub(super) output: Format,
+}
+
+fn format_parser(names: &[&'static str]) -> impl TypedValueParser<Value = Format> + use<> {
+    PossibleValuesParser::new(names).map(|name| match name.as_str() {
+        "json" => Format::Json,
+        "yaml" => Format::Yaml,
+        _ => Format::Text,
+    })
+}
+
+/// The positional argument of a command that works on a data directory.
+#[derive(Args)]
+pub(super) struct DirectoryArgument {
+    #[arg(help = "Directory of the node (db-dir)")]
+    #[arg(value_name = "DIR")]
+    pub(super) directory: PathBuf,
 }
 
 /// The keys that were given as flags.

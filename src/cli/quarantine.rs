@@ -3,52 +3,63 @@
 use std::io;
 use std::path::Path;
 
-use clap::{Arg, ArgAction};
+use clap::Subcommand;
 use serde_json::{Value as Json, json};
 
 use super::call::{Call, confirm};
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, Format, formats, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags, Format, TableOrJson};
 use super::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, unix};
 use k3s_server_base::env::host;
 use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 
-pub(super) fn parser() -> clap::Command {
-    let command = |name, about| {
-        with_keys(clap::Command::new(name), false).about(about).after_help(AFTER_HELP)
-    };
-    let names = Arg::new("names").required(true).num_args(1..).value_name("NAME");
-    clap::Command::new("aside")
-        .about("List or delete the data that this server has set aside")
-        .long_about(
-            "List or delete the data that this server has set aside: before a restore, a join or a resync. \
-             `restore NAME` brings it back. Nothing but this command deletes it.",
-        )
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommand(command("list", "Print each directory with its age and size").arg(formats(&["table", "json"])))
-        .subcommand(
-            command("delete", "Delete directories for good")
-                .arg(names.help("As `aside list` prints it"))
-                .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask")),
-        )
+#[derive(Subcommand)]
+#[command(about = "List or delete the data that this server has set aside")]
+#[command(
+    long_about = "List or delete the data that this server has set aside: before a restore, a join or a resync. \
+             `restore NAME` brings it back. Nothing but this command deletes it."
+)]
+pub(super) enum QuarantineCommand {
+    #[command(about = "Print each directory with its age and size")]
+    #[command(after_help = AFTER_HELP)]
+    List {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[command(flatten)]
+        format: TableOrJson,
+    },
+    #[command(about = "Delete directories for good")]
+    #[command(after_help = AFTER_HELP)]
+    Delete {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[arg(help = "As `aside list` prints it")]
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        #[arg(help = "Do not ask")]
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(command: QuarantineCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let dir = &call.config()?.db_dir;
     let all = match quarantined::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         all => all.map_err(|error| failed(format!("{}: {error}", dir.display())))?,
     };
-    if call.subcommand() == Some("delete") {
-        return delete(call, dir, &all);
-    }
+    let format = match command {
+        QuarantineCommand::List { format, .. } => format.output,
+        QuarantineCommand::Delete { names, yes, .. } => {
+            return delete(call, dir, &all, &names, yes);
+        }
+    };
     let row = |one: &QuarantineDirectory| {
         [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()]
     };
     let rows: Vec<_> = all.iter().map(row).collect();
-    match call.format() {
+    match format {
         Format::Json | Format::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
         Format::Text if all.is_empty() => writeln!(call.out, "nothing is set aside")?,
         Format::Text => table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?,
@@ -60,8 +71,9 @@ fn delete(
     call: &mut Call<'_>,
     dir: &Path,
     all: &[QuarantineDirectory],
+    names: &[String],
+    yes: bool,
 ) -> Result<(), CommandFailure> {
-    let names: Vec<String> = call.values("names");
     let is_named = |name: &String, one: &QuarantineDirectory| dir.join(name) == dir.join(&one.name);
     if let Some(name) = names.iter().find(|name| !all.iter().any(|one| is_named(name, one))) {
         let known: Vec<_> = all.iter().map(|one| one_line(&one.name)).collect();
@@ -74,7 +86,7 @@ fn delete(
         all.iter().filter(|one| names.iter().any(|name| is_named(name, one))).collect();
     let lines: Vec<_> = chosen.iter().map(|one| sentence(one)).collect();
     let question = format!("{}\nThis cannot be undone. Delete?", lines.join("\n"));
-    if !call.flag("yes") && !confirm(&question) {
+    if !yes && !confirm(&question) {
         return Err(
             failed("not confirmed; nothing was deleted").fix("answer with y, or add `--yes`")
         );

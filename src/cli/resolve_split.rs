@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clap::{Arg, ArgAction};
+use clap::Args;
 
 use super::call::{Call, confirm};
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags};
 use k3s_server_appliance::boards;
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::{Env, host};
@@ -18,24 +18,29 @@ use k3s_server_data::restore::resolve_split;
 use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
-pub(super) fn parser() -> clap::Command {
-    let server = Arg::new("to").value_name("SERVER");
-    with_keys(clap::Command::new("yield"), false)
-        .about("End a split: this side sets its data aside and joins the other")
-        .long_about(
-            "End a split, in which two clusters go on where there was one. Run it as root on one server of the \
+#[derive(Args)]
+#[command(about = "End a split: this side sets its data aside and joins the other")]
+#[command(
+    long_about = "End a split, in which two clusters go on where there was one. Run it as root on one server of the \
              side whose data is not to count. All servers of this side set their data aside and join the other \
-             side; `aside list` shows the old data.",
-        )
-        .arg(server.help("A server of the other side, if there are several sides"))
-        .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
-        .after_help(AFTER_HELP)
+             side; `aside list` shows the old data."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct ResolveSplitArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "A server of the other side, if there are several sides")]
+    #[arg(value_name = "SERVER")]
+    to: Option<String>,
+    #[arg(help = "Do not ask")]
+    #[arg(long)]
+    yes: bool,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: ResolveSplitArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
-    block_on(give_way(call, config, &host::env()))?
+    block_on(give_way(args, call, config, &host::env()))?
 }
 
 fn names(members: &[Member]) -> String {
@@ -55,17 +60,22 @@ fn choose(mut sides: Vec<OtherSide>, wanted: Option<String>) -> Result<OtherSide
     }
 }
 
-async fn give_way(call: &mut Call<'_>, config: &Config, env: &Env) -> Result<(), CommandFailure> {
+async fn give_way(
+    args: ResolveSplitArgs,
+    call: &mut Call<'_>,
+    config: &Config,
+    env: &Env,
+) -> Result<(), CommandFailure> {
     let dir = &config.db_dir;
     let boards = boards::ask(&ClientTarget::of(config)).await.map_err(failed)?;
     let mut side: Vec<Member> = boards.into_iter().map(|board| board.member).collect();
-    let to = choose(resolve_split::other_sides(env, dir, &mut side).await?, call.value("to"))?;
+    let to = choose(resolve_split::other_sides(env, dir, &mut side).await?, args.to)?;
     let theirs = to.names.join(", ");
     let question = format!(
         "The data of {theirs} takes the place of that on {}, and K3s restarts. Yield?",
         names(&side)
     );
-    if !call.flag("yes") && !confirm(&question) {
+    if !args.yes && !confirm(&question) {
         return Err(
             failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
         );

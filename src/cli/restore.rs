@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use clap::{Arg, ArgAction};
+use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
@@ -24,46 +24,45 @@ use super::call::{Call, confirm};
 use super::environment::CommandEnvironment;
 use super::failure::failed;
 use super::failure::{CommandFailure, Exit};
-use super::options::{AFTER_HELP, with_keys};
-
-const STEP: &str = "step";
-const PREVIEW: &str = "preview";
-const REPLACE: &str = "replace";
+use super::options::{AFTER_HELP, ConfigFlags};
 
 /// The service's account.
 const ACCOUNT: &str = "k3s-server";
 
-/// Arguments of `restore`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Arguments {
-    backup: PathBuf,
-    yes: bool,
-    reach: Reach,
-    /// What a child does.
-    step: Option<String>,
-}
-
-pub(super) fn parser() -> clap::Command {
-    let backup = Arg::new("backup")
-        .required(true)
-        .value_name("BACKUP")
-        .value_parser(clap::value_parser!(PathBuf))
-        .help("A file, the name of a backup on this server or in S3, or a name of `aside list`");
-    with_keys(clap::Command::new("restore"), false)
-        .about("Take the whole cluster back to a backup")
-        .long_about(
-            "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
+#[derive(Args)]
+#[command(about = "Take the whole cluster back to a backup")]
+#[command(
+    long_about = "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
              and restarts this server with the backup's data. The servers that it reaches follow with their K3s, \
              and so does a single one that is off. A quorum that it does not reach keeps its data. Each server \
-             keeps its old data: see `aside list`.",
-        )
-        .arg(backup)
-        .arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).help("Do not ask"))
-        .arg(Arg::new("trial").long("trial").action(ArgAction::SetTrue).help(
-            "On a spare board: open the backup as a cluster of its own, which the real one never takes for itself",
-        ))
-        .arg(Arg::new(STEP).long(STEP).value_parser([PREVIEW, REPLACE]).hide(true))
-        .after_help(AFTER_HELP)
+             keeps its old data: see `aside list`."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(
+        help = "A file, the name of a backup on this server or in S3, or a name of `aside list`"
+    )]
+    backup: PathBuf,
+    #[arg(help = "Do not ask")]
+    #[arg(long)]
+    yes: bool,
+    #[arg(
+        help = "On a spare board: open the backup as a cluster of its own, which the real one never takes for itself"
+    )]
+    #[arg(long)]
+    trial: bool,
+    /// Run one step, as a child process of this command
+    #[arg(long, hide = true)]
+    step: Option<Step>,
+}
+
+/// The part of a restore that a child process runs.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Step {
+    Preview,
+    Replace,
 }
 
 impl From<RestoreError> for CommandFailure {
@@ -84,12 +83,9 @@ fn is_of_the_unit(config: &Config, world: &CommandEnvironment) -> bool {
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let backup = call.value("backup").unwrap_or_default();
-    let reach = if call.flag("trial") { Reach::Trial } else { Reach::All };
-    let arguments = &Arguments { backup, reach, yes: call.flag("yes"), step: call.value(STEP) };
+pub(super) fn run(arguments: &RestoreArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, world, out) = (&call.config()?, call.world, &mut *call.out);
-    if let Some(step) = &arguments.step {
+    if let Some(step) = arguments.step {
         return as_owner(config, arguments, step, out);
     }
     if worker::is_worker(config) {
@@ -110,26 +106,26 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
 }
 
 fn ask_and_replace(
-    arguments: &Arguments,
+    arguments: &RestoreArgs,
     of_unit: bool,
     world: &CommandEnvironment,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    child(world, PREVIEW)?;
+    child(world, Step::Preview)?;
     if !arguments.yes && !confirm("Restore it?") {
         return Err(
             failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
         );
     }
     if !of_unit {
-        child(world, REPLACE)?;
+        child(world, Step::Replace)?;
         return Ok(writeln!(out, "the restored data counts from the next start of this server")?);
     }
     // A terminal that goes away must not leave the service stopped.
     SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
     let was_wanted = unit::is_wanted();
     unit::stop().map_err(failed)?;
-    if let Err(failure) = child(world, REPLACE) {
+    if let Err(failure) = child(world, Step::Replace) {
         if was_wanted {
             unit::resume().map_err(failed)?;
         }
@@ -150,9 +146,13 @@ fn make_for_the_service(dir: &Path) -> Result<(), CommandFailure> {
 }
 
 /// This command once more, for one step. The child says itself what went wrong.
-fn child(world: &CommandEnvironment, step: &str) -> Result<(), CommandFailure> {
+fn child(world: &CommandEnvironment, step: Step) -> Result<(), CommandFailure> {
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    command.args(["restore", &format!("--{STEP}={step}")]).args(world.arguments.iter().skip(2));
+    let step = match step {
+        Step::Preview => "--step=preview",
+        Step::Replace => "--step=replace",
+    };
+    command.args(["restore", step]).args(world.arguments.iter().skip(2));
     let status = command.stdin(Stdio::null()).status().map_err(failed)?;
     match status.code() {
         Some(0) => Ok(()),
@@ -166,18 +166,19 @@ fn child(world: &CommandEnvironment, step: &str) -> Result<(), CommandFailure> {
 
 fn as_owner(
     config: &Config,
-    Arguments { backup, reach, .. }: &Arguments,
-    step: &str,
+    RestoreArgs { backup, trial, .. }: &RestoreArgs,
+    step: Step,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let env = host::env();
+    let reach = if *trial { Reach::Trial } else { Reach::All };
     let request = client::block_on(RestoreRequest::open(config, &env, backup))??;
     become_owner(&config.db_dir).map_err(failed)?;
-    let said = if step == PREVIEW {
-        client::block_on(restore::preview(config, &env, (&request, *reach)))??
+    let said = if step == Step::Preview {
+        client::block_on(restore::preview(config, &env, (&request, reach)))??
     } else {
         let progress = &mut |progress| drop(writeln!(out, "{progress}"));
-        client::block_on(restore::replace(config, &env, (&request, *reach), progress))??
+        client::block_on(restore::replace(config, &env, (&request, reach), progress))??
     };
     // What was done stays done, also if the terminal has gone.
     drop(writeln!(out, "{said}"));

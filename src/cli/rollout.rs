@@ -2,12 +2,11 @@
 
 use std::io::{self, Write};
 
-use clap::{Arg, ArgAction};
+use clap::{Args, Subcommand};
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::Format;
-use super::options::{formats, on_server, with_keys};
+use super::options::{ConfigFlags, Format, TableOrJson, TargetFlags};
 use super::table;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::certificates::Renewal;
@@ -24,104 +23,107 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, Logging};
 use k3s_server_settings::config::Config;
 
-/// What `k3s-server-turn.service` runs.
-const TAKE_TURN: &str = "take-turn";
-
-const NO_WAIT: &str = "no-wait";
-
-/// For every command that begins a rollout.
-pub(super) fn no_wait() -> Arg {
-    Arg::new(NO_WAIT)
-        .long(NO_WAIT)
-        .action(ArgAction::SetTrue)
-        .help("Return at once, without showing the progress")
+/// The `--no-wait` flag of every command that starts a rollout.
+#[derive(Args)]
+pub(super) struct WaitFlag {
+    #[arg(help = "Return at once, without showing the progress")]
+    #[arg(long)]
+    no_wait: bool,
 }
 
-/// Whether such a command follows its rollout.
-pub(super) fn waits(call: &Call<'_>) -> bool {
-    !call.flag(NO_WAIT)
+impl WaitFlag {
+    /// Returns whether the command shows the rollout's progress until it ends.
+    pub(super) const fn waits(&self) -> bool {
+        !self.no_wait
+    }
 }
 
-const IGNORE_BUDGETS: &str = "ignore-budgets";
-
-/// For every command that drains.
-pub(super) fn ignore_budgets() -> Arg {
-    Arg::new(IGNORE_BUDGETS)
-        .long(IGNORE_BUDGETS)
-        .action(ArgAction::SetTrue)
-        .help("Go on although a disruption budget keeps a pod from moving")
+/// The `--ignore-budgets` flag of every command that drains a node.
+#[derive(Args)]
+pub(super) struct BudgetsFlag {
+    #[arg(help = "Go on although a disruption budget keeps a pod from moving")]
+    #[arg(long)]
+    pub(super) ignore_budgets: bool,
 }
 
-pub(super) fn ignores_budgets(call: &Call<'_>) -> bool {
-    call.flag(IGNORE_BUDGETS)
+#[derive(Args)]
+#[command(about = "Restart K3s on one board after the other; pods keep running")]
+pub(super) struct RestartArgs {
+    #[command(flatten)]
+    target: TargetFlags,
+    #[arg(help = "Servers or workers, by name [default: all]")]
+    #[arg(value_name = "BOARD")]
+    boards: Vec<String>,
+    #[command(flatten)]
+    wait: WaitFlag,
 }
 
-fn command(name: &'static str, about: &'static str) -> clap::Command {
-    on_server(clap::Command::new(name)).about(about)
+#[derive(Args)]
+#[command(about = "Drain and reboot one board after the other")]
+pub(super) struct RebootArgs {
+    #[command(flatten)]
+    common: RestartArgs,
+    #[command(flatten)]
+    budgets: BudgetsFlag,
 }
 
-fn boards() -> Arg {
-    Arg::new("boards")
-        .value_name("BOARD")
-        .num_args(1..)
-        .help("Servers or workers, by name [default: all]")
+#[derive(Subcommand)]
+#[command(about = "Show or steer what goes through the boards one at a time")]
+pub(super) enum RolloutCommand {
+    #[command(about = "Show the last rollout, the boards, and when K3s' certificates expire")]
+    Status {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[command(flatten)]
+        format: TableOrJson,
+        #[arg(help = "Show the progress until the rollout ends; fail if it stops")]
+        #[arg(short, long, conflicts_with = "output")]
+        watch: bool,
+    },
+    #[command(about = "Give no further board its turn until the rollout is resumed")]
+    Pause(TargetFlags),
+    #[command(about = "Go on after a pause or a stop; a failed step is tried again")]
+    Resume {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[command(flatten)]
+        wait: WaitFlag,
+        #[command(flatten)]
+        budgets: BudgetsFlag,
+    },
+    #[command(about = "End the rollout and its drain; a board that has begun its job finishes it")]
+    Cancel(TargetFlags),
+    #[command(about = "Stop waiting for a worker that is gone for good")]
+    Forget {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[arg(help = "Its name")]
+        worker: String,
+    },
+    /// Run this board's rollout step (run by k3s-server-turn.service)
+    #[command(hide = true)]
+    TakeTurn {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
 }
 
-pub(super) fn restart_parser() -> clap::Command {
-    command("restart", "Restart K3s on one board after the other; pods keep running")
-        .args([boards(), no_wait()])
+pub(super) fn restart(args: RestartArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let plan = RolloutPlan::one("restart", Action::RestartK3s, scope(args.boards));
+    begin_and_follow(&call.connection(&args.target)?, plan, args.wait.waits(), call.out)
 }
 
-pub(super) fn reboot_parser() -> clap::Command {
-    command("reboot", "Drain and reboot one board after the other").args([
-        boards(),
-        no_wait(),
-        ignore_budgets(),
-    ])
-}
-
-pub(super) fn parser() -> clap::Command {
-    let watch = Arg::new("watch")
-        .long("watch")
-        .short('w')
-        .action(ArgAction::SetTrue)
-        .conflicts_with("output")
-        .help("Show the progress until the rollout ends; fail if it stops");
-    let worker = Arg::new("worker").value_name("WORKER").required(true).help("Its name");
-    clap::Command::new("rollout")
-        .about("Show or steer what goes through the boards one at a time")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommands([
-            command(
-                "status",
-                "Show the last rollout, the boards, and when K3s' certificates expire",
-            )
-            .args([formats(&["table", "json"]), watch]),
-            command("pause", "Give no further board its turn until the rollout is resumed"),
-            command("resume", "Go on after a pause or a stop; a failed step is tried again")
-                .args([no_wait(), ignore_budgets()]),
-            command(
-                "cancel",
-                "End the rollout and its drain; a board that has begun its job finishes it",
-            ),
-            command("forget", "Stop waiting for a worker that is gone for good").arg(worker),
-            with_keys(clap::Command::new(TAKE_TURN), false)
-                .about("Do this board's job; what k3s-server-turn.service runs")
-                .hide(true),
-        ])
-}
-
-/// `restart` and `reboot`
-pub(super) fn begin(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (name, names) = (call.path[0], call.values("boards"));
-    let action = if name == "reboot" { Action::Reboot } else { Action::RestartK3s };
-    let on = if names.is_empty() { Scope::All } else { Scope::Boards(names) };
+pub(super) fn reboot(args: RebootArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let RestartArgs { target, boards, wait } = args.common;
     let plan = RolloutPlan {
-        ignores_budgets: ignores_budgets(call),
-        ..RolloutPlan::one(name, action, on)
+        ignores_budgets: args.budgets.ignore_budgets,
+        ..RolloutPlan::one("reboot", Action::Reboot, scope(boards))
     };
-    begin_and_follow(&call.connection()?, plan, waits(call), call.out)
+    begin_and_follow(&call.connection(&target)?, plan, wait.waits(), call.out)
+}
+
+fn scope(boards: Vec<String>) -> Scope {
+    if boards.is_empty() { Scope::All } else { Scope::Boards(boards) }
 }
 
 /// Begins a rollout, and shows its progress if it is waited for.
@@ -137,53 +139,66 @@ pub(super) fn begin_and_follow(
     })??)
 }
 
-/// `rollout …`
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    if call.subcommand() == Some(TAKE_TURN) {
-        return take_turn(&call.config_of_k3s()?);
-    }
-    Ok(block_on(steer(&call.connection()?, call))??)
-}
-
-async fn steer(connection: &ClientTarget, call: &mut Call<'_>) -> Result<(), RolloutError> {
-    let (wish, waits) = match call.subcommand() {
-        Some("pause") => (OperatorRequest::Pause, false),
-        Some("resume") => (
-            if ignores_budgets(call) {
+pub(super) fn run(command: RolloutCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let done = match command {
+        RolloutCommand::TakeTurn { .. } => return take_turn(&call.config_of_k3s()?),
+        RolloutCommand::Status { target, format, watch } => {
+            block_on(status(&call.connection(&target)?, format.output, watch, call.out))
+        }
+        RolloutCommand::Pause(target) => {
+            block_on(request(&call.connection(&target)?, OperatorRequest::Pause, false, call.out))
+        }
+        RolloutCommand::Resume { target, wait, budgets } => {
+            let resume = if budgets.ignore_budgets {
                 OperatorRequest::ResumePastBudgets
             } else {
                 OperatorRequest::Resume
-            },
-            waits(call),
-        ),
-        Some("cancel") => {
-            if command::discard_unreadable(connection).await? {
-                writeln!(
-                    call.out,
-                    "a record that could not be read is deleted; `kubectl get nodes` shows whether a node is left cordoned"
-                )?;
-                if command::look(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
-                    return Ok(());
-                }
-            }
-            (OperatorRequest::Cancel, false)
+            };
+            block_on(request(&call.connection(&target)?, resume, wait.waits(), call.out))
         }
-        Some("forget") => {
-            let name = call.word("worker");
-            command::forget(connection, &name).await?;
-            return Ok(writeln!(call.out, "rollouts no longer wait for {name}")?);
-        }
-        _ => {
-            let (rollout, view) = command::look(connection).await?;
-            if call.flag("watch") {
-                return follow(connection, &rollout.ok_or(RolloutError::Idle)?, true, call.out)
-                    .await;
-            }
-            let show = if call.format() == Format::Json { show_json } else { show_table };
-            return Ok(show(rollout.as_ref(), &view, call.out)?);
+        RolloutCommand::Cancel(target) => block_on(cancel(&call.connection(&target)?, call.out)),
+        RolloutCommand::Forget { target, worker } => {
+            block_on(command::forget(&call.connection(&target)?, &worker))??;
+            return Ok(writeln!(call.out, "rollouts no longer wait for {worker}")?);
         }
     };
-    follow(connection, &command::wish(connection, wish).await?, waits, call.out).await
+    Ok(done??)
+}
+
+async fn status(
+    connection: &ClientTarget,
+    format: Format,
+    watch: bool,
+    out: &mut dyn Write,
+) -> Result<(), RolloutError> {
+    let (rollout, view) = command::look(connection).await?;
+    if watch {
+        return follow(connection, &rollout.ok_or(RolloutError::Idle)?, true, out).await;
+    }
+    let show = if format == Format::Json { show_json } else { show_table };
+    Ok(show(rollout.as_ref(), &view, out)?)
+}
+
+async fn cancel(connection: &ClientTarget, out: &mut dyn Write) -> Result<(), RolloutError> {
+    if command::discard_unreadable(connection).await? {
+        writeln!(
+            out,
+            "a record that could not be read is deleted; `kubectl get nodes` shows whether a node is left cordoned"
+        )?;
+        if command::look(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
+            return Ok(());
+        }
+    }
+    request(connection, OperatorRequest::Cancel, false, out).await
+}
+
+async fn request(
+    connection: &ClientTarget,
+    request: OperatorRequest,
+    waits: bool,
+    out: &mut dyn Write,
+) -> Result<(), RolloutError> {
+    follow(connection, &command::wish(connection, request).await?, waits, out).await
 }
 
 async fn follow(

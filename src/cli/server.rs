@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
+use clap::Args;
+
 use super::call::Call;
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags};
 use crate::server;
 use k3s_server_appliance::rollout;
 use k3s_server_base::env::host;
@@ -18,20 +20,16 @@ use k3s_server_settings::config::{self, Loaded};
 const VARIABLES: [&str; 2] =
     ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("server"), true)
-                .about("Run the datastore server")
-                .long_about(
-                    "Run the datastore server. Takes the configuration file and the flags of `k3s server`; those \
-                     that concern only K3s are checked, and handed to K3s before it starts.",
-                )
-                .after_help(AFTER_HELP)
-}
-
-pub(super) fn first_steps_parser() -> clap::Command {
-    clap::Command::new("first-steps")
-                .about("Fail, and say what to write, where nothing is configured; for the unit and the package")
-                .hide(true)
+#[derive(Args)]
+#[command(about = "Run the datastore server")]
+#[command(
+    long_about = "Run the datastore server. Takes the configuration file and the flags of `k3s server`; those \
+                     that concern only K3s are checked, and handed to K3s before it starts."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct ServerArgs {
+    #[command(flatten)]
+    keys: ConfigFlags<true>,
 }
 
 /// A start that is refused leaves behind why, for `health` and `status`.

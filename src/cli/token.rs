@@ -4,12 +4,12 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgAction};
+use clap::{Args, Subcommand};
 
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::with_keys;
-use super::rollout;
+use super::options::ConfigFlags;
+use super::rollout::{self, WaitFlag};
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::env::host;
@@ -19,42 +19,43 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("token"), false)
-        .about("Show the cluster's token or where it is, or rotate it")
-        .arg(
-            Arg::new("show")
-                .long("show")
-                .action(ArgAction::SetTrue)
-                .help("Print the token itself: with it, servers and agents can join"),
-        )
-        .disable_help_subcommand(true)
-        .subcommand(rotate_parser())
+#[derive(Args)]
+#[command(about = "Show the cluster's token or where it is, or rotate it")]
+pub(super) struct TokenArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "Print the token itself: with it, servers and agents can join")]
+    #[arg(long)]
+    show: bool,
+    #[command(subcommand)]
+    command: Option<TokenCommand>,
 }
 
-fn rotate_parser() -> clap::Command {
-    with_keys(clap::Command::new("rotate"), false)
-        .about("Give the cluster another token, for servers and workers that join from now on")
-        .long_about(
-            "Give the cluster another token, for servers and workers that join from now on. Run it as root on a server whose K3s \
-             runs. A rollout writes it into the configuration of every server and worker and restarts K3s, one board at a time.",
-        )
-        .arg(
-            Arg::new("new-token-file")
-                .long("new-token-file")
-                .value_name("FILE")
-                .value_parser(clap::value_parser!(PathBuf))
-                .help("File that holds the new token [default: a random one]"),
-        )
-        .arg(rollout::no_wait())
+#[derive(Subcommand)]
+enum TokenCommand {
+    #[command(
+        about = "Give the cluster another token, for servers and workers that join from now on"
+    )]
+    #[command(
+        long_about = "Give the cluster another token, for servers and workers that join from now on. Run it as root on a server whose K3s \
+             runs. A rollout writes it into the configuration of every server and worker and restarts K3s, one board at a time."
+    )]
+    Rotate {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[arg(help = "File that holds the new token [default: a random one]")]
+        #[arg(long, value_name = "FILE")]
+        new_token_file: Option<PathBuf>,
+        #[command(flatten)]
+        wait: WaitFlag,
+    },
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    if call.subcommand().is_none() {
-        return token(&call.config()?, call.flag("show"), call.out);
-    }
-    let (file, waits) = (call.value::<PathBuf>("new-token-file"), rollout::waits(call));
-    rotate(&call.config_of_k3s()?, &call.places(), file.as_deref(), waits, call.out)
+pub(super) fn run(args: TokenArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let Some(TokenCommand::Rotate { new_token_file: file, wait, .. }) = args.command else {
+        return token(&call.config()?, args.show, call.out);
+    };
+    rotate(&call.config_of_k3s()?, &call.places(), file.as_deref(), wait.waits(), call.out)
 }
 
 /// Its place, or itself if that was asked for in so many words.

@@ -3,13 +3,13 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgAction, value_parser};
+use clap::{Args, Subcommand};
 
 use super::call::Call;
 use super::failure::CommandFailure;
 use super::failure::Exit;
-use super::options::with_keys;
-use super::rollout;
+use super::options::ConfigFlags;
+use super::rollout::{self, BudgetsFlag, WaitFlag};
 use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_appliance::rollout::RolloutPlan;
 use k3s_server_appliance::rollout::command;
@@ -25,8 +25,6 @@ use k3s_server_k3s::install::release::{Checksum, K3sVersion};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::worker;
 
-const NAME: &str = "upgrade";
-
 /// What is to be installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wanted {
@@ -38,44 +36,46 @@ enum Wanted {
     Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
 }
 
-pub(super) fn parser() -> clap::Command {
-    let value =
-        |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
-    let trust = with_keys(clap::Command::new("trust"), false)
-        .about("Let this board install the files that root hands to another one")
-        .arg(
-            Arg::new("signer")
-                .value_name("KEY")
-                .value_parser(value_parser!(PublicKey))
-                .help("Root's key on that board [default: print the one of this board]"),
-        );
-    with_keys(clap::Command::new(NAME), false)
-        .about("Install apt's updates, a package or a new K3s on one board after the other")
-        .long_about(
-            "Install apt's updates, a package or a new K3s on one board after the other, servers \
+#[derive(Args)]
+#[command(about = "Install apt's updates, a package or a new K3s on one board after the other")]
+#[command(
+    long_about = "Install apt's updates, a package or a new K3s on one board after the other, servers \
              first. Run it as root on any server. It begins with a backup, and reboots a board that \
              needs it. A board that fails stops the rollout. K3s never goes back and skips no minor \
-             version; a patch release that does not become ready is taken back.",
-        )
-        .args([
-            value("deb", "FILE")
-                .value_parser(value_parser!(PathBuf))
-                .action(ArgAction::Append)
-                .help("A package, in place of apt's updates [list]"),
-            value("k3s", "VERSION|FILE")
-                .value_parser(release_or_file)
-                .conflicts_with("deb")
-                .help("A release of K3s or its program, in place of apt's updates"),
-            value("sha256", "HEX")
-                .value_parser(value_parser!(Checksum))
-                .action(ArgAction::Append)
-                .help("Checksum that the file must have; one for each file"),
-            rollout::no_wait(),
-            rollout::ignore_budgets(),
-        ])
-        .args_conflicts_with_subcommands(true)
-        .disable_help_subcommand(true)
-        .subcommand(trust)
+             version; a patch release that does not become ready is taken back."
+)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct UpgradeArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "A package, in place of apt's updates [list]")]
+    #[arg(long, value_name = "FILE")]
+    deb: Vec<PathBuf>,
+    #[arg(help = "A release of K3s or its program, in place of apt's updates")]
+    #[arg(long, value_name = "VERSION|FILE", value_parser = release_or_file)]
+    #[arg(conflicts_with = "deb")]
+    k3s: Option<String>,
+    #[arg(help = "Checksum that the file must have; one for each file")]
+    #[arg(long, value_name = "HEX")]
+    sha256: Vec<Checksum>,
+    #[command(flatten)]
+    wait: WaitFlag,
+    #[command(flatten)]
+    budgets: BudgetsFlag,
+    #[command(subcommand)]
+    command: Option<UpgradeCommand>,
+}
+
+#[derive(Subcommand)]
+enum UpgradeCommand {
+    #[command(about = "Let this board install the files that root hands to another one")]
+    Trust {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[arg(help = "Root's key on that board [default: print the one of this board]")]
+        #[arg(value_name = "KEY")]
+        signer: Option<PublicKey>,
+    },
 }
 
 fn release_or_file(text: &str) -> Result<String, &'static str> {
@@ -84,10 +84,10 @@ fn release_or_file(text: &str) -> Result<String, &'static str> {
 }
 
 /// What the arguments ask to install.
-fn wanted(call: &Call<'_>) -> Result<Wanted, CommandFailure> {
-    let checksums: Vec<Checksum> = call.values("sha256");
+fn wanted(args: &UpgradeArgs) -> Result<Wanted, CommandFailure> {
+    let checksums = args.sha256.clone();
     let given = checksums.len();
-    let wanted = match (call.value::<String>("k3s"), call.values("deb")) {
+    let wanted = match (&args.k3s, args.deb.clone()) {
         (Some(text), _) => match text.parse() {
             Ok(version) => Wanted::Release(version),
             Err(_) => Wanted::Files(FileKind::K3s, vec![text.into()], checksums),
@@ -103,14 +103,14 @@ fn wanted(call: &Call<'_>) -> Result<Wanted, CommandFailure> {
     Ok(wanted)
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (wanted, config, env) = (wanted(call)?, call.config()?, host::env());
-    let trusts = call.subcommand().is_some();
+pub(super) fn run(args: &UpgradeArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let (wanted, config, env) = (wanted(args)?, call.config()?, host::env());
+    let trusts = args.command.is_some();
     if (trusts || matches!(wanted, Wanted::Files(..))) && !nix::unistd::geteuid().is_root() {
         return Err(CommandFailure::failed("only root can vouch for a file or a key"));
     }
-    if let Some(key) = call.value::<PublicKey>("signer") {
-        block_on(keys::trust(&env, &key))?.map_err(about(keys::TRUSTED))?;
+    if let Some(UpgradeCommand::Trust { signer: Some(key), .. }) = &args.command {
+        block_on(keys::trust(&env, key))?.map_err(about(keys::TRUSTED))?;
         return Ok(writeln!(call.out, "this board installs what {key} has signed")?);
     }
     if trusts {
@@ -125,9 +125,9 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let connection = ClientTarget::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
     writeln!(call.out, "Snapshot {backup} saved.")?;
-    let plan = RolloutPlan { ignores_budgets: rollout::ignores_budgets(call), ..plan };
-    rollout::begin_and_follow(&connection, plan, rollout::waits(call), call.out)?;
-    if !rollout::waits(call) {
+    let plan = RolloutPlan { ignores_budgets: args.budgets.ignore_budgets, ..plan };
+    rollout::begin_and_follow(&connection, plan, args.wait.waits(), call.out)?;
+    if !args.wait.waits() {
         return Ok(());
     }
     for board in block_on(command::view(&connection))??.boards {

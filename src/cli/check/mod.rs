@@ -8,12 +8,14 @@ mod rights;
 
 use std::sync::Arc;
 
+use clap::Args;
+
 pub(super) use self::outcome::refusal;
 use self::outcome::{CheckOutcome, NotAsked, RecordSources, ask_cluster};
 pub(super) use self::report::origin;
 use super::call::Call;
 use super::failure::CommandFailure;
-use super::options::{AFTER_HELP, Format, output, with_keys};
+use super::options::{AFTER_HELP, ConfigFlags, Format, TextOrJson};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
@@ -26,22 +28,27 @@ use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config};
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("check"), false)
-                .about("Check the configuration, and whether it fits the cluster, without starting; takes the flags of server")
-                .long_about(
-                    "Check the configuration without starting anything; takes the flags of server. If it is right by itself, its \
+#[derive(Args)]
+#[command(
+    about = "Check the configuration, and whether it fits the cluster, without starting; takes the flags of server"
+)]
+#[command(
+    long_about = "Check the configuration without starting anything; takes the flags of server. If it is right by itself, its \
                      critical flags are compared with the cluster's: those of the server that runs here, else of the datastore \
                      on this disk, else of the cluster that `server` and `token` lead to. With --server on the command line, \
-                     that cluster is asked in any case. Nothing is changed anywhere.",
-                )
-                .after_help(AFTER_HELP)
-                .arg(output())
+                     that cluster is asked in any case. Nothing is changed anywhere."
+)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct CheckArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[command(flatten)]
+    format: TextOrJson,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (mut result, format, places) =
-        (config::load(&call.request()), call.format(), call.places());
+        (config::load(&call.request()), args.format.output, call.places());
     if let Ok(loaded) = &mut result
         && worker::is_worker(&loaded.config)
     {

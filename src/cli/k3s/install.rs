@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, value_parser};
+use clap::{Args, value_parser};
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
 use k3s_server_base::systemd::phase::PhaseReport;
@@ -24,41 +24,41 @@ use k3s_server_k3s::install::InstallError;
 
 pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 
-pub(super) fn parser() -> clap::Command {
-    let value =
-        |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
-    let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    clap::Command::new("install")
-        .about("Install K3s with kubectl, and start it")
-        .long_about(
-            "Install K3s as /usr/local/bin/k3s, with kubectl, crictl and ctr, and start it if this \
+#[derive(Args)]
+#[command(about = "Install K3s with kubectl, and start it")]
+#[command(
+    long_about = "Install K3s as /usr/local/bin/k3s, with kubectl, crictl and ctr, and start it if this \
              board is configured. Run it as root. A download must match its checksum. After a power \
              cut the board has the old program or the new one; run the command again to finish. \
              With a newer version it upgrades and restarts K3s: do that on one board at a time, \
-             servers first.",
-        )
-        .args([
-            value("file", "PATH")
-                .value_parser(value_parser!(PathBuf))
-                .help("K3s' program, in place of a download"),
-            value("version", "VERSION")
-                .value_parser(value_parser!(K3sVersion))
-                .help(format!("Release of K3s [default: {PINNED}, unless a newer one is installed]")),
-            value("sha256", "HEX")
-                .value_parser(value_parser!(Checksum))
-                .help("Checksum that the program must have [default for a download: built in, else the release's own]"),
-            value("mirror", "URL")
-                .value_parser(mirror)
-                .conflicts_with("file")
-                .help(format!("Server that has VERSION/FILE [default: {RELEASES}]")),
-            switch("replace")
-                .help("Overwrite a K3s that this command did not install, go back, or skip a minor version"),
-            value("wait", "SECONDS")
-                .value_parser(value_parser!(u64).range(0..=86_400))
-                .default_value("180")
-                .help("How long to wait for K3s to start"),
-            switch("no-start").conflicts_with("wait").help("Neither start nor restart K3s"),
-        ])
+             servers first."
+)]
+pub(in crate::cli) struct InstallK3sArgs {
+    #[arg(help = "K3s' program, in place of a download")]
+    #[arg(long, value_name = "PATH")]
+    file: Option<PathBuf>,
+    #[arg(long, help = format!("Release of K3s [default: {PINNED}, unless a newer one is installed]"))]
+    version: Option<K3sVersion>,
+    #[arg(
+        help = "Checksum that the program must have [default for a download: built in, else the release's own]"
+    )]
+    #[arg(long, value_name = "HEX")]
+    sha256: Option<Checksum>,
+    #[arg(long, value_name = "URL", value_parser = mirror, conflicts_with = "file")]
+    #[arg(help = format!("Server that has VERSION/FILE [default: {RELEASES}]"))]
+    mirror: Option<String>,
+    #[arg(
+        help = "Overwrite a K3s that this command did not install, go back, or skip a minor version"
+    )]
+    #[arg(long)]
+    replace: bool,
+    #[arg(help = "How long to wait for K3s to start")]
+    #[arg(long, value_name = "SECONDS", default_value = "180")]
+    #[arg(value_parser = value_parser!(u64).range(0..=86_400))]
+    wait: u64,
+    #[arg(help = "Neither start nor restart K3s")]
+    #[arg(long, conflicts_with = "wait")]
+    no_start: bool,
 }
 
 fn mirror(text: &str) -> Result<String, &'static str> {
@@ -67,15 +67,15 @@ fn mirror(text: &str) -> Result<String, &'static str> {
     is_one.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: InstallK3sArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let request = InstallRequest {
-        file: call.value("file"),
-        version: call.value("version"),
-        checksum: call.value("sha256"),
-        releases: call.value("mirror").unwrap_or_else(|| RELEASES.to_owned()),
-        replace: call.flag("replace"),
+        file: args.file,
+        version: args.version,
+        checksum: args.sha256,
+        releases: args.mirror.unwrap_or_else(|| RELEASES.to_owned()),
+        replace: args.replace,
     };
-    let wait = call.value("wait").map(Duration::from_secs).filter(|_| !call.flag("no-start"));
+    let wait = (!args.no_start).then(|| Duration::from_secs(args.wait));
     let installed =
         client::block_on(install::install(&host::env(), &request, &mut teller(call.out)))?;
     finish(call, installed.map_err(refused)?, wait)

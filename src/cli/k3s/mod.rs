@@ -8,11 +8,11 @@ mod units;
 use std::io::Write;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction};
+use clap::Subcommand;
 
 use super::call::Call;
 use super::failure::{CommandFailure, failed};
-use super::options::with_keys;
+use super::options::{ConfigFlags, DirectoryArgument};
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::existing_config::adopt;
 use k3s_server_k3s::existing_config::effective::Effective;
@@ -27,53 +27,70 @@ use k3s_server_settings::config::Config;
 const LABEL_TRIES: u32 = 50;
 const LABEL_PAUSE: Duration = Duration::from_secs(5);
 
-pub(super) fn parser() -> clap::Command {
-    let prepare = with_keys(clap::Command::new("prepare"), false)
-        .about("Write K3s' configuration; what k3s-server-handover.service runs")
-        .hide(true)
-        .arg(Arg::new("start").long("start").action(ArgAction::SetTrue));
-    let show_role = with_keys(clap::Command::new("show-role"), false)
-        .about("Label this server's node; what k3s-server-role.service runs")
-        .hide(true);
-    clap::Command::new("k3s")
-            .about("Install or remove K3s, let k3s-server configure it, or give it its own files back")
-            .subcommand_required(true)
-            .disable_help_subcommand(true)
-            .subcommand(
-                with_keys(clap::Command::new("adopt"), false)
-                    .about("Run K3s from k3s-server's configuration from now on")
-                    .long_about(
-                        "Run K3s from k3s-server's configuration from now on. For a K3s that was pointed at this datastore by \
+#[derive(Subcommand)]
+#[command(
+    about = "Install or remove K3s, let k3s-server configure it, or give it its own files back"
+)]
+pub(super) enum K3sCommand {
+    #[command(about = "Run K3s from k3s-server's configuration from now on")]
+    #[command(
+        long_about = "Run K3s from k3s-server's configuration from now on. For a K3s that was pointed at this datastore by \
                          its own file. Settings that only K3s' files have are copied to a drop-in of k3s-server; those files get \
-                         another name. K3s keeps its token and goes on until it is restarted.",
-                    ),
-            )
-            .subcommand(
-                with_keys(clap::Command::new("release"), false)
-                    .about("Give K3s its own configuration files back"),
-            )
-            .subcommand(install::parser())
-            .subcommand(uninstall::parser())
-            .subcommand(prepare)
-            .subcommand(show_role).subcommands(units::parsers())
+                         another name. K3s keeps its token and goes on until it is restarted."
+    )]
+    Adopt {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
+    #[command(about = "Give K3s its own configuration files back")]
+    Release {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
+    Install(install::InstallK3sArgs),
+    Uninstall(uninstall::UninstallArgs),
+    /// Write K3s' configuration (run by k3s-server-handover.service)
+    #[command(hide = true)]
+    Prepare {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        /// Also start K3s
+        #[arg(long)]
+        start: bool,
+    },
+    /// Label this server's node with its roles (run by k3s-server-role.service)
+    #[command(hide = true)]
+    ShowRole {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
+    /// Print the unit and the binary of K3s; fail if K3s is not installed
+    #[command(hide = true)]
+    Locate,
+    /// Write aliases that give K3s' unit its usual name
+    #[command(hide = true)]
+    Alias(DirectoryArgument),
+    /// Make sure that K3s is completely unpacked and has no empty key files
+    #[command(hide = true)]
+    Unpack,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (places, own_file) = (call.places(), &call.world.paths.default_file);
-    let done = match call.subcommand() {
-        Some("install") => return install::run(call),
-        Some("uninstall") => return uninstall::run(call),
-        Some("prepare") => return prepare::run(call),
-        Some("locate") => return units::locate(call),
-        Some("alias") => return units::alias(call),
-        Some("unpack") => return units::unpack(call),
-        Some("show-role") => return settle(&call.config_of_k3s()?, &places, call.out),
-        Some("adopt") => {
+    let done = match command {
+        K3sCommand::Install(args) => return install::run(args, call),
+        K3sCommand::Uninstall(args) => return uninstall::run(&args, call),
+        K3sCommand::Prepare { start, .. } => return prepare::run(start, call),
+        K3sCommand::Locate => return units::locate(call),
+        K3sCommand::Alias(args) => return units::alias(&args.directory, call),
+        K3sCommand::Unpack => return units::unpack(call),
+        K3sCommand::ShowRole { .. } => return settle(&call.config_of_k3s()?, &places, call.out),
+        K3sCommand::Adopt { .. } => {
             let config = call.config_of_k3s()?;
             let holds = client::block_on(holds_data_of_k3s(&config))??;
             adopt::adopt(&config, &places, own_file, holds)
         }
-        _ => adopt::release(&places, own_file),
+        K3sCommand::Release { .. } => adopt::release(&places, own_file),
     };
     Ok(write!(call.out, "{}", done.map_err(failed)?)?)
 }

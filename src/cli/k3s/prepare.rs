@@ -28,8 +28,8 @@ const FINALIZERS_PATIENCE: Duration = Duration::from_secs(15);
 
 /// A worker whose server has a `.local` name gets its address instead. With `--start`, a K3s that
 /// has another address is stopped before, and started again.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (config, places, start) = (call.config_of_k3s()?, call.places(), call.flag("start"));
+pub(super) fn run(start: bool, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let (config, places) = (call.config_of_k3s()?, call.places());
     if !worker::is_worker(&config) {
         return prepare(&config, &places, &call.world.variables, start, call.out);
     }

@@ -1,31 +1,30 @@
 //! `k3s uninstall`: the way out.
 
-use clap::{Arg, ArgAction};
+use clap::Args;
 
 use crate::cli::call::{Call, confirm};
 use crate::cli::failure::CommandFailure;
-use crate::cli::options::with_keys;
+use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
 use k3s_server_k3s::install::{InstallError, uninstall};
 
-pub(super) fn parser() -> clap::Command {
-    with_keys(clap::Command::new("uninstall"), false)
-        .about("Stop this board's pods, and remove the K3s that `k3s install` has put here")
-        .long_about(
-            "Stop this board's pods, and remove the K3s that `k3s install` has put here, with its \
+#[derive(Args)]
+#[command(about = "Stop this board's pods, and remove the K3s that `k3s install` has put here")]
+#[command(
+    long_about = "Stop this board's pods, and remove the K3s that `k3s install` has put here, with its \
              images. Run it as root. It asks before it deletes local volumes. The datastore and \
              K3s' keys stay, so `k3s install` brings the board back; `apt purge k3s-server` \
-             deletes the datastore.",
-        )
-        .arg(
-            Arg::new("delete-volumes")
-                .long("delete-volumes")
-                .action(ArgAction::SetTrue)
-                .help("Delete the local volumes without a question"),
-        )
+             deletes the datastore."
+)]
+pub(in crate::cli) struct UninstallArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    #[arg(help = "Delete the local volumes without a question")]
+    #[arg(long)]
+    delete_volumes: bool,
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &UninstallArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let failed =
         |error: InstallError| CommandFailure::failed(error.to_string()).remedied(error.remedy());
     let (env, data_dir) = (host::env(), call.config_of_k3s()?.data_dir.clone());
@@ -36,7 +35,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     }
     call.out.flush()?;
     let deletes = volumes.is_empty()
-        || call.flag("delete-volumes")
+        || args.delete_volumes
         || confirm("Delete these volumes? They have no other copy.");
     let doomed = if deletes { &volumes[..] } else { &[] };
     // A terminal that is gone must not stop it half way.

@@ -5,23 +5,11 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::call::Call;
 use crate::cli::failure::{CommandFailure, failed};
-use crate::cli::options::directory_argument;
 use k3s_server_k3s::detect::{self, Installation};
 use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::{empty_keys, program, unpacked};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{Settings, Variables, read_layer};
-
-pub(super) fn parsers() -> [clap::Command; 3] {
-    [
-        clap::Command::new("locate").about("Print K3s' unit and program; fail where there is none"),
-        clap::Command::new("alias")
-            .about("Give K3s' unit its usual name")
-            .arg(directory_argument()),
-        clap::Command::new("unpack").about("See that K3s is unpacked whole and has no empty key"),
-    ]
-    .map(|command| command.hide(true))
-}
 
 pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
@@ -33,8 +21,8 @@ pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
 }
 
-pub(super) fn alias(call: &Call<'_>) -> Result<(), CommandFailure> {
-    detect::write_aliases(&call.places(), &call.directory()).map_err(failed)
+pub(super) fn alias(directory: &Path, call: &Call<'_>) -> Result<(), CommandFailure> {
+    detect::write_aliases(&call.places(), directory).map_err(failed)
 }
 
 /// It runs in K3s' unit, with K3s' variables, so it reads what K3s reads and not our configuration.

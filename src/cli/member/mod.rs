@@ -9,7 +9,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use clap::{Arg, ArgAction};
+use clap::Subcommand;
 use futures_util::future::join_all;
 use serde_json::json;
 use tonic::Status;
@@ -21,9 +21,8 @@ use super::admin::{AdminError, majority};
 use super::call::Call;
 use super::call::confirm;
 use super::failure::CommandFailure;
-use super::options::Format;
-use super::options::{AFTER_HELP, formats, on_server};
-use super::rollout;
+use super::options::{AFTER_HELP, Format, TableOrJson, TargetFlags};
+use super::rollout::BudgetsFlag;
 use super::table;
 use k3s_server_appliance::conditions::missing_servers;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -39,49 +38,58 @@ use k3s_server_raft as raft;
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(super) fn parser() -> clap::Command {
-    let member = || Arg::new("member").required(true).value_name("MEMBER").help("Its name or id");
-    clap::Command::new("member")
-        .about("The servers of the cluster: list them, remove or promote one")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommand(
-            on_server(clap::Command::new("list"))
-                .about("Print the members: who leads, who answers, how far behind, and how many may fail")
-                .arg(formats(&["table", "json"]))
-                .after_help(AFTER_HELP),
-        )
-        .subcommand(
-            on_server(clap::Command::new("remove"))
-                .about("Remove a member for good, with its Node and its containers; its card can join again as a new one")
-                .arg(member())
-                .arg(
-                    Arg::new("yes")
-                        .long("yes")
-                        .short('y')
-                        .action(ArgAction::SetTrue)
-                        .help("Do not ask"),
-                )
-                .arg(rollout::ignore_budgets())
-                .after_help(AFTER_HELP),
-        )
-        .subcommand(
-            on_server(clap::Command::new("promote"))
-                .about("Give a learner its vote now; the leader does this by itself when the learner has caught up")
-                .arg(member())
-                .after_help(AFTER_HELP),
-        )
+#[derive(Subcommand)]
+#[command(about = "The servers of the cluster: list them, remove or promote one")]
+pub(super) enum MemberCommand {
+    #[command(
+        about = "Print the members: who leads, who answers, how far behind, and how many may fail"
+    )]
+    #[command(after_help = AFTER_HELP)]
+    List {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[command(flatten)]
+        format: TableOrJson,
+    },
+    #[command(
+        about = "Remove a member for good, with its Node and its containers; its card can join again as a new one"
+    )]
+    #[command(after_help = AFTER_HELP)]
+    Remove {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[arg(help = "Its name or id")]
+        member: String,
+        #[arg(help = "Do not ask")]
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        budgets: BudgetsFlag,
+    },
+    #[command(
+        about = "Give a learner its vote now; the leader does this by itself when the learner has caught up"
+    )]
+    #[command(after_help = AFTER_HELP)]
+    Promote {
+        #[command(flatten)]
+        target: TargetFlags,
+        #[arg(help = "Its name or id")]
+        member: String,
+    },
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (connection, member) = (call.connection()?, call.word("member"));
-    let done = match call.subcommand() {
-        Some("remove") => {
-            let (is_sure, ignores_budgets) = (call.flag("yes"), rollout::ignores_budgets(call));
-            block_on(remove(&connection, &member, is_sure, ignores_budgets, call.out))
+pub(super) fn run(command: MemberCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let done = match command {
+        MemberCommand::List { target, format } => {
+            block_on(list(&call.connection(&target)?, format.output, call.out))
         }
-        Some("promote") => block_on(promote(&connection, &member, call.out)),
-        _ => block_on(list(&connection, call.format(), call.out)),
+        MemberCommand::Remove { target, member, yes, budgets } => {
+            let connection = call.connection(&target)?;
+            block_on(remove(&connection, &member, yes, budgets.ignore_budgets, call.out))
+        }
+        MemberCommand::Promote { target, member } => {
+            block_on(promote(&call.connection(&target)?, &member, call.out))
+        }
     };
     Ok(done??)
 }

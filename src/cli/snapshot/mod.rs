@@ -4,29 +4,28 @@ mod requests;
 
 use std::path::PathBuf;
 
-use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
 use self::requests::{SnapshotCommand, SnapshotOperation};
 use super::call::Call;
 use super::failure::CommandFailure;
 use super::failure::failed;
-use super::options::SERVER;
-use super::options::{AFTER_HELP, formats, on_server, with_keys};
+use super::options::{
+    AFTER_HELP, ConfigFlags, Format, TARGET_HEADING, TableJsonOrYaml, TargetFlags,
+};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::restore;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{ConfigKey, S3Texts, kinds};
 
-const VERIFY: &str = "verify";
 const DIR: &str = "etcd-snapshot-dir";
 const NAME: &str = "etcd-snapshot-name";
 const COMPRESS: &str = "etcd-snapshot-compress";
 const RETENTION: &str = "etcd-snapshot-retention";
 
 const S3_RETENTION: &str = "etcd-s3-retention";
-const TOKEN: &str = "etcd-token";
 
 /// The keys that lead to this host's server.
 const TO_SERVER: [&str; 5] = ["config", "db-dir", "client-listen", "node-ip", "insecure-http"];
@@ -53,16 +52,18 @@ fn effect(key: &ConfigKey, subcommand: &str) -> Effect {
 }
 
 /// Refuses the flags that a subcommand would not obey, and values that it could not read.
-fn strict(command: clap::Command, subcommand: &'static str) -> clap::Command {
+fn strict(command: clap::Command) -> clap::Command {
     KEYS.iter().fold(command, |command, key| {
-        let check = move |text: &str| match effect(key, subcommand) {
+        let subcommand = command.get_name().to_owned();
+        let effect = effect(key, &subcommand);
+        let check = move |text: &str| match effect {
             Effect::Refused => Err(format!("`{subcommand}` does not use this flag; leave it out")),
             Effect::Obeyed | Effect::Needless if text.is_empty() => Err("expected a value".into()),
             Effect::Obeyed | Effect::Needless => kinds::check(key.kind, text)
                 .map(|()| text.to_owned())
                 .map_err(|wrong| format!("expected {}", wrong.expected)),
         };
-        let is_checked = effect(key, subcommand) == Effect::Refused
+        let is_checked = effect == Effect::Refused
             || [NAME, COMPRESS, RETENTION, S3_RETENTION].contains(&key.name);
         if is_checked {
             command.mut_arg(key.name, |flag| flag.value_parser(check))
@@ -72,97 +73,123 @@ fn strict(command: clap::Command, subcommand: &'static str) -> clap::Command {
     })
 }
 
-fn name_flag(help: &'static str) -> Arg {
-    Arg::new("name")
-        .long("name")
-        .value_name("NAME")
-        .default_value("on-demand")
-        .value_parser(clap::builder::NonEmptyStringValueParser::new())
-        .conflicts_with(NAME)
-        .help(help)
+#[derive(Subcommand)]
+#[command(about = "Backups of the datastore: make one, list, delete and prune them; as in K3s")]
+#[command(after_help = AFTER_HELP)]
+pub(super) enum EtcdSnapshotCommand {
+    #[command(about = "Make a backup now, on the server that is asked")]
+    #[command(mut_arg(COMPRESS, |flag| flag.hide(false).visible_alias("snapshot-compress")))]
+    Save {
+        #[command(flatten)]
+        flags: SnapshotFlags,
+        #[arg(help = "What the file's name begins with; server and time follow")]
+        #[arg(long, default_value = "on-demand", conflicts_with = NAME)]
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+    },
+    #[command(about = "List the backups of all servers")]
+    #[command(visible_aliases = ["list", "l"])]
+    Ls {
+        #[command(flatten)]
+        flags: SnapshotFlags,
+        #[command(flatten)]
+        format: TableJsonOrYaml,
+    },
+    #[command(about = "Delete backups, on all servers")]
+    Delete {
+        #[command(flatten)]
+        flags: SnapshotFlags,
+        #[arg(help = "Its name, as `ls` shows it")]
+        #[arg(required = true)]
+        backup: Vec<String>,
+    },
+    #[command(about = "Delete all but the newest backups of a name, on each server")]
+    #[command(mut_arg(RETENTION, |flag| flag.hide(false).visible_alias("snapshot-retention")))]
+    Prune {
+        #[command(flatten)]
+        flags: SnapshotFlags,
+        #[arg(help = "What their names begin with")]
+        #[arg(long, default_value = "on-demand", conflicts_with = NAME)]
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+    },
+    #[command(about = "Read all of a backup, and tell whether it can be restored here")]
+    Verify {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[arg(help = "A file, or the name of a backup on this server")]
+        backup: PathBuf,
+    },
 }
 
-pub(super) fn parser() -> clap::Command {
-    let s3 = || KEYS.iter().filter(|key| key.name.starts_with("etcd-s3"));
-    let subcommand = |name: &'static str| {
-        // K3s calls them `--s3-bucket`, too.
-        s3().fold(strict(on_server(clap::Command::new(name)), name), |command, key| {
+/// The flags of every subcommand that connects to a server.
+#[derive(Args)]
+pub(super) struct SnapshotFlags {
+    #[command(flatten)]
+    target: TargetFlags,
+    #[command(flatten)]
+    keys: SnapshotKeys,
+    #[arg(help = "The same as --endpoint; port 6443 means 2379")]
+    #[arg(short = 's', long, value_name = "URL", help_heading = TARGET_HEADING)]
+    etcd_server: Vec<String>,
+    // Accepted for K3s' scripts but unused, because the client certificate authenticates.
+    #[arg(short = 't', long, hide = true)]
+    etcd_token: Option<String>,
+}
+
+/// The configuration keys that were given as flags, each with its last value.
+///
+/// As [`Args`], this type adapts the generated flags to the command line of `k3s etcd-snapshot`.
+struct SnapshotKeys(Vec<(&'static ConfigKey, String)>);
+
+impl SnapshotKeys {
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(key, _)| key.name == name).map(|(_, text)| text.as_str())
+    }
+}
+
+impl Args for SnapshotKeys {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        // K3s also accepts these without the prefix, as in `--s3-bucket`.
+        let s3 = KEYS.iter().filter(|key| key.name.starts_with("etcd-s3"));
+        s3.fold(strict(command), |command, key| {
             let short = key.name.trim_start_matches("etcd-");
             command.mut_arg(key.name, |flag| flag.hide(false).visible_alias(short))
         })
         .mut_arg("server", |flag| flag.short(None))
         .mut_arg("token", |flag| flag.short(None))
         .mut_arg(DIR, |flag| flag.hide(false).visible_alias("dir"))
-        .arg(
-            Arg::new(SERVER)
-                .long(SERVER)
-                .short('s')
-                .value_name("URL")
-                .action(ArgAction::Append)
-                .help("The same as --endpoint; port 6443 means 2379")
-                .help_heading("Server to ask"),
-        )
-        // A certificate opens the server, so a token is needless.
-        .arg(Arg::new(TOKEN).long(TOKEN).short('t').hide(true))
-    };
-    clap::Command::new("etcd-snapshot")
-        .about("Backups of the datastore: make one, list, delete and prune them; as in K3s")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommand(
-            subcommand("save")
-                .about("Make a backup now, on the server that is asked")
-                .mut_arg(COMPRESS, |flag| flag.hide(false).visible_alias("snapshot-compress"))
-                .arg(name_flag("What the file's name begins with; server and time follow")),
-        )
-        .subcommand(
-            subcommand("ls")
-                .visible_aliases(["list", "l"])
-                .about("List the backups of all servers")
-                .arg(formats(&["table", "json", "yaml"])),
-        )
-        .subcommand(
-            subcommand("delete").about("Delete backups, on all servers").arg(
-                Arg::new("backup")
-                    .required(true)
-                    .num_args(1..)
-                    .value_name("BACKUP")
-                    .help("Its name, as `ls` shows it"),
-            ),
-        )
-        .subcommand(
-            subcommand("prune")
-                .about("Delete all but the newest backups of a name, on each server")
-                .mut_arg(RETENTION, |flag| flag.hide(false).visible_alias("snapshot-retention"))
-                .arg(name_flag("What their names begin with")),
-        )
-        .subcommand(
-            with_keys(clap::Command::new(VERIFY), false)
-                .about("Read all of a backup, and tell whether it can be restored here")
-                .arg(
-                    Arg::new("backup")
-                        .required(true)
-                        .value_name("BACKUP")
-                        .value_parser(clap::value_parser!(PathBuf))
-                        .help("A file, or the name of a backup on this server"),
-                ),
-        )
-        .after_help(AFTER_HELP)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
 }
 
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    if call.subcommand() == Some(VERIFY) {
-        let (config, backup) =
-            (call.config()?, call.value::<PathBuf>("backup").unwrap_or_default());
-        let said = block_on(restore::verify(&config, &host::env(), &backup))?;
-        let said = said.map_err(|error| failed(&error).remedied(error.remedy()))?;
-        return Ok(writeln!(call.out, "{said}")?);
+impl FromArgMatches for SnapshotKeys {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let last = |key: &ConfigKey| matches.get_many::<String>(key.name)?.next_back().cloned();
+        Ok(Self(KEYS.iter().filter_map(|key| Some((key, last(key)?))).collect()))
     }
-    let order = SnapshotCommand {
-        s3: s3(call),
-        ..order(call.subcommand().unwrap_or_default(), call.matches)
-    };
-    Ok(block_on(requests::run(&call.connection()?, &order, call.format(), call.out))??)
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+pub(super) fn run(command: EtcdSnapshotCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    match Task::from(command) {
+        Task::Verify(backup) => {
+            let report = block_on(restore::verify(&call.config()?, &host::env(), &backup))?;
+            let report = report.map_err(|error| failed(&error).remedied(error.remedy()))?;
+            Ok(writeln!(call.out, "{report}")?)
+        }
+        Task::Request { request, target, format } => {
+            let request = SnapshotCommand { s3: s3(call), ..*request };
+            Ok(block_on(requests::run(&call.connection(&target)?, &request, format, call.out))??)
+        }
+    }
 }
 
 /// What this command knows of S3, for the server that is to use it; as in K3s.
@@ -173,33 +200,54 @@ fn s3(call: &Call<'_>) -> S3Texts {
     call.config().map_or(flags, |config| config.backups.s3.clone())
 }
 
-/// What the subcommand of this name asks for.
-fn order(name: &str, matches: &ArgMatches) -> SnapshotCommand {
-    let last = |name| matches.get_many::<String>(name).into_iter().flatten().last();
-    let series = || last(NAME).or_else(|| last("name")).cloned().unwrap_or_default();
-    let task = match name {
-        "save" => SnapshotOperation::Save {
-            name: series(),
-            compress: last(COMPRESS).and_then(|text| kinds::boolean(text).ok()),
-        },
-        "delete" => {
-            let names = matches.get_many::<String>("backup").into_iter().flatten();
-            SnapshotOperation::Delete(names.cloned().collect())
-        }
-        "prune" => SnapshotOperation::Prune {
-            name: series(),
-            retention: last(RETENTION)
-                .and_then(|text| kinds::integer(text, 0, i64::MAX).ok()?.try_into().ok()),
-        },
-        _ => SnapshotOperation::List,
-    };
-    let dir = last(DIR).cloned().unwrap_or_default();
-    let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
-    let keys =
-        |wanted| KEYS.iter().filter(move |key| effect(key, name) == wanted).map(|key| key.name);
-    let needless = keys(Effect::Needless).chain([TOKEN]).filter(is_given).collect();
-    let s3_flags = S3Texts::given(keys(Effect::Obeyed).filter_map(|key| Some((key, last(key)?))));
-    SnapshotCommand { dir, task, s3: S3Texts::default(), s3_flags, needless }
+/// The work that a subcommand stands for.
+enum Task {
+    /// Read a backup in this process.
+    Verify(PathBuf),
+    /// Send a request to a server.
+    Request { request: Box<SnapshotCommand>, target: TargetFlags, format: Format },
+}
+
+impl From<EtcdSnapshotCommand> for Task {
+    fn from(command: EtcdSnapshotCommand) -> Self {
+        let mut format = Format::Text;
+        let (subcommand, task, flags) = match command {
+            EtcdSnapshotCommand::Verify { backup, .. } => return Self::Verify(backup),
+            EtcdSnapshotCommand::Save { flags, name } => {
+                let name = flags.keys.get(NAME).map_or(name, str::to_owned);
+                let compress = flags.keys.get(COMPRESS).and_then(|text| kinds::boolean(text).ok());
+                ("save", SnapshotOperation::Save { name, compress }, flags)
+            }
+            EtcdSnapshotCommand::Ls { flags, format: chosen } => {
+                format = chosen.output;
+                ("ls", SnapshotOperation::List, flags)
+            }
+            EtcdSnapshotCommand::Delete { flags, backup } => {
+                ("delete", SnapshotOperation::Delete(backup), flags)
+            }
+            EtcdSnapshotCommand::Prune { flags, name } => {
+                let name = flags.keys.get(NAME).map_or(name, str::to_owned);
+                let count = |text| kinds::integer(text, 0, i64::MAX).ok()?.try_into().ok();
+                let retention = flags.keys.get(RETENTION).and_then(count);
+                ("prune", SnapshotOperation::Prune { name, retention }, flags)
+            }
+        };
+        let SnapshotFlags { mut target, keys, etcd_server, etcd_token } = flags;
+        target.endpoint.extend(etcd_server);
+        let given = |wanted| {
+            let matching = keys.0.iter().filter(move |(key, _)| effect(key, subcommand) == wanted);
+            matching.map(|(key, text)| (key.name, text))
+        };
+        let needless = given(Effect::Needless).map(|(name, _)| name);
+        let request = Box::new(SnapshotCommand {
+            dir: keys.get(DIR).unwrap_or_default().to_owned(),
+            task,
+            s3: S3Texts::default(),
+            s3_flags: S3Texts::given(given(Effect::Obeyed)),
+            needless: needless.chain(etcd_token.map(|_| "etcd-token")).collect(),
+        });
+        Self::Request { request, target, format }
+    }
 }
 
 #[cfg(test)]
@@ -208,9 +256,12 @@ mod tests {
 
     fn parsed(line: &str) -> Result<SnapshotCommand, String> {
         let words = ["etcd-snapshot"].into_iter().chain(line.split(' '));
-        let matches = parser().try_get_matches_from(words).map_err(|error| error.to_string())?;
-        let (name, matches) = matches.subcommand().unwrap();
-        Ok(order(name, matches))
+        let parser = EtcdSnapshotCommand::augment_subcommands(clap::Command::new("etcd-snapshot"));
+        let matches = parser.try_get_matches_from(words).map_err(|error| error.to_string())?;
+        match Task::from(EtcdSnapshotCommand::from_arg_matches(&matches).unwrap()) {
+            Task::Request { request, .. } => Ok(*request),
+            Task::Verify(_) => panic!("{line} sends no request"),
+        }
     }
 
     #[test]

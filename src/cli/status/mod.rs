@@ -12,15 +12,14 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Arg;
+use clap::Args;
 use serde_json::{Value as Json, json};
 
 use super::admin::AdminError;
 use super::call::Call;
 use super::failure::CommandFailure;
 use super::member::{self, Roll};
-use super::options::Format;
-use super::options::{formats, on_server};
+use super::options::{Format, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::Overview;
 use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
@@ -99,43 +98,44 @@ struct Disk {
     identity: Result<Option<Identity>, String>,
 }
 
-pub(super) fn parser() -> clap::Command {
-    on_server(clap::Command::new("status"))
-        .about("Show the status of this server: cluster, log, card, what the board lacks; also when it does not run")
-        .long_about(
-            "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
+#[derive(Args)]
+#[command(
+    about = "Show the status of this server: cluster, log, card, what the board lacks; also when it does not run"
+)]
+#[command(
+    long_about = "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
              the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. Then \
              all boards, and every condition of the cluster with what helps. When \
-             the server does not answer, what it said last and what its disk says.",
-        )
-        .arg(formats(&["table", "json"]))
-        .arg(
-            Arg::new("watch")
-                .long("watch")
-                .short('w')
-                .value_name("SECONDS")
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("2")
-                .value_parser(clap::value_parser!(u64).range(1..=3600))
-                .help("Print it again and again, every 2 s unless told otherwise"),
-        )
-        .after_help("Exit status: 0 it serves, 1 it does not, 64 wrong usage, 78 wrong configuration.")
+             the server does not answer, what it said last and what its disk says."
+)]
+#[command(after_help = EXIT_STATUS)]
+pub(super) struct StatusArgs {
+    #[command(flatten)]
+    target: TargetFlags,
+    #[command(flatten)]
+    format: TableOrJson,
+    #[arg(help = "Print it again and again, every 2 s unless told otherwise")]
+    #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    watch: Option<u64>,
 }
+
+const EXIT_STATUS: &str =
+    "Exit status: 0 it serves, 1 it does not, 64 wrong usage, 78 wrong configuration.";
 
 /// Prints the status, with `--watch` over and over. Fails unless the server serves, or the worker
 /// works.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (config, connection) = (call.config()?, call.connection()?);
+pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let (config, connection) = (call.config()?, call.connection(&args.target)?);
     client::block_on(async {
         loop {
             let page = Page::gather(&config, &connection).await;
-            match call.format() {
+            match args.format.output {
                 Format::Json | Format::Yaml => writeln!(call.out, "{:#}", page.as_json())?,
                 Format::Text => page.print(call.out)?,
             }
             call.out.flush()?;
-            let Some(seconds) = call.value("watch") else {
+            let Some(seconds) = args.watch else {
                 // What is wrong was printed.
                 return if page.works() { Ok(()) } else { Err(CommandFailure::failed("")) };
             };
