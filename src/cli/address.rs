@@ -25,8 +25,8 @@ use k3s_server_settings::config::{Config, usable_as_cluster_address};
 const HOLDER_POLLS: u32 = 120;
 const HOLDER_POLL: Duration = Duration::from_millis(250);
 
+/// Show, set or remove the cluster address, a floating IP held by one healthy server
 #[derive(Args)]
-#[command(about = "Show, set or remove the address that one living server holds for the cluster")]
 pub(super) struct AddressArgs {
     #[command(flatten)]
     keys: ConfigFlags,
@@ -36,21 +36,18 @@ pub(super) struct AddressArgs {
 
 #[derive(Subcommand)]
 enum AddressCommand {
-    #[command(about = "Give the cluster this address, in place of the one that it has")]
-    #[command(
-        long_about = "Give the cluster this address, in place of the one that it has. For root on a server \
-                     whose K3s runs. An address that another device answers for is refused. K3s on this \
-                     server is restarted once if its certificate lacks the address; pods go on meanwhile."
-    )]
+    /// Set or replace the cluster address
+    ///
+    /// Run it as root on a server where K3s is running. An address that another device already uses
+    /// is rejected. If K3s' certificate does not include the address, K3s on this server is
+    /// restarted once; pods keep running.
     Set {
         #[command(flatten)]
         keys: ConfigFlags,
-        #[arg(
-            help = "A free IPv4 address in the servers' network, outside the router's DHCP range"
-        )]
+        /// An unused IPv4 address in the servers' network, outside the router's DHCP range
         address: IpAddr,
     },
-    #[command(about = "Leave the cluster without an address; the servers keep their own")]
+    /// Remove the cluster address; each server keeps its own address
     Remove {
         #[command(flatten)]
         keys: ConfigFlags,

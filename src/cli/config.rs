@@ -22,18 +22,16 @@ use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
 
+/// Show the configuration, or generate one for a new board
 #[derive(Subcommand)]
-#[command(about = "Look at the configuration, or print that of a new board")]
 pub(super) enum ConfigCommand {
-    #[command(
-        about = "Print the merged configuration and where each value comes from, without secrets"
-    )]
+    /// Print the merged configuration and the source of each value, with secrets redacted
     Show {
         #[command(flatten)]
         keys: ConfigFlags,
         #[command(flatten)]
         format: TextOrJson,
-        #[arg(help = "Show defaults too")]
+        /// Include keys that have their default value
         #[arg(long)]
         all: bool,
     },
@@ -47,27 +45,23 @@ pub(super) enum ConfigCommand {
     },
 }
 
+/// Print a configuration file for a new board or SD card
+///
+/// The file contains the cluster's address, its token, and the settings that must be equal on all
+/// servers. Run it as root on a server. A card that has the name of a failed server replaces that
+/// server.
 #[derive(Args)]
-#[command(
-    about = "Print the configuration file of a new board or card, with the token and the cluster's flags"
-)]
-#[command(
-    long_about = "Print the configuration file of a new board or card: the address of this cluster, its token, and the \
-             settings that are the same on all servers. Run it as root on a server. A card with the name of a dead server \
-             takes that one's place."
-)]
 pub(super) struct NewBoardArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "Name of the board [default: its host name]")]
+    /// Name of the new board [default: its host name]
     #[arg(value_name = "NAME")]
     board: Option<String>,
-    #[arg(
-        help = "Name or address by which the board reaches the cluster [default: the cluster address, else a server's]"
-    )]
+    /// Host name or address at which the new board reaches the cluster [default: the cluster
+    /// address, or else a server's address]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
-    #[arg(help = "For a board that runs pods and holds no datastore")]
+    /// Configure a worker, which runs pods and has no datastore
     #[arg(long)]
     worker: bool,
 }

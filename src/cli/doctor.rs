@@ -13,22 +13,22 @@ use super::call::Call;
 use super::failure::CommandFailure;
 use super::options::{ConfigFlagsWithDbDir, Format, TextOrJson};
 
+/// Test this board's hardware and kernel, and print a report that is safe to share
+///
+/// Tests the kernel features that K3s needs, packet forwarding through a bridged veth, the clock,
+/// the SD card's fsync latency with and without a concurrent writer, and the power supply with all
+/// cores busy. The tests take up to two minutes, write about 30 MiB and leave no files behind.
+///
+/// Run it as root, with or without a running server. The report contains no token, name, address or
+/// serial number.
 #[derive(Args)]
-#[command(about = "Test this board, and print a report without secrets")]
-#[command(
-    long_about = "Test this board within two minutes: the kernel's features for K3s, a packet through a \
-             bridged veth, the clock, the card's fsync times alone and beside a writer, and the \
-             supply with all cores busy. Run it as root, with or without a running server. It \
-             writes about 30 MiB and leaves nothing behind. The report holds no token, name, \
-             address or serial number."
-)]
-#[command(after_help = "Exit status: 0 no test failed, 1 a test failed, 64 wrong usage.")]
+#[command(after_help = "Exit status: 0 no test failed, 1 a test failed, 64 invalid usage.")]
 pub(super) struct DoctorArgs {
     #[command(flatten)]
     keys: ConfigFlagsWithDbDir,
     #[command(flatten)]
     format: TextOrJson,
-    #[arg(help = "Longest time for the card's test, and for the load [default: 20]")]
+    /// Maximum duration of the SD card test and of the load test [default: 20]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=LENGTH_MAX.as_secs()))]
     seconds: Option<u64>,
 }

@@ -30,12 +30,11 @@ use k3s_server_settings::critical_flags::{
 /// For the shell to offer.
 const CRITICAL: &[&str] = &Flag::NAMES;
 
+/// Show or change the critical flags, which must be equal on all servers
 #[derive(Subcommand)]
-#[command(about = "The flags that are the same on all servers: look at them, change one")]
 pub(super) enum FlagsCommand {
-    #[command(
-        about = "Print the flags of the cluster: since when, set by whom, and where this server differs"
-    )]
+    /// Print the cluster's critical flags, when and by which server each was set, and where this
+    /// server differs
     #[command(after_help = AFTER_HELP)]
     Show {
         #[command(flatten)]
@@ -43,19 +42,20 @@ pub(super) enum FlagsCommand {
         #[command(flatten)]
         format: TableJsonOrYaml,
     },
-    #[command(about = "Give a flag another value in the whole cluster")]
-    #[command(
-        long_about = "Give a flag another value in the whole cluster. A rollout writes it into the configuration of every server and \
-                     restarts K3s, one board at a time. Without systemd or K3s the command prints the steps. Networks, DNS address and domain of a living cluster cannot change."
-    )]
+    /// Change a critical flag in the whole cluster
+    ///
+    /// A rollout writes the value into the configuration of every server and restarts K3s, one
+    /// board at a time. Without systemd or K3s, the command prints the steps to take by hand. The
+    /// pod and service networks, the DNS address and the domain of an existing cluster cannot be
+    /// changed.
     #[command(after_help = AFTER_HELP)]
     Set {
         #[command(flatten)]
         target: TargetFlags,
-        #[arg(help = "Its name")]
+        /// Name of the flag
         #[arg(value_parser = AnyText(CRITICAL))]
         flag: String,
-        #[arg(help = "As on the command line of server; \"\" for the default")]
+        /// New value, written as for `k3s-server server`; "" restores the default
         #[arg(allow_hyphen_values = true)]
         value: String,
         #[command(flatten)]

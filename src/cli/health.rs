@@ -12,28 +12,25 @@ use k3s_server_base::run_dir;
 use k3s_server_base::systemd::health::{self, ReleaseHealth};
 use k3s_server_cluster::client::block_on;
 
+/// Check after an update whether this release works on this server
+///
+/// Intended for systems that roll back to the previous image on failure (see
+/// k3s-server-health.service). The release counts as broken if it rejects the configuration, cannot
+/// open the log or the state, or cannot use the certificates. A server that is only waiting for
+/// other servers counts as healthy.
 #[derive(Args)]
-#[command(about = "Tell, after an update, whether this release works on this server")]
-#[command(
-    long_about = "Tell, after an update, whether this release works on this server: for systems that go back to the old image \
-             otherwise (see k3s-server-health.service). A configuration that is refused, a log or a state that does not open, \
-             certificates that cannot be used are this release's fault. Other servers that are down are not: a server that has \
-             its own in order and waits for them is well."
-)]
 #[command(after_help = EXIT_STATUS)]
 pub(super) struct HealthArgs {
-    #[arg(
-        help = "Seconds to wait for the server to become healthy before it counts as broken [default: 300]"
-    )]
+    /// Time to wait for the server to become healthy before it counts as broken [default: 300]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: Option<u64>,
-    #[arg(help = "The unit's runtime directory [default: /run/k3s-server]")]
+    /// Runtime directory of the unit [default: /run/k3s-server]
     #[arg(long, value_name = "DIR")]
     runtime_dir: Option<PathBuf>,
 }
 
 const EXIT_STATUS: &str =
-    "Exit status: 0 it works, or waits for other servers; 1 it is broken; 64 wrong usage.";
+    "Exit status: 0 healthy or waiting for other servers, 1 broken, 64 invalid usage.";
 
 /// Exit status 0: this release may stay on this server. 1: it is what is broken.
 pub(super) fn run(args: HealthArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {

@@ -14,30 +14,28 @@ use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_settings::config::{Config, Loaded};
 
+/// Import the data of the K3s on this host
+///
+/// Imports K3s' SQLite datastore, its embedded etcd, or a snapshot. Keys, revisions and leases are
+/// preserved. Requires root, a stopped K3s and an empty `db-dir`. The contents of the old datastore
+/// are not changed, but an embedded etcd's directory is renamed afterwards, because K3s would
+/// otherwise keep using it.
+///
+/// The first start with `cluster-init: true` runs the import automatically.
 #[derive(Args)]
-#[command(about = "Bring in the data of the K3s on this host, or tell what would come")]
-#[command(
-    long_about = "Bring in the data of the K3s on this host: its SQLite datastore, its embedded etcd, or \
-             a snapshot. Keys, revisions and leases stay as they are. Needs root, a stopped K3s and \
-             an empty `db-dir`. The old datastore is only read. An embedded etcd is renamed \
-             afterwards, because K3s would go on with it. The first start with `cluster-init: true` \
-             does all this by itself."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ImportArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(
-        help = "Another datastore: a state.db, an etcd directory, a snapshot (.db or .zip) [default: that of the K3s in data-dir]"
-    )]
+    /// Datastore to import: a state.db, an etcd directory, or a snapshot (.db or .zip) [default:
+    /// the datastore of the K3s in data-dir]
     #[arg(value_name = "PATH")]
     source: Option<PathBuf>,
-    #[arg(
-        help = "Tell what would come, how long it takes, what room it needs and what is odd; change nothing"
-    )]
+    /// Report what would be imported, the time and disk space needed, and any problems, without
+    /// changing anything
     #[arg(long)]
     dry_run: bool,
-    #[arg(help = "Give K3s the etcd back that an import has set aside")]
+    /// Restore the embedded etcd directory that an import renamed
     #[arg(long, conflicts_with_all = ["source", "dry_run"])]
     back: bool,
     /// Run as the unit's hook before the start, which then reports configuration errors itself

@@ -55,25 +55,24 @@ const FOUNDING: [&str; 3] = ["server", "token", "token-file"];
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
+/// Configure this board and install K3s, using the arguments of K3s' installer
+///
+/// install.sh runs this command. It writes the flags and K3S_ variables to /etc/k3s/config.yaml,
+/// installs K3s, and starts both k3s-server and K3s. An existing configuration file is kept and
+/// must agree with the arguments. If neither `server` nor `agent` is given, setting K3S_URL makes
+/// this board a worker. K3s is downloaded from --k3s-mirror if that is set.
+///
+/// INSTALL_K3S_VERSION or INSTALL_K3S_CHANNEL selects the K3s release. INSTALL_K3S_EXEC holds
+/// arguments that are placed before the others. INSTALL_K3S_SKIP_DOWNLOAD=true keeps the installed
+/// K3s, and INSTALL_K3S_SKIP_START=true starts nothing. Any other INSTALL_K3S_ variable is
+/// rejected.
 #[derive(Args)]
-#[command(
-    about = "Configure this board and install K3s, from the arguments and variables of K3s' installer"
-)]
-#[command(
-    long_about = "Configure this board, install K3s and start both, from the arguments and variables of K3s' installer; \
-             install.sh runs this. Flags and K3S_ variables are written to /etc/k3s/config.yaml. If that file is there, \
-             it stays, and must agree with them. Without `server` or `agent`, K3S_URL makes a worker. K3s comes from \
-             --k3s-mirror, if that is given.\n\n\
-             INSTALL_K3S_VERSION or INSTALL_K3S_CHANNEL chooses the release of K3s. INSTALL_K3S_EXEC holds arguments that \
-             come before the others. INSTALL_K3S_SKIP_DOWNLOAD=true keeps the K3s that is there, and \
-             INSTALL_K3S_SKIP_START=true starts nothing. Every other INSTALL_K3S_ variable is refused."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct InstallArgs {
-    #[arg(help = "Check all of it, and change nothing")]
+    /// Validate the arguments and this board without changing anything
     #[arg(long)]
     dry_run: bool,
-    #[arg(help = "`server` or `agent`, then the flags of `k3s server`")]
+    /// `server` or `agent`, followed by the flags of `k3s server`
     #[arg(value_name = "ARGUMENT", num_args = 0.., trailing_var_arg = true)]
     #[arg(allow_hyphen_values = true)]
     arguments: Vec<String>,

@@ -14,21 +14,17 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::join;
 use k3s_server_data::recovery;
 
+/// Leave the current cluster and join the one named in the configuration
+///
+/// At its next start, this server quarantines its data (nothing is deleted) and joins the cluster
+/// named by `server` and `token`. Use it for a server that bootstrapped a cluster by mistake, that
+/// still has the data of a previous cluster, or that was left out of a cluster reset.
 #[derive(Args)]
-#[command(
-    about = "Leave the cluster that this server has data of, and join the one that its file names"
-)]
-#[command(
-    long_about = "Leave the cluster that this server has data of, and join the one that `server` and `token` in its \
-             configuration file name. The next start does it: the old data is set aside in the data directory, not \
-             deleted. For a server that began alone by mistake, that is left over from a former cluster, or that is on \
-             the wrong side of a reset."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct JoinArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "Do not ask")]
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

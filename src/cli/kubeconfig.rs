@@ -14,14 +14,13 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
+/// Print an administrator's kubeconfig for kubectl on another computer
 #[derive(Args)]
-#[command(about = "Print a kubeconfig for your PC: with it, kubectl administers the cluster")]
 pub(super) struct KubeconfigArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(
-        help = "Name or address by which the PC reaches this board [default: the cluster address, else each server's own]"
-    )]
+    /// Host name or address at which that computer reaches this board [default: the cluster
+    /// address, or else each server's address]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
 }

@@ -91,9 +91,9 @@ enum Command {
     #[command(subcommand)]
     EtcdSnapshot(snapshot::EtcdSnapshotCommand),
     Restore(restore::RestoreArgs),
-    #[command(subcommand, name = "aside")]
+    #[command(subcommand, alias = "aside")]
     Quarantine(quarantine::QuarantineCommand),
-    #[command(name = "yield")]
+    #[command(alias = "yield")]
     ResolveSplit(resolve_split::ResolveSplitArgs),
     Join(join::JoinArgs),
     #[command(subcommand)]
@@ -101,7 +101,7 @@ enum Command {
 
     Server(server::ServerArgs),
     Health(health::HealthArgs),
-    #[command(about = "Print a completion script")]
+    /// Print a shell completion script
     Completion {
         #[arg(value_parser = PossibleValuesParser::new(SHELLS).try_map(|name| name.parse::<Shell>()))]
         shell: Shell,
@@ -124,11 +124,11 @@ enum Command {
 
 /// The headings of the help's command list, each with the first command below it.
 const HEADINGS: [(&str, &str); 5] = [
-    ("Look", "status"),
+    ("Inspect", "status"),
     ("Set up", "install"),
     ("Operate", "upgrade"),
     ("Back up and recover", "etcd-snapshot"),
-    ("For units and scripts", "server"),
+    ("For systemd units and scripts", "server"),
 ];
 
 const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
@@ -230,7 +230,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
     }
     let parser = parser.help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
-         `{NAME} help COMMAND` shows the help of one command.{{after-help}}"
+         `{NAME} help COMMAND` shows the help of a command.{{after-help}}"
     ));
     match width {
         Some(width) => parser.term_width(width),

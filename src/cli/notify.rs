@@ -14,15 +14,14 @@ use super::call::Call;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 
+/// Send a test notification
 #[derive(Subcommand)]
-#[command(about = "Try the messages to the owner")]
 pub(super) enum NotifyCommand {
-    #[command(about = "Send a message to notify-url, and call heartbeat-url")]
-    #[command(
-        long_about = "Send a message to notify-url and call heartbeat-url, as this board's configuration \
-             has them now, and name the running servers that have no notify-url. The running server \
-             sends them, with its proxy and sandbox; without one, this command does. The URLs are not printed."
-    )]
+    /// Send a test notification to notify-url and a request to heartbeat-url
+    ///
+    /// Uses the URLs in this board's current configuration, and lists the running servers that have
+    /// no notify-url. If the server is running, it sends the requests, which also tests its proxy
+    /// settings and sandbox. Otherwise this command sends them. The URLs are never printed.
     #[command(after_help = EXIT_STATUS)]
     Test {
         #[command(flatten)]
@@ -31,7 +30,7 @@ pub(super) enum NotifyCommand {
 }
 
 const EXIT_STATUS: &str =
-    "Exit status: 0 delivered, 1 not delivered, 64 wrong usage, 78 no URL is set.";
+    "Exit status: 0 delivered, 1 not delivered, 64 invalid usage, 78 no URL is set.";
 
 /// Tries both URLs, whatever becomes of the first.
 pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {

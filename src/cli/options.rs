@@ -11,7 +11,7 @@ use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{CommandLineArgument, ConfigKey, Repeat, ValueKind};
 
 pub(super) const AFTER_HELP: &str =
-    "Exit status: 0 done, 1 failed, 64 wrong usage, 78 wrong configuration.";
+    "Exit status: 0 success, 1 failure, 64 invalid usage, 78 invalid configuration.";
 
 /// Form of an output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +65,23 @@ pub(super) struct ConfigFlagsWithDbDir {
     keys: ConfigFlags,
 }
 
-pub(super) const TARGET_HEADING: &str = "Server to ask";
+pub(super) const TARGET_HEADING: &str = "Connection";
 
 /// The flags that select the running server to connect to, and the TLS files to use.
 #[derive(Args)]
 pub(super) struct TargetFlags {
     #[command(flatten)]
     keys: ConfigFlagsWithDbDir,
-    #[arg(help = "Client API of any server [default: this host's own]")]
+    /// Client API URL of any server in the cluster [default: the server on this host]
     #[arg(long, value_name = "URL", help_heading = TARGET_HEADING)]
     pub(super) endpoint: Vec<String>,
-    #[arg(help = "Certificate authority [default: tls/ca.crt in db-dir]")]
+    /// CA certificate that verifies the server [default: tls/ca.crt in db-dir]
     #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
     pub(super) cacert: Option<PathBuf>,
-    #[arg(help = "Client certificate [default: tls/client.crt in db-dir]")]
+    /// Client certificate [default: tls/client.crt in db-dir]
     #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
     pub(super) cert: Option<PathBuf>,
-    #[arg(help = "Its key [default: tls/client.key in db-dir]")]
+    /// Private key of the client certificate [default: tls/client.key in db-dir]
     #[arg(long, value_name = "FILE", help_heading = TARGET_HEADING)]
     pub(super) key: Option<PathBuf>,
 }
@@ -133,7 +133,7 @@ fn help(key: &ConfigKey) -> String {
 /// The `--output` flag of a command that prints text or JSON.
 #[derive(Args)]
 pub(super) struct TextOrJson {
-    #[arg(help = "Form of the output")]
+    /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     #[arg(value_parser = format_parser(&["text", "json"]))]
     pub(super) output: Format,
@@ -142,7 +142,7 @@ pub(super) struct TextOrJson {
 /// The `--output` flag of a command that prints a table or JSON.
 #[derive(Args)]
 pub(super) struct TableOrJson {
-    #[arg(help = "Form of the output")]
+    /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
     #[arg(value_parser = format_parser(&["table", "json"]))]
     pub(super) output: Format,
@@ -151,7 +151,7 @@ pub(super) struct TableOrJson {
 /// The `--output` flag of a command that prints a table, JSON or YAML.
 #[derive(Args)]
 pub(super) struct TableJsonOrYaml {
-    #[arg(help = "Form of the output")]
+    /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
     #[arg(value_parser = format_parser(&["table", "json", "yaml"]))]
     pub(super) output: Format,
@@ -168,7 +168,7 @@ fn format_parser(names: &[&'static str]) -> impl TypedValueParser<Value = Format
 /// The positional argument of a command that works on a data directory.
 #[derive(Args)]
 pub(super) struct DirectoryArgument {
-    #[arg(help = "Directory of the node (db-dir)")]
+    /// Data directory of the server (db-dir)
     #[arg(value_name = "DIR")]
     pub(super) directory: PathBuf,
 }

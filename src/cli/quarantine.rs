@@ -14,14 +14,15 @@ use k3s_server_appliance::conditions::formatting::{one_line, size, span, unix};
 use k3s_server_base::env::host;
 use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 
+/// List or delete the old data that this server has quarantined
+///
+/// A server moves its data to a quarantine directory before a restore, a join or a resync replaces
+/// it. `restore NAME` restores quarantined data. Only this command deletes it.
+///
+/// `aside` is an alias of this command.
 #[derive(Subcommand)]
-#[command(about = "List or delete the data that this server has set aside")]
-#[command(
-    long_about = "List or delete the data that this server has set aside: before a restore, a join or a resync. \
-             `restore NAME` brings it back. Nothing but this command deletes it."
-)]
 pub(super) enum QuarantineCommand {
-    #[command(about = "Print each directory with its age and size")]
+    /// List the quarantine directories with their age and size
     #[command(after_help = AFTER_HELP)]
     List {
         #[command(flatten)]
@@ -29,15 +30,15 @@ pub(super) enum QuarantineCommand {
         #[command(flatten)]
         format: TableOrJson,
     },
-    #[command(about = "Delete directories for good")]
+    /// Permanently delete quarantine directories
     #[command(after_help = AFTER_HELP)]
     Delete {
         #[command(flatten)]
         keys: ConfigFlags,
-        #[arg(help = "As `aside list` prints it")]
+        /// Name of a directory, as shown by `quarantine list`
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        #[arg(help = "Do not ask")]
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },

@@ -18,21 +18,22 @@ use k3s_server_data::restore::resolve_split;
 use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
+/// Resolve a split brain: give up this partition's data and join the other one
+///
+/// In a split brain, two partitions of one cluster run independently. Run this command as root on
+/// one server of the partition whose data you want to give up. All servers of that partition
+/// quarantine their data and join the other partition; `quarantine list` shows the old data.
+///
+/// `yield` is an alias of this command.
 #[derive(Args)]
-#[command(about = "End a split: this side sets its data aside and joins the other")]
-#[command(
-    long_about = "End a split, in which two clusters go on where there was one. Run it as root on one server of the \
-             side whose data is not to count. All servers of this side set their data aside and join the other \
-             side; `aside list` shows the old data."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ResolveSplitArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "A server of the other side, if there are several sides")]
+    /// A server of the partition to join; needed only if there are several
     #[arg(value_name = "SERVER")]
     to: Option<String>,
-    #[arg(help = "Do not ask")]
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

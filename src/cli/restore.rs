@@ -29,28 +29,27 @@ use super::options::{AFTER_HELP, ConfigFlags};
 /// The service's account.
 const ACCOUNT: &str = "k3s-server";
 
+/// Restore the whole cluster from a backup
+///
+/// Run it as root on one server. The command reads the backup, asks for confirmation, and restarts
+/// this server with the backup's data. Every server that it reaches resyncs from this one and
+/// restarts K3s, and a single server that is powered off does so when it returns. Unreachable
+/// servers that form a quorum of their own keep their data.
+///
+/// Each server keeps its previous data in quarantine; see `k3s-server quarantine list`.
 #[derive(Args)]
-#[command(about = "Take the whole cluster back to a backup")]
-#[command(
-    long_about = "Take the whole cluster back to a backup. Run it as root on one server. It reads the backup, asks once, \
-             and restarts this server with the backup's data. The servers that it reaches follow with their K3s, \
-             and so does a single one that is off. A quorum that it does not reach keeps its data. Each server \
-             keeps its old data: see `aside list`."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(
-        help = "A file, the name of a backup on this server or in S3, or a name of `aside list`"
-    )]
+    /// Path of a backup file, the name of a backup on this server or in S3, or a name from
+    /// `quarantine list`
     backup: PathBuf,
-    #[arg(help = "Do not ask")]
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    #[arg(
-        help = "On a spare board: open the backup as a cluster of its own, which the real one never takes for itself"
-    )]
+    /// Test the backup on a spare board: restore it as a separate cluster that the real cluster
+    /// never accepts as its own
     #[arg(long)]
     trial: bool,
     /// Run one step, as a child process of this command

@@ -26,7 +26,7 @@ use k3s_server_settings::config::Config;
 /// The `--no-wait` flag of every command that starts a rollout.
 #[derive(Args)]
 pub(super) struct WaitFlag {
-    #[arg(help = "Return at once, without showing the progress")]
+    /// Return immediately instead of showing the progress
     #[arg(long)]
     no_wait: bool,
 }
@@ -41,25 +41,25 @@ impl WaitFlag {
 /// The `--ignore-budgets` flag of every command that drains a node.
 #[derive(Args)]
 pub(super) struct BudgetsFlag {
-    #[arg(help = "Go on although a disruption budget keeps a pod from moving")]
+    /// Continue even if a PodDisruptionBudget prevents a pod from being evicted
     #[arg(long)]
     pub(super) ignore_budgets: bool,
 }
 
+/// Restart K3s on one board at a time; pods keep running
 #[derive(Args)]
-#[command(about = "Restart K3s on one board after the other; pods keep running")]
 pub(super) struct RestartArgs {
     #[command(flatten)]
     target: TargetFlags,
-    #[arg(help = "Servers or workers, by name [default: all]")]
+    /// Names of servers or workers [default: all]
     #[arg(value_name = "BOARD")]
     boards: Vec<String>,
     #[command(flatten)]
     wait: WaitFlag,
 }
 
+/// Drain and reboot one board at a time
 #[derive(Args)]
-#[command(about = "Drain and reboot one board after the other")]
 pub(super) struct RebootArgs {
     #[command(flatten)]
     common: RestartArgs,
@@ -67,22 +67,22 @@ pub(super) struct RebootArgs {
     budgets: BudgetsFlag,
 }
 
+/// Show or control a rollout (an operation that runs on one board at a time)
 #[derive(Subcommand)]
-#[command(about = "Show or steer what goes through the boards one at a time")]
 pub(super) enum RolloutCommand {
-    #[command(about = "Show the last rollout, the boards, and when K3s' certificates expire")]
+    /// Show the latest rollout, the state of each board, and when K3s' certificates expire
     Status {
         #[command(flatten)]
         target: TargetFlags,
         #[command(flatten)]
         format: TableOrJson,
-        #[arg(help = "Show the progress until the rollout ends; fail if it stops")]
+        /// Show the progress until the rollout ends; fail if it stops early
         #[arg(short, long, conflicts_with = "output")]
         watch: bool,
     },
-    #[command(about = "Give no further board its turn until the rollout is resumed")]
+    /// Do not start on another board until the rollout is resumed
     Pause(TargetFlags),
-    #[command(about = "Go on after a pause or a stop; a failed step is tried again")]
+    /// Resume a paused or stopped rollout; a failed step is retried
     Resume {
         #[command(flatten)]
         target: TargetFlags,
@@ -91,13 +91,13 @@ pub(super) enum RolloutCommand {
         #[command(flatten)]
         budgets: BudgetsFlag,
     },
-    #[command(about = "End the rollout and its drain; a board that has begun its job finishes it")]
+    /// Cancel the rollout and any drain; a board that has started its step finishes it
     Cancel(TargetFlags),
-    #[command(about = "Stop waiting for a worker that is gone for good")]
+    /// Stop waiting for a worker that has been removed permanently
     Forget {
         #[command(flatten)]
         target: TargetFlags,
-        #[arg(help = "Its name")]
+        /// Name of the worker
         worker: String,
     },
     /// Run this board's rollout step (run by k3s-server-turn.service)

@@ -20,12 +20,11 @@ use k3s_server_settings::config::{self, Loaded};
 const VARIABLES: [&str; 2] =
     ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
 
+/// Run the datastore server
+///
+/// Accepts the configuration file and the flags of `k3s server`. Settings that concern only K3s are
+/// validated and passed to K3s before it starts.
 #[derive(Args)]
-#[command(about = "Run the datastore server")]
-#[command(
-    long_about = "Run the datastore server. Takes the configuration file and the flags of `k3s server`; those \
-                     that concern only K3s are checked, and handed to K3s before it starts."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ServerArgs {
     #[command(flatten)]

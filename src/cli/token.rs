@@ -19,12 +19,12 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
+/// Print the cluster token or the path of its file, or rotate the token
 #[derive(Args)]
-#[command(about = "Show the cluster's token or where it is, or rotate it")]
 pub(super) struct TokenArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "Print the token itself: with it, servers and agents can join")]
+    /// Print the token instead of its path. The token lets servers and workers join the cluster
     #[arg(long)]
     show: bool,
     #[command(subcommand)]
@@ -33,17 +33,14 @@ pub(super) struct TokenArgs {
 
 #[derive(Subcommand)]
 enum TokenCommand {
-    #[command(
-        about = "Give the cluster another token, for servers and workers that join from now on"
-    )]
-    #[command(
-        long_about = "Give the cluster another token, for servers and workers that join from now on. Run it as root on a server whose K3s \
-             runs. A rollout writes it into the configuration of every server and worker and restarts K3s, one board at a time."
-    )]
+    /// Replace the token that servers and workers need to join the cluster
+    ///
+    /// Run it as root on a server where K3s is running. A rollout writes the new token into the
+    /// configuration of every server and worker and restarts K3s, one board at a time.
     Rotate {
         #[command(flatten)]
         keys: ConfigFlags,
-        #[arg(help = "File that holds the new token [default: a random one]")]
+        /// File that contains the new token [default: generate a random token]
         #[arg(long, value_name = "FILE")]
         new_token_file: Option<PathBuf>,
         #[command(flatten)]

@@ -36,26 +36,25 @@ enum Wanted {
     Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
 }
 
+/// Install apt updates, a package or a new K3s release, one board at a time
+///
+/// Run it as root on any server. The upgrade starts with a backup, upgrades servers before workers,
+/// and reboots each board that needs it. The rollout stops if a board fails. K3s cannot be
+/// downgraded and cannot skip a minor version. A patch release that does not become ready is rolled
+/// back.
 #[derive(Args)]
-#[command(about = "Install apt's updates, a package or a new K3s on one board after the other")]
-#[command(
-    long_about = "Install apt's updates, a package or a new K3s on one board after the other, servers \
-             first. Run it as root on any server. It begins with a backup, and reboots a board that \
-             needs it. A board that fails stops the rollout. K3s never goes back and skips no minor \
-             version; a patch release that does not become ready is taken back."
-)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct UpgradeArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "A package, in place of apt's updates [list]")]
+    /// Install this package instead of apt updates; may be repeated
     #[arg(long, value_name = "FILE")]
     deb: Vec<PathBuf>,
-    #[arg(help = "A release of K3s or its program, in place of apt's updates")]
+    /// Install this K3s release or binary instead of apt updates
     #[arg(long, value_name = "VERSION|FILE", value_parser = release_or_file)]
     #[arg(conflicts_with = "deb")]
     k3s: Option<String>,
-    #[arg(help = "Checksum that the file must have; one for each file")]
+    /// Expected SHA-256 checksum; give one for each file, in the same order
     #[arg(long, value_name = "HEX")]
     sha256: Vec<Checksum>,
     #[command(flatten)]
@@ -68,11 +67,11 @@ pub(super) struct UpgradeArgs {
 
 #[derive(Subcommand)]
 enum UpgradeCommand {
-    #[command(about = "Let this board install the files that root hands to another one")]
+    /// Allow this board to install upgrade files that root has signed on another board
     Trust {
         #[command(flatten)]
         keys: ConfigFlags,
-        #[arg(help = "Root's key on that board [default: print the one of this board]")]
+        /// Public signing key of the other board [default: print this board's key]
         #[arg(value_name = "KEY")]
         signer: Option<PublicKey>,
     },

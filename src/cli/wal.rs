@@ -10,26 +10,26 @@ use super::options::{DirectoryArgument, Format, TextOrJson};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_data::data_dir;
 
+/// Inspect or repair a server's write-ahead log
 #[derive(Subcommand)]
-#[command(about = "Inspect a log, of a running or a stopped node, or repair a damaged one")]
 pub(super) enum WalCommand {
-    #[command(about = "Check every segment and frame and report the first damage")]
+    /// Check every segment and frame and report the first damage; the server may be running
     Verify(InspectArgs),
-    #[command(about = "Print every committed write in order")]
+    /// Print every committed write in order; the server may be running
     Dump(InspectArgs),
-    #[command(about = "Start the damaged log of a stopped node over")]
-    #[command(
-        long_about = "Start the damaged log of a stopped node over. For the only server of a cluster: a node with others is \
-             removed from the cluster and joins it again. A normal start repairs damage that loses nothing. Use this command \
-             only when acknowledged writes cannot be read. It prints what is kept and what is lost, moves the damaged log \
-             to wal.damaged-N beside it, and goes on with the state and what can be read of the log after it."
-    )]
+    /// Replace the damaged log of a stopped server with a new one
+    ///
+    /// Use this only on the single server of a cluster, and only when acknowledged writes cannot be
+    /// read. A normal start repairs any damage that loses no data, and a server that has peers
+    /// should be removed from the cluster and joined again instead.
+    ///
+    /// The command prints what is kept and what is lost, and moves the damaged log to
+    /// wal.damaged-N. The server continues from its stored state and the readable log entries after
+    /// it.
     Repair {
         #[command(flatten)]
         target: DirectoryArgument,
-        #[arg(
-            help = "Give up acknowledged writes that cannot be read; without it they are only listed"
-        )]
+        /// Discard acknowledged writes that cannot be read; without this flag they are only listed
         #[arg(long)]
         accept_data_loss: bool,
     },

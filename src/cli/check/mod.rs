@@ -28,16 +28,16 @@ use k3s_server_k3s::existing_config::{carry, differences};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config};
 
+/// Validate the configuration and compare it with the cluster's
+///
+/// Accepts the same flags as `server`, but starts nothing and changes nothing. If the configuration
+/// is valid, its critical flags (those that must be equal on all servers) are compared with the
+/// cluster's.
+///
+/// The cluster's flags come from the first available source: the server running on this host, the
+/// datastore on this disk, or the cluster named by `server` and `token`. With --server on the
+/// command line, that cluster is always used.
 #[derive(Args)]
-#[command(
-    about = "Check the configuration, and whether it fits the cluster, without starting; takes the flags of server"
-)]
-#[command(
-    long_about = "Check the configuration without starting anything; takes the flags of server. If it is right by itself, its \
-                     critical flags are compared with the cluster's: those of the server that runs here, else of the datastore \
-                     on this disk, else of the cluster that `server` and `token` lead to. With --server on the command line, \
-                     that cluster is asked in any case. Nothing is changed anywhere."
-)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct CheckArgs {
     #[command(flatten)]

@@ -24,39 +24,37 @@ use k3s_server_k3s::install::InstallError;
 
 pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
 
+/// Install K3s and kubectl, and start K3s
+///
+/// Installs K3s as /usr/local/bin/k3s, with kubectl, crictl and ctr, and starts it if this board is
+/// configured. Run it as root. A download is verified against its checksum. After a power cut the
+/// board has either the old or the new binary; run the command again to finish.
+///
+/// With a newer version, the command upgrades and restarts K3s. Upgrade one board at a time,
+/// servers first.
 #[derive(Args)]
-#[command(about = "Install K3s with kubectl, and start it")]
-#[command(
-    long_about = "Install K3s as /usr/local/bin/k3s, with kubectl, crictl and ctr, and start it if this \
-             board is configured. Run it as root. A download must match its checksum. After a power \
-             cut the board has the old program or the new one; run the command again to finish. \
-             With a newer version it upgrades and restarts K3s: do that on one board at a time, \
-             servers first."
-)]
 pub(in crate::cli) struct InstallK3sArgs {
-    #[arg(help = "K3s' program, in place of a download")]
+    /// Install this K3s binary instead of downloading one
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    #[arg(long, help = format!("Release of K3s [default: {PINNED}, unless a newer one is installed]"))]
+    #[arg(long, help = format!("K3s release [default: {PINNED}, unless a newer one is installed]"))]
     version: Option<K3sVersion>,
-    #[arg(
-        help = "Checksum that the program must have [default for a download: built in, else the release's own]"
-    )]
+    /// Expected SHA-256 checksum of the binary [default for a download: the built-in checksum, or
+    /// else the one published with the release]
     #[arg(long, value_name = "HEX")]
     sha256: Option<Checksum>,
     #[arg(long, value_name = "URL", value_parser = mirror, conflicts_with = "file")]
-    #[arg(help = format!("Server that has VERSION/FILE [default: {RELEASES}]"))]
+    #[arg(help = format!("Download from URL/VERSION/FILE [default: {RELEASES}]"))]
     mirror: Option<String>,
-    #[arg(
-        help = "Overwrite a K3s that this command did not install, go back, or skip a minor version"
-    )]
+    /// Allow overwriting a K3s that this command did not install, downgrading, or skipping a minor
+    /// version
     #[arg(long)]
     replace: bool,
-    #[arg(help = "How long to wait for K3s to start")]
+    /// Time to wait for K3s to start
     #[arg(long, value_name = "SECONDS", default_value = "180")]
     #[arg(value_parser = value_parser!(u64).range(0..=86_400))]
     wait: u64,
-    #[arg(help = "Neither start nor restart K3s")]
+    /// Do not start or restart K3s
     #[arg(long, conflicts_with = "wait")]
     no_start: bool,
 }

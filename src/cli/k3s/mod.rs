@@ -27,22 +27,19 @@ use k3s_server_settings::config::Config;
 const LABEL_TRIES: u32 = 50;
 const LABEL_PAUSE: Duration = Duration::from_secs(5);
 
+/// Install or uninstall K3s, or choose whether k3s-server manages its configuration
 #[derive(Subcommand)]
-#[command(
-    about = "Install or remove K3s, let k3s-server configure it, or give it its own files back"
-)]
 pub(super) enum K3sCommand {
-    #[command(about = "Run K3s from k3s-server's configuration from now on")]
-    #[command(
-        long_about = "Run K3s from k3s-server's configuration from now on. For a K3s that was pointed at this datastore by \
-                         its own file. Settings that only K3s' files have are copied to a drop-in of k3s-server; those files get \
-                         another name. K3s keeps its token and goes on until it is restarted."
-    )]
+    /// Let k3s-server manage the configuration of K3s
+    ///
+    /// Use this for a K3s whose own configuration file already points at this datastore. Settings
+    /// that exist only in K3s' files are copied to a k3s-server drop-in, and those files are
+    /// renamed. K3s keeps its token and is not restarted.
     Adopt {
         #[command(flatten)]
         keys: ConfigFlags,
     },
-    #[command(about = "Give K3s its own configuration files back")]
+    /// Undo `adopt`: restore K3s' own configuration files
     Release {
         #[command(flatten)]
         keys: ConfigFlags,

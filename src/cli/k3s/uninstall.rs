@@ -8,18 +8,16 @@ use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
 use k3s_server_k3s::install::{InstallError, uninstall};
 
+/// Stop this board's pods and remove the K3s that `k3s install` installed
+///
+/// Also removes the container images, and asks before deleting local volumes. Run it as root. The
+/// datastore and K3s' keys are kept, so `k3s install` returns the board to the cluster. To delete
+/// the datastore too, run `apt purge k3s-server`.
 #[derive(Args)]
-#[command(about = "Stop this board's pods, and remove the K3s that `k3s install` has put here")]
-#[command(
-    long_about = "Stop this board's pods, and remove the K3s that `k3s install` has put here, with its \
-             images. Run it as root. It asks before it deletes local volumes. The datastore and \
-             K3s' keys stay, so `k3s install` brings the board back; `apt purge k3s-server` \
-             deletes the datastore."
-)]
 pub(in crate::cli) struct UninstallArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    #[arg(help = "Delete the local volumes without a question")]
+    /// Delete the local volumes without asking
     #[arg(long)]
     delete_volumes: bool,
 }

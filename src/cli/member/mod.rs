@@ -38,12 +38,11 @@ use k3s_server_raft as raft;
 /// A member that has not answered by then counts as not answering.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// List, remove or promote the servers of the cluster
 #[derive(Subcommand)]
-#[command(about = "The servers of the cluster: list them, remove or promote one")]
 pub(super) enum MemberCommand {
-    #[command(
-        about = "Print the members: who leads, who answers, how far behind, and how many may fail"
-    )]
+    /// List the members with their role, reachability and replication lag, and show whether the
+    /// cluster has a quorum
     #[command(after_help = AFTER_HELP)]
     List {
         #[command(flatten)]
@@ -51,29 +50,27 @@ pub(super) enum MemberCommand {
         #[command(flatten)]
         format: TableOrJson,
     },
-    #[command(
-        about = "Remove a member for good, with its Node and its containers; its card can join again as a new one"
-    )]
+    /// Permanently remove a member, its Kubernetes Node and its containers; the board can join
+    /// again as a new member
     #[command(after_help = AFTER_HELP)]
     Remove {
         #[command(flatten)]
         target: TargetFlags,
-        #[arg(help = "Its name or id")]
+        /// Name or id of the member
         member: String,
-        #[arg(help = "Do not ask")]
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]
         budgets: BudgetsFlag,
     },
-    #[command(
-        about = "Give a learner its vote now; the leader does this by itself when the learner has caught up"
-    )]
+    /// Promote a learner to a voter now; the leader does this automatically once the learner has
+    /// caught up
     #[command(after_help = AFTER_HELP)]
     Promote {
         #[command(flatten)]
         target: TargetFlags,
-        #[arg(help = "Its name or id")]
+        /// Name or id of the member
         member: String,
     },
 }

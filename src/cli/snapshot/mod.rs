@@ -73,21 +73,21 @@ fn strict(command: clap::Command) -> clap::Command {
     })
 }
 
+/// Create, list, delete, prune or verify backups, like `k3s etcd-snapshot`
 #[derive(Subcommand)]
-#[command(about = "Backups of the datastore: make one, list, delete and prune them; as in K3s")]
 #[command(after_help = AFTER_HELP)]
 pub(super) enum EtcdSnapshotCommand {
-    #[command(about = "Make a backup now, on the server that is asked")]
+    /// Create a backup on the server that this command connects to
     #[command(mut_arg(COMPRESS, |flag| flag.hide(false).visible_alias("snapshot-compress")))]
     Save {
         #[command(flatten)]
         flags: SnapshotFlags,
-        #[arg(help = "What the file's name begins with; server and time follow")]
+        /// Prefix of the file name; the server name and the time are appended
         #[arg(long, default_value = "on-demand", conflicts_with = NAME)]
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         name: String,
     },
-    #[command(about = "List the backups of all servers")]
+    /// List the backups on all servers
     #[command(visible_aliases = ["list", "l"])]
     Ls {
         #[command(flatten)]
@@ -95,29 +95,29 @@ pub(super) enum EtcdSnapshotCommand {
         #[command(flatten)]
         format: TableJsonOrYaml,
     },
-    #[command(about = "Delete backups, on all servers")]
+    /// Delete backups from all servers
     Delete {
         #[command(flatten)]
         flags: SnapshotFlags,
-        #[arg(help = "Its name, as `ls` shows it")]
+        /// Name of a backup, as shown by `ls`
         #[arg(required = true)]
         backup: Vec<String>,
     },
-    #[command(about = "Delete all but the newest backups of a name, on each server")]
+    /// Delete all but the newest backups with a given prefix, on each server
     #[command(mut_arg(RETENTION, |flag| flag.hide(false).visible_alias("snapshot-retention")))]
     Prune {
         #[command(flatten)]
         flags: SnapshotFlags,
-        #[arg(help = "What their names begin with")]
+        /// Prefix of the backups to prune
         #[arg(long, default_value = "on-demand", conflicts_with = NAME)]
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         name: String,
     },
-    #[command(about = "Read all of a backup, and tell whether it can be restored here")]
+    /// Read a whole backup and report whether it can be restored on this server
     Verify {
         #[command(flatten)]
         keys: ConfigFlags,
-        #[arg(help = "A file, or the name of a backup on this server")]
+        /// Path of a backup file, or the name of a backup on this server
         backup: PathBuf,
     },
 }
@@ -129,7 +129,7 @@ pub(super) struct SnapshotFlags {
     target: TargetFlags,
     #[command(flatten)]
     keys: SnapshotKeys,
-    #[arg(help = "The same as --endpoint; port 6443 means 2379")]
+    /// K3s' name for --endpoint; port 6443 is replaced by 2379
     #[arg(short = 's', long, value_name = "URL", help_heading = TARGET_HEADING)]
     etcd_server: Vec<String>,
     // Accepted for K3s' scripts but unused, because the client certificate authenticates.

@@ -98,30 +98,27 @@ struct Disk {
     identity: Result<Option<Identity>, String>,
 }
 
+/// Show the status of this server and the cluster
+///
+/// Prints the cluster and its members, the Raft log and its fsync latency, the bytes written today,
+/// the SD card's model and health (if the kernel reports them), and any missing board settings with
+/// the file to edit. Then it lists all boards, and every active condition with its fix.
+///
+/// If the server does not respond, prints its last startup phase and the identity stored on disk.
 #[derive(Args)]
-#[command(
-    about = "Show the status of this server: cluster, log, card, what the board lacks; also when it does not run"
-)]
-#[command(
-    long_about = "Show the status of this server: its cluster and members, its log and how fast the card takes it, what was written today, \
-             the card's model and health where the kernel tells them, and what the board lacks, with the file to edit. Then \
-             all boards, and every condition of the cluster with what helps. When \
-             the server does not answer, what it said last and what its disk says."
-)]
 #[command(after_help = EXIT_STATUS)]
 pub(super) struct StatusArgs {
     #[command(flatten)]
     target: TargetFlags,
     #[command(flatten)]
     format: TableOrJson,
-    #[arg(help = "Print it again and again, every 2 s unless told otherwise")]
+    /// Print the status repeatedly, at this interval (2 seconds if no value is given)
     #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
     watch: Option<u64>,
 }
 
-const EXIT_STATUS: &str =
-    "Exit status: 0 it serves, 1 it does not, 64 wrong usage, 78 wrong configuration.";
+const EXIT_STATUS: &str = "Exit status: 0 the server is serving, 1 it is not, 64 invalid usage, 78 invalid configuration.";
 
 /// Prints the status, with `--watch` over and over. Fails unless the server serves, or the worker
 /// works.
