@@ -1,20 +1,21 @@
-//! Names of the fields that log events carry.
+//! Names of the structured fields that log events carry.
 //!
-//! In the journal `k3s.term` becomes `K3S_TERM`, so `journalctl K3S_PEER=pi-2` works. Names are
-//! part of the interface: people write queries against them. Use them as
-//! `{ fields::TERM } = term.get()`.
+//! In the journal, `k3s.term` becomes `K3S_TERM`, so queries such as `journalctl K3S_PEER=pi-2`
+//! work. The names are a stable interface, because users write queries against them. Use them as `{
+//! fields::TERM } = term.get()`.
 
-/// The event's own id; the journal's `MESSAGE_ID`, by which `journalctl -x` finds the explanation.
+/// The event id. It becomes the journal's `MESSAGE_ID`, which `journalctl -x` looks up in the
+/// catalog.
 pub const MESSAGE_ID: &str = "message_id";
 /// A stable name for a message that has no event id, or shares one with other messages.
 pub const CODE: &str = "k3s.code";
-/// What to do about a warning or an error.
+/// The suggested fix for a warning or an error.
 pub const REMEDY: &str = "k3s.remedy";
 /// This node's id.
 pub const NODE: &str = "k3s.node";
 /// The cluster's id.
 pub const CLUSTER: &str = "k3s.cluster";
-/// The other node an event is about.
+/// The other node that an event concerns.
 pub const PEER: &str = "k3s.peer";
 /// The leader's node id.
 pub const LEADER: &str = "k3s.leader";
@@ -30,21 +31,21 @@ pub const FLAG: &str = "k3s.flag";
 pub const VALUE_HERE: &str = "k3s.value_here";
 /// A flag's value in the cluster.
 pub const VALUE_CLUSTER: &str = "k3s.value_cluster";
-/// The server that did it, by name.
+/// The name of the server that made a change.
 pub const BY: &str = "k3s.by";
-/// Since when it is so.
+/// The time at which a value was set.
 pub const SINCE: &str = "k3s.since";
 /// A file or directory.
 pub const PATH: &str = "k3s.path";
 /// A network address.
 pub const ADDRESS: &str = "k3s.address";
-/// What went wrong, in the words of the error.
+/// The text of the underlying error.
 pub const REASON: &str = "k3s.reason";
-/// A time in milliseconds.
+/// A duration in milliseconds.
 pub const MILLIS: &str = "k3s.millis";
 /// A count of bytes.
 pub const BYTES: &str = "k3s.bytes";
-/// A count of things, named in the message.
+/// A count of the items that the message names.
 pub const COUNT: &str = "k3s.count";
 /// An alarm: `NOSPACE` or `CORRUPT`.
 pub const ALARM: &str = "k3s.alarm";

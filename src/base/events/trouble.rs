@@ -1,9 +1,9 @@
-//! Remembers for the status what the journal said, because the status is often read without it: the
-//! last error that is not over, and a notice that holds for as long as the server runs.
+//! Keeps this process's unresolved errors and its current notice, so that the status can show them
+//! to a user who has not read the journal.
 //!
-//! An error is over when the journal tells the success that ends it, or when the part that failed
-//! says so. One that tells of a moment and not of a state is also over when it has not been
-//! repeated for an hour.
+//! An error is resolved when the matching success event is logged, or when the component that
+//! failed calls [`end`]. A transient error, which describes one occurrence rather than a lasting
+//! state, also expires once it has not recurred for an hour.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -11,19 +11,19 @@ use std::time::{Duration, Instant, SystemTime};
 use super::EventId;
 use crate::env::Clock;
 
-/// How long an error of a moment is shown.
+/// The time for which a transient error is shown after its last occurrence.
 const MOMENT_SHOWN: Duration = Duration::from_secs(3_600);
 
-/// Something that went wrong.
+/// An error that this process has logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// What the journal says.
+    /// The logged message.
     pub text: String,
-    /// When.
+    /// The wall-clock time at which the error was logged.
     pub at: SystemTime,
 }
 
-/// Successes, and the errors that each ends.
+/// Success events, each with the errors that it resolves.
 const ENDS: [(EventId, &[EventId]); 5] = {
     use EventId as E;
     [
@@ -39,7 +39,8 @@ fn ended_by(event: EventId) -> &'static [EventId] {
     ENDS.iter().find(|(success, _)| *success == event).map_or(&[], |(_, errors)| errors)
 }
 
-/// Whether an error is said once, and holds until something ends it.
+/// Returns whether an error describes a lasting state: it is logged once and stays active until it
+/// is resolved.
 pub const fn is_state(event: EventId) -> bool {
     use EventId as E;
     matches!(
@@ -54,7 +55,8 @@ pub const fn is_state(event: EventId) -> bool {
     )
 }
 
-/// The last error of each event, oldest first; `None` stands for all without an event.
+/// The latest error for each event, oldest first. All errors without an event id share the key
+/// `None`.
 #[derive(Debug, Default)]
 struct Errors(Vec<(Option<EventId>, Instant, Trouble)>);
 
@@ -84,42 +86,42 @@ fn errors() -> MutexGuard<'static, Errors> {
     ERRORS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// This was said as an error.
+/// Records a message that was logged at the error level.
 pub fn remember(event: Option<EventId>, text: &str, clock: &dyn Clock) {
     errors().remember(event, text, clock);
 }
 
-/// This was said, and not as an error.
+/// Resolves the errors that this event ends. Called for each event logged below the error level.
 pub fn heard(event: EventId) {
     errors().end(ended_by(event));
 }
 
-/// The error of this event is over.
+/// Resolves the error that was logged with this event.
 pub fn end(error: EventId) {
     errors().end(&[error]);
 }
 
-/// Forgets the errors of moments that are long past. To be called every few seconds.
+/// Drops transient errors that have not recurred for an hour. Call this every few seconds.
 pub fn expire(now: Instant) {
     errors().expire(now);
 }
 
-/// This holds from now on, until something else does.
+/// Sets or clears the notice that the status shows until it is replaced.
 pub fn notice(text: Option<String>) {
     *NOTICE.lock().unwrap_or_else(PoisonError::into_inner) = text;
 }
 
-/// What holds now.
+/// Returns the current notice, as set by [`notice`].
 pub fn standing() -> Option<String> {
     NOTICE.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// The events whose errors are not over.
+/// Returns the events of all unresolved errors that describe a lasting state.
 pub fn lasting() -> Vec<EventId> {
     errors().0.iter().filter_map(|(event, ..)| event.filter(|event| is_state(*event))).collect()
 }
 
-/// The last error of this process that is not over.
+/// Returns this process's most recent unresolved error.
 pub fn last() -> Option<Trouble> {
     errors().last()
 }

@@ -1,148 +1,162 @@
-//! The one table of keys. Parser, help, environment, merge, completion and the example file all
-//! read it.
+//! The table of configuration keys, which drives the parser, the help, the environment variables,
+//! the merge, shell completion and the example file.
 //!
-//! A key of the configuration file, a long flag and a row here are the same thing; to add one, add
-//! a row and run the tests, which say what else must follow (`config.example.yaml`).
+//! Each row is both a key in the configuration file and a long flag. To add a key, add a row and
+//! run the tests, which show what else must be regenerated (`config.example.yaml`).
 //!
 //! # Invariants
 //!
-//! - The server flags of K3s as of its 2026 sources have a row each, so that a K3s file or command
+//! - Every server flag of K3s, as of its 2026 sources, has a row, so that a K3s file or command
 //!   line works unchanged.
-//! - Every default parses as its own kind.
+//! - Every default is a valid value of its key's kind.
 //! - Names, one-letter flags and environment variables are unique.
 
 use super::key::Group as G;
 use super::key::ValueKind as K;
 use super::key::{ConfigKey, KeyRole};
 
-/// Components that `disable` knows.
+/// The packaged components that `disable` accepts.
 pub const COMPONENTS: &[&str] =
     &["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes", "ccm"];
 
-/// Where our configuration lives.
+/// The default path of k3s-server's configuration file.
 pub const DEFAULT_FILE: &str = "/etc/k3s/config.yaml";
 
-/// Where K3s keeps its own.
+/// The path of K3s' own configuration file.
 pub const UPSTREAM_FILE: &str = "/etc/rancher/k3s/config.yaml";
 
-/// State of this daemon when systemd does not name a directory.
+/// The data directory of this daemon, unless systemd or the configuration names another.
 pub const DEFAULT_DB_DIR: &str = "/var/lib/k3s-server";
 
-/// State of K3s.
+/// The default data directory of K3s.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/rancher/k3s";
 
 /// Every key, in the order of the help text.
 pub static KEYS: &[ConfigKey] = &[
-    // What only we have.
-    ConfigKey::new("db-dir", K::Path, G::Store, "Directory of the log and the datastore of this server")
+    // Keys that K3s does not have.
+    ConfigKey::new("db-dir", K::Path, G::Store, "Directory for this server's write-ahead log and datastore")
         .env(&["K3S_DB_DIR", "STATE_DIRECTORY"])
         .default(DEFAULT_DB_DIR)
         .ours(),
-    ConfigKey::new("storage-medium", K::OneOf(&["auto", "sd", "ssd"]), G::Store, "Type of storage: `sd` gathers writes to spare the card, `ssd` favours latency")
+    ConfigKey::new("storage-medium", K::OneOf(&["auto", "sd", "ssd"]), G::Store, "Type of storage: `sd` batches writes to reduce SD card wear, `ssd` favours latency, \
+         and `auto` detects the type")
         .default("auto")
         .ours(),
-    ConfigKey::new("wal-linger", K::Duration, G::Store, "How long a write that only renews a lease may wait to be batched with other writes; at most 1s")
-        .default_note("1s on an SD card, 50ms on a drive, 250ms where it is not known which")
+    ConfigKey::new("wal-linger", K::Duration, G::Store, "Maximum time that a lease renewal may be delayed so that it is batched with other \
+         writes; at most 1s")
+        .default_note("1s on an SD card, 50ms on other drives, 250ms if the type is unknown")
         .ours(),
-    ConfigKey::new("client-listen", K::SocketAddress, G::Store, "Addresses of the etcd client API")
+    ConfigKey::new("client-listen", K::SocketAddress, G::Store, "Listen addresses for the etcd client API")
         .default_note("port 2379 on loopback and on every node-ip")
         .split()
         .ours(),
-    ConfigKey::new("peer-listen", K::SocketAddress, G::Store, "Addresses for the other servers and for joining ones")
+    ConfigKey::new("peer-listen", K::SocketAddress, G::Store, "Listen addresses for traffic from other servers, including joining ones")
         .default_note("port 2380 on loopback and on every node-ip")
         .split()
         .ours(),
-    ConfigKey::new("metrics-listen", K::SocketAddress, G::Store, "Addresses of metrics, health and status over plain HTTP")
-        .default_note("port 2381 on loopback; on every node-ip too with etcd-expose-metrics")
+    ConfigKey::new("metrics-listen", K::SocketAddress, G::Store, "Listen addresses for metrics, health checks and the status page, over plain HTTP")
+        .default_note("port 2381 on loopback, and on every node-ip if etcd-expose-metrics is set")
         .split()
         .ours(),
-    ConfigKey::new("status-page", K::Bool, G::Store, "Open port 2381 to the network, with the status page, metrics and health: on every node-ip and at the cluster's address")
+    ConfigKey::new("status-page", K::Bool, G::Store, "Serve the status page, metrics and health checks to the network, on port 2381 of every \
+         node-ip and of the cluster address")
         .default("false")
         .ours(),
-    ConfigKey::new("auto-upgrade", K::Window, G::Store, "When this server begins an upgrade of all boards, with apt's updates and K3s' patch releases, such as \"Sun 03:00\"")
+    ConfigKey::new("auto-upgrade", K::Window, G::Store, "Days and time at which this server starts upgrading all boards with apt updates and \
+         K3s patch releases, such as \"Sun 03:00\"")
         .default_note("never")
         .ours(),
-    ConfigKey::new("k3s-mirror", K::Mirror, G::Store, "Server from which this board downloads K3s in an upgrade; it has VERSION/FILE")
-        .default_note("K3s' own releases")
+    ConfigKey::new("k3s-mirror", K::Mirror, G::Store, "Base URL from which this board downloads K3s during an upgrade, as URL/VERSION/FILE")
+        .default_note("the official K3s releases")
         .ours(),
-    ConfigKey::new("backup-copies", K::Int(0, 1_000_000), G::Store, "Room in MiB for copies of the other servers' backups on this one's card; 0 keeps none")
+    ConfigKey::new("backup-copies", K::Int(0, 1_000_000), G::Store, "Disk space in MiB that this server uses for copies of the other servers' backups; 0 \
+         disables copies")
         .default("512")
         .ours(),
     ConfigKey::new("insecure-http", K::Bool, G::Store, "Serve the etcd client API without TLS, on loopback addresses only; for tests and demonstrations")
         .default("false")
         .ours(),
-    ConfigKey::new("notify-url", K::Secret, G::Store, "Where to send a message when the cluster needs its owner, and when that is over: ntfy, Gotify, Home Assistant, or any receiver of JSON")
+    ConfigKey::new("notify-url", K::Secret, G::Store, "URL that is notified when a problem needs attention and when it is resolved: ntfy, \
+         Discord, Slack, Mattermost, Telegram, Gotify, Home Assistant, or any JSON webhook")
         .ours(),
-    ConfigKey::new("notify-format", K::OneOf(&["auto", "ntfy", "json", "discord", "slack", "telegram"]), G::Store, "Form of those messages; auto: by the host in notify-url, and json for one that is not known")
+    ConfigKey::new("notify-format", K::OneOf(&["auto", "ntfy", "json", "discord", "slack", "telegram"]), G::Store, "Format of notifications: auto, ntfy, json, discord, slack or telegram; auto chooses by \
+         the host in notify-url and falls back to json")
         .default("auto")
         .ours(),
-    ConfigKey::new("heartbeat-url", K::Secret, G::Store, "Called every minute while all is well, for a service that tells when the calls end")
+    ConfigKey::new("heartbeat-url", K::Secret, G::Store, "URL that is requested every minute while the cluster is healthy, for a monitoring \
+         service that alerts you when the requests stop")
         .ours(),
     // Cluster.
-    ConfigKey::new("token", K::Secret, G::Cluster, "Secret that servers and agents share to join the cluster")
+    ConfigKey::new("token", K::Secret, G::Cluster, "Shared secret that servers and agents use to join the cluster")
         .short('t')
         .env(&["K3S_TOKEN"])
         .both(),
-    ConfigKey::new("token-file", K::Path, G::Cluster, "File that holds the token; wins over token")
+    ConfigKey::new("token-file", K::Path, G::Cluster, "File that contains the token; takes precedence over token")
         .env(&["K3S_TOKEN_FILE"])
         .both(),
-    ConfigKey::new("agent-token", K::Secret, G::Cluster, "Secret for agents, with which a server cannot join")
+    ConfigKey::new("agent-token", K::Secret, G::Cluster, "Shared secret that lets agents, but not servers, join the cluster")
         .env(&["K3S_AGENT_TOKEN"]),
-    ConfigKey::new("agent-token-file", K::Path, G::Cluster, "File that holds the agent token; wins over agent-token")
+    ConfigKey::new("agent-token-file", K::Path, G::Cluster, "File that contains the agent token; takes precedence over agent-token")
         .env(&["K3S_AGENT_TOKEN_FILE"]),
-    ConfigKey::new("server", K::ServerUrl, G::Cluster, "URL of a server to join; with port 6443 or none, port 2380 is used")
+    ConfigKey::new("server", K::ServerUrl, G::Cluster, "URL of a server to join; if the port is 6443 or omitted, the datastore joins through \
+         port 2380")
         .short('s')
         .env(&["K3S_URL"])
         .ours(),
-    ConfigKey::new("cluster-init", K::Bool, G::Cluster, "Found a new cluster of which this is the first server, with the data of the K3s on this host if there is one")
+    ConfigKey::new("cluster-init", K::Bool, G::Cluster, "Initialize a new cluster with this server as its first member. Imports this host's K3s \
+         data, if any")
         .env(&["K3S_CLUSTER_INIT"])
         .default("false")
         .ours(),
-    ConfigKey::new("cluster-init-empty", K::Bool, G::Cluster, "Found an empty cluster even if there is a K3s on this host, and leave its data alone")
+    ConfigKey::new("cluster-init-empty", K::Bool, G::Cluster, "Initialize an empty cluster even if this host has K3s data, which is left unchanged")
         .default("false")
         .ours(),
-    ConfigKey::new("agent", K::Bool, G::Cluster, "Be a worker of the cluster that server names: run pods, hold no datastore")
+    ConfigKey::new("agent", K::Bool, G::Cluster, "Join the cluster at `server` as a worker, which runs pods and has no datastore")
         .default("false")
         .ours(),
-    ConfigKey::new("cluster-address", K::Address, G::Cluster, "Free IPv4 address in the servers' network that one living server holds; the cluster remembers it")
+    ConfigKey::new("cluster-address", K::Address, G::Cluster, "Floating IPv4 address for the cluster, held by one healthy server at a time; must be \
+         unused and in the servers' network. The cluster stores it")
         .ours(),
-    ConfigKey::new("renew-certificates", K::Bool, G::Cluster, "Restart K3s on this board, in its turn, when its certificates have less than 90 days left")
+    ConfigKey::new("renew-certificates", K::Bool, G::Cluster, "Renew K3s' certificates when they have less than 90 days left, by restarting K3s on \
+         this board in a rollout")
         .default("true")
         .ours(),
-    ConfigKey::new("cluster-reset", K::Bool, G::Cluster, "Drop all other servers from the cluster and go on alone with this one's data")
+    ConfigKey::new("cluster-reset", K::Bool, G::Cluster, "Remove all other servers from the cluster and continue as a single server with this \
+         server's data")
         .env(&["K3S_CLUSTER_RESET"])
         .default("false")
         .ours(),
-    ConfigKey::new("cluster-reset-restore-path", K::Path, G::Cluster, "With cluster-reset: replace the data by this backup: a file, or the name of one in etcd-snapshot-dir")
+    ConfigKey::new("cluster-reset-restore-path", K::Path, G::Cluster, "Backup to restore during cluster-reset: a path, or a file name in etcd-snapshot-dir")
         .ours(),
-    ConfigKey::new("secrets-encryption", K::Bool, G::Cluster, "Let the API server encrypt Secrets before it stores them")
+    ConfigKey::new("secrets-encryption", K::Bool, G::Cluster, "Encrypt Secrets at rest in the API server")
         .default("false")
         .critical(),
     ConfigKey::new("secrets-encryption-provider", K::OneOf(&["aescbc", "secretbox"]), G::Cluster, "Cipher for secrets-encryption")
         .default("aescbc")
         .critical(),
     // Networking.
-    ConfigKey::new("cluster-cidr", K::Cidr, G::Networking, "Networks that pods get their addresses from, at most one of each IP family")
+    ConfigKey::new("cluster-cidr", K::Cidr, G::Networking, "Networks for pod addresses, at most one per IP family")
         .default("10.42.0.0/16")
-        .default_note("10.42.0.0/16, or fd00:42::/56 where the first node-ip is IPv6")
+        .default_note("10.42.0.0/16, or fd00:42::/56 if the first node-ip is IPv6")
         .split()
         .critical(),
-    ConfigKey::new("service-cidr", K::Cidr, G::Networking, "Networks that services get their addresses from, at most one of each IP family")
+    ConfigKey::new("service-cidr", K::Cidr, G::Networking, "Networks for service addresses, at most one per IP family")
         .default("10.43.0.0/16")
-        .default_note("10.43.0.0/16, or fd00:43::/112 where the first node-ip is IPv6")
+        .default_note("10.43.0.0/16, or fd00:43::/112 if the first node-ip is IPv6")
         .split()
         .critical(),
-    ConfigKey::new("service-node-port-range", K::PortRange, G::Networking, "Ports that services of type NodePort may take")
+    ConfigKey::new("service-node-port-range", K::PortRange, G::Networking, "Port range for services of type NodePort")
         .default("30000-32767")
         .critical(),
-    ConfigKey::new("cluster-dns", K::Address, G::Networking, "Service addresses of the cluster's DNS, inside service-cidr")
+    ConfigKey::new("cluster-dns", K::Address, G::Networking, "Addresses of the cluster's DNS service, within service-cidr")
         .default_note("the tenth address of each service-cidr, 10.43.0.10")
         .split()
         .critical(),
     ConfigKey::new("cluster-domain", K::Domain, G::Networking, "DNS domain of the cluster")
         .default("cluster.local")
         .critical(),
-    ConfigKey::new("flannel-backend", K::OneOf(&["none", "vxlan", "host-gw", "wireguard-native"]), G::Networking, "How flannel carries pod traffic between nodes; none: bring your own network plug-in")
+    ConfigKey::new("flannel-backend", K::OneOf(&["none", "vxlan", "host-gw", "wireguard-native"]), G::Networking, "Backend that flannel uses for pod traffic between nodes; choose none to install your \
+         own network plugin")
         .default("vxlan")
         .critical(),
     ConfigKey::new("flannel-ipv6-masq", K::Bool, G::Networking, "Masquerade IPv6 traffic of pods")
@@ -151,197 +165,202 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("flannel-external-ip", K::Bool, G::Networking, "Send flannel traffic to the nodes' external addresses")
         .default("false")
         .critical(),
-    ConfigKey::new("egress-selector-mode", K::OneOf(&["agent", "cluster", "pod", "disabled"]), G::Networking, "Which connections of the API server go through the agents' tunnels")
+    ConfigKey::new("egress-selector-mode", K::OneOf(&["agent", "cluster", "pod", "disabled"]), G::Networking, "Mode that selects which API server connections go through the agents' tunnels")
         .default("agent")
         .critical(),
     ConfigKey::new("servicelb-namespace", K::Label, G::Networking, "Namespace of the service load balancer's pods")
         .default("kube-system")
         .critical(),
     // Components.
-    ConfigKey::new("disable", K::Component, G::Components, "Packaged components to leave out, and to remove where they run: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, ccm, or own add-ons")
+    ConfigKey::new("disable", K::Component, G::Components, "Packaged components to skip, and to remove if they are deployed: coredns, servicelb, \
+         traefik, local-storage, metrics-server, runtimes, ccm, or your own add-ons")
         .split()
         .critical(),
-    ConfigKey::new("disable-scheduler", K::Bool, G::Components, "Run no scheduler on this server").default("false"),
-    ConfigKey::new("disable-cloud-controller", K::Bool, G::Components, "Run no cloud controller manager")
+    ConfigKey::new("disable-scheduler", K::Bool, G::Components, "Disable the scheduler on this server").default("false"),
+    ConfigKey::new("disable-cloud-controller", K::Bool, G::Components, "Disable the cloud controller manager")
         .default("false")
         .critical(),
-    ConfigKey::new("disable-kube-proxy", K::Bool, G::Components, "Run no kube-proxy").default("false").critical(),
-    ConfigKey::new("disable-network-policy", K::Bool, G::Components, "Run no network policy controller")
+    ConfigKey::new("disable-kube-proxy", K::Bool, G::Components, "Disable kube-proxy").default("false").critical(),
+    ConfigKey::new("disable-network-policy", K::Bool, G::Components, "Disable the network policy controller")
         .default("false")
         .critical(),
-    ConfigKey::new("disable-helm-controller", K::Bool, G::Components, "Run no Helm controller")
+    ConfigKey::new("disable-helm-controller", K::Bool, G::Components, "Disable the Helm controller")
         .default("false")
         .critical(),
-    ConfigKey::new("disable-apiserver", K::Bool, G::Components, "Run no API server on this server").default("false").hidden(),
-    ConfigKey::new("disable-controller-manager", K::Bool, G::Components, "Run no controller manager on this server")
+    ConfigKey::new("disable-apiserver", K::Bool, G::Components, "Disable the API server on this server").default("false").hidden(),
+    ConfigKey::new("disable-controller-manager", K::Bool, G::Components, "Disable the controller manager on this server")
         .default("false")
         .hidden(),
-    ConfigKey::new("disable-etcd", K::Bool, G::Components, "Hold no copy of the datastore on this server; refused, as nothing would be left to do")
+    ConfigKey::new("disable-etcd", K::Bool, G::Components, "Not supported, because k3s-server is the datastore on this server")
         .default("false")
         .ours()
         .hidden(),
-    ConfigKey::new("disable-agent", K::Bool, G::Components, "Run no kubelet on this server").default("false").hidden(),
-    ConfigKey::new("embedded-registry", K::Bool, G::Components, "Let nodes serve each other's container images")
+    ConfigKey::new("disable-agent", K::Bool, G::Components, "Disable the kubelet on this server").default("false").hidden(),
+    ConfigKey::new("embedded-registry", K::Bool, G::Components, "Let nodes pull container images from each other")
         .default("false")
         .critical(),
     ConfigKey::new("supervisor-metrics", K::Bool, G::Components, "Serve K3s' own metrics on its supervisor port")
         .default("false")
         .critical(),
     // Database.
-    ConfigKey::new("etcd-expose-metrics", K::Bool, G::Database, "Serve metrics, health and status on the node's addresses too, not only on loopback")
+    ConfigKey::new("etcd-expose-metrics", K::Bool, G::Database, "Serve metrics, health checks and the status page on the node's addresses as well as on \
+         loopback")
         .default("false")
         .ours(),
-    ConfigKey::new("etcd-disable-snapshots", K::Bool, G::Database, "Make no backups on a schedule").default("false").ours(),
-    ConfigKey::new("etcd-snapshot-name", K::Text, G::Database, "Beginning of the names of scheduled backups")
+    ConfigKey::new("etcd-disable-snapshots", K::Bool, G::Database, "Disable scheduled backups").default("false").ours(),
+    ConfigKey::new("etcd-snapshot-name", K::Text, G::Database, "File name prefix of scheduled backups")
         .default("etcd-snapshot")
         .ours(),
-    ConfigKey::new("etcd-snapshot-schedule-cron", K::Schedule, G::Database, "When one server of the cluster makes a backup, as in cron, in local time")
+    ConfigKey::new("etcd-snapshot-schedule-cron", K::Schedule, G::Database, "Backup schedule in cron syntax, in local time; one server creates each backup")
         .default("0 */12 * * *")
         .ours(),
-    ConfigKey::new("etcd-snapshot-reconcile-interval", K::Duration, G::Database, "How often the servers compare which backups they have")
+    ConfigKey::new("etcd-snapshot-reconcile-interval", K::Duration, G::Database, "Interval at which the servers compare their lists of backups")
         .default("10m")
         .ours(),
-    ConfigKey::new("etcd-snapshot-retention", K::Int(0, 100_000), G::Database, "Scheduled backups that a server keeps; 0 keeps all")
+    ConfigKey::new("etcd-snapshot-retention", K::Int(0, 100_000), G::Database, "Number of scheduled backups that each server keeps; 0 keeps all")
         .default("5")
         .ours(),
-    ConfigKey::new("etcd-snapshot-dir", K::Path, G::Database, "Directory for backups, which the user k3s-server may write to")
+    ConfigKey::new("etcd-snapshot-dir", K::Path, G::Database, "Directory for backups; must be writable by the user k3s-server")
         .default_note("backups in db-dir")
         .ours(),
     ConfigKey::new("etcd-snapshot-compress", K::Bool, G::Database, "Compress backups (zip)").default("false").ours(),
     ConfigKey::new("etcd-s3", K::Bool, G::Database, "Copy backups to S3-compatible storage").default("false").ours(),
     ConfigKey::new("etcd-s3-endpoint", K::Text, G::Database, "Host and port of the S3 service").default("s3.amazonaws.com").ours(),
-    ConfigKey::new("etcd-s3-endpoint-ca", K::Text, G::Database, "Certificate authority of the S3 service: a file, or base64 text").ours(),
-    ConfigKey::new("etcd-s3-skip-ssl-verify", K::Bool, G::Database, "Accept any certificate from the S3 service").default("false").ours(),
+    ConfigKey::new("etcd-s3-endpoint-ca", K::Text, G::Database, "CA certificate of the S3 service, as a file path or base64 text").ours(),
+    ConfigKey::new("etcd-s3-skip-ssl-verify", K::Bool, G::Database, "Do not verify the certificate of the S3 service").default("false").ours(),
     ConfigKey::new("etcd-s3-access-key", K::Secret, G::Database, "S3 access key").env(&["AWS_ACCESS_KEY_ID"]).ours(),
     ConfigKey::new("etcd-s3-secret-key", K::Secret, G::Database, "S3 secret key").env(&["AWS_SECRET_ACCESS_KEY"]).ours(),
     ConfigKey::new("etcd-s3-session-token", K::Secret, G::Database, "S3 session token").env(&["AWS_SESSION_TOKEN"]).ours(),
     ConfigKey::new("etcd-s3-bucket", K::Text, G::Database, "S3 bucket").ours(),
-    ConfigKey::new("etcd-s3-bucket-lookup-type", K::OneOf(&["auto", "dns", "path"]), G::Database, "Whether the bucket is part of the host name or of the path")
+    ConfigKey::new("etcd-s3-bucket-lookup-type", K::OneOf(&["auto", "dns", "path"]), G::Database, "Bucket addressing style: dns puts the bucket in the host name, path puts it in the path")
         .default("auto")
         .ours(),
     ConfigKey::new("etcd-s3-region", K::Text, G::Database, "S3 region").default("us-east-1").ours(),
     ConfigKey::new("etcd-s3-folder", K::Text, G::Database, "Folder in the bucket").ours(),
-    ConfigKey::new("etcd-s3-retention", K::Int(0, 100_000), G::Database, "Scheduled backups to keep in S3, if not as many as etcd-snapshot-retention; 0 keeps all").default("5").ours(),
-    ConfigKey::new("etcd-s3-proxy", K::Secret, G::Database, "Proxy for S3, instead of the one in the environment; `none` for none").ours(),
-    ConfigKey::new("etcd-s3-config-secret", K::Text, G::Database, "Secret in kube-system that holds the S3 settings, used when no other is given").ours(),
-    ConfigKey::new("etcd-s3-insecure", K::Bool, G::Database, "Talk plain HTTP to the S3 service").default("false").ours(),
-    ConfigKey::new("etcd-s3-timeout", K::Duration, G::Database, "Longest time for one request to S3; a large backup takes several").default("5m").ours(),
-    ConfigKey::new("datastore-endpoint", K::Secret, G::Database, "Addresses of this store, for K3s; another datastore is refused, as this daemon is the datastore")
+    ConfigKey::new("etcd-s3-retention", K::Int(0, 100_000), G::Database, "Number of scheduled backups to keep in S3, if different from etcd-snapshot-retention; \
+         0 keeps all").default("5").ours(),
+    ConfigKey::new("etcd-s3-proxy", K::Secret, G::Database, "Proxy for S3 requests, overriding the environment; `none` disables the proxy").ours(),
+    ConfigKey::new("etcd-s3-config-secret", K::Text, G::Database, "Name of a Secret in kube-system that contains the S3 settings; used only if no other \
+         S3 setting is given").ours(),
+    ConfigKey::new("etcd-s3-insecure", K::Bool, G::Database, "Connect to the S3 service over plain HTTP").default("false").ours(),
+    ConfigKey::new("etcd-s3-timeout", K::Duration, G::Database, "Timeout for one S3 request; a large backup takes several requests").default("5m").ours(),
+    ConfigKey::new("datastore-endpoint", K::Secret, G::Database, "Datastore URLs for K3s; they must point at k3s-server, and any other datastore is \
+         rejected")
         .env(&["K3S_DATASTORE_ENDPOINT"])
         .ours(),
-    ConfigKey::new("datastore-cafile", K::Path, G::Database, "Certificate authority of the datastore, for K3s")
+    ConfigKey::new("datastore-cafile", K::Path, G::Database, "CA certificate that K3s uses to verify the datastore")
         .env(&["K3S_DATASTORE_CAFILE"])
         .ours(),
-    ConfigKey::new("datastore-certfile", K::Path, G::Database, "Client certificate for the datastore, for K3s")
+    ConfigKey::new("datastore-certfile", K::Path, G::Database, "Client certificate that K3s uses for the datastore")
         .env(&["K3S_DATASTORE_CERTFILE"])
         .ours(),
-    ConfigKey::new("datastore-keyfile", K::Path, G::Database, "Client key for the datastore, for K3s")
+    ConfigKey::new("datastore-keyfile", K::Path, G::Database, "Client key that K3s uses for the datastore")
         .env(&["K3S_DATASTORE_KEYFILE"])
         .ours(),
-    ConfigKey::new("kine-tls", K::Bool, G::Database, "TLS between K3s and kine; not used").default("false").ours().hidden(),
+    ConfigKey::new("kine-tls", K::Bool, G::Database, "TLS between K3s and kine; ignored").default("false").ours().hidden(),
     // Data, listener, client, storage.
-    ConfigKey::new("data-dir", K::Path, G::Data, "Directory of K3s").agent()
+    ConfigKey::new("data-dir", K::Path, G::Data, "Data directory of K3s").agent()
         .short('d')
         .env(&["K3S_DATA_DIR"])
         .default(DEFAULT_DATA_DIR)
         .both(),
-    ConfigKey::new("bind-address", K::Address, G::Listener, "Address K3s listens on").agent().default_note("all addresses"),
+    ConfigKey::new("bind-address", K::Address, G::Listener, "Address that K3s listens on").agent().default_note("all addresses"),
     ConfigKey::new("https-listen-port", K::PORT, G::Listener, "Port of the API server").default("6443"),
     ConfigKey::new("supervisor-port", K::Int(0, 65_535), G::Listener, "Port of K3s' supervisor").env(&["K3S_SUPERVISOR_PORT"]).hidden(),
-    ConfigKey::new("apiserver-port", K::Int(0, 65_535), G::Listener, "Inner port of the API server").env(&["K3S_APISERVER_PORT"]).hidden(),
-    ConfigKey::new("apiserver-bind-address", K::Address, G::Listener, "Inner address of the API server")
+    ConfigKey::new("apiserver-port", K::Int(0, 65_535), G::Listener, "Internal port of the API server").env(&["K3S_APISERVER_PORT"]).hidden(),
+    ConfigKey::new("apiserver-bind-address", K::Address, G::Listener, "Internal address of the API server")
         .env(&["K3S_APISERVER_BIND_ADDRESS"])
         .hidden(),
-    ConfigKey::new("advertise-address", K::Address, G::Listener, "Address that the API server tells the cluster")
+    ConfigKey::new("advertise-address", K::Address, G::Listener, "Address that the API server advertises to the cluster")
         .default_note("node-external-ip or node-ip"),
-    ConfigKey::new("advertise-port", K::Int(0, 65_535), G::Listener, "Port that the API server tells the cluster").default_note("https-listen-port"),
-    ConfigKey::new("tls-san", K::Host, G::Listener, "More host names and addresses for the server certificates").split().both(),
-    ConfigKey::new("tls-san-security", K::Bool, G::Listener, "Refuse names in the API server's certificate that are not configured").default("true"),
-    ConfigKey::new("write-kubeconfig", K::Path, G::Client, "Where to write the administrator's kubeconfig").short('o').env(&["K3S_KUBECONFIG_OUTPUT"]),
-    ConfigKey::new("write-kubeconfig-mode", K::Text, G::Client, "Mode of that file, in quotes: \"0640\"").env(&["K3S_KUBECONFIG_MODE"]),
-    ConfigKey::new("write-kubeconfig-group", K::Text, G::Client, "Group of that file").env(&["K3S_KUBECONFIG_GROUP"]),
-    ConfigKey::new("write-kubeconfig-name", K::Text, G::Client, "Name of cluster, user and context in that file")
+    ConfigKey::new("advertise-port", K::Int(0, 65_535), G::Listener, "Port that the API server advertises to the cluster").default_note("https-listen-port"),
+    ConfigKey::new("tls-san", K::Host, G::Listener, "Additional host names and addresses for the server certificates").split().both(),
+    ConfigKey::new("tls-san-security", K::Bool, G::Listener, "Allow only configured names in the API server's certificate").default("true"),
+    ConfigKey::new("write-kubeconfig", K::Path, G::Client, "Path to which the administrator's kubeconfig is written").short('o').env(&["K3S_KUBECONFIG_OUTPUT"]),
+    ConfigKey::new("write-kubeconfig-mode", K::Text, G::Client, "File mode of the kubeconfig, in quotes, such as \"0640\"").env(&["K3S_KUBECONFIG_MODE"]),
+    ConfigKey::new("write-kubeconfig-group", K::Text, G::Client, "Group that owns the kubeconfig").env(&["K3S_KUBECONFIG_GROUP"]),
+    ConfigKey::new("write-kubeconfig-name", K::Text, G::Client, "Name of the cluster, user and context in the kubeconfig")
         .env(&["K3S_KUBECONFIG_NAME"])
         .default("default"),
-    ConfigKey::new("helm-job-image", K::Text, G::Client, "Image for Helm jobs; newer name: helm-controller-arg default-job-image"),
+    ConfigKey::new("helm-job-image", K::Text, G::Client, "Image for Helm jobs; superseded by default-job-image in helm-controller-arg"),
     ConfigKey::new("default-local-storage-path", K::Path, G::Storage, "Directory of the local-path storage class"),
     // Flags for components.
-    ConfigKey::new("etcd-arg", K::Argument, G::Flags, "Setting by its etcd name, such as quota-backend-bytes=4294967296").many().ours(),
+    ConfigKey::new("etcd-arg", K::Argument, G::Flags, "Datastore setting under its etcd name, such as quota-backend-bytes=4294967296").many().ours(),
     ConfigKey::new("kube-apiserver-arg", K::Argument, G::Flags, "Flag for kube-apiserver").many(),
     ConfigKey::new("kube-controller-manager-arg", K::Argument, G::Flags, "Flag for kube-controller-manager").many(),
     ConfigKey::new("kube-scheduler-arg", K::Argument, G::Flags, "Flag for kube-scheduler").many(),
     ConfigKey::new("kube-cloud-controller-manager-arg", K::Argument, G::Flags, "Flag for the cloud controller manager").many(),
     ConfigKey::new("helm-controller-arg", K::Argument, G::Flags, "Flag for the Helm controller").many(),
-    ConfigKey::new("kube-controller-arg", K::Argument, G::Flags, "Old name").many().renamed("kube-controller-manager-arg"),
-    ConfigKey::new("kube-cloud-controller-arg", K::Argument, G::Flags, "Old name").many().renamed("kube-cloud-controller-manager-arg"),
+    ConfigKey::new("kube-controller-arg", K::Argument, G::Flags, "Deprecated name of kube-controller-manager-arg").many().renamed("kube-controller-manager-arg"),
+    ConfigKey::new("kube-cloud-controller-arg", K::Argument, G::Flags, "Deprecated name of kube-cloud-controller-manager-arg").many().renamed("kube-cloud-controller-manager-arg"),
     // Agent: node.
     ConfigKey::new("node-name", K::Text, G::AgentNode, "Name of this node").agent().env(&["K3S_NODE_NAME"]).default_note("the host name").both(),
-    ConfigKey::new("with-node-id", K::Bool, G::AgentNode, "Add an id to the node's name").agent().default("false"),
-    ConfigKey::new("node-label", K::Argument, G::AgentNode, "Label for the node when it registers").agent().many(),
-    ConfigKey::new("node-taint", K::Text, G::AgentNode, "Taint for the node when it registers").agent().many(),
-    ConfigKey::new("image-credential-provider-bin-dir", K::Path, G::AgentNode, "Directory of the kubelet's credential plug-ins").agent()
+    ConfigKey::new("with-node-id", K::Bool, G::AgentNode, "Append an id to the node name").agent().default("false"),
+    ConfigKey::new("node-label", K::Argument, G::AgentNode, "Label to add to the node when it registers").agent().many(),
+    ConfigKey::new("node-taint", K::Text, G::AgentNode, "Taint to add to the node when it registers").agent().many(),
+    ConfigKey::new("image-credential-provider-bin-dir", K::Path, G::AgentNode, "Directory of the kubelet's credential provider plugins").agent()
         .default("/var/lib/rancher/credentialprovider/bin"),
-    ConfigKey::new("image-credential-provider-config", K::Path, G::AgentNode, "Configuration of the kubelet's credential plug-ins").agent()
+    ConfigKey::new("image-credential-provider-config", K::Path, G::AgentNode, "Configuration file of the kubelet's credential provider plugins").agent()
         .default("/var/lib/rancher/credentialprovider/config.yaml"),
-    ConfigKey::new("selinux", K::Bool, G::AgentNode, "Turn SELinux on in containerd").agent().env(&["K3S_SELINUX"]).default("false"),
+    ConfigKey::new("selinux", K::Bool, G::AgentNode, "Enable SELinux in containerd").agent().env(&["K3S_SELINUX"]).default("false"),
     ConfigKey::new("lb-server-port", K::PORT, G::AgentNode, "Local port of the agent's load balancer").agent().env(&["K3S_LB_SERVER_PORT"]).default("6444"),
-    ConfigKey::new("protect-kernel-defaults", K::Bool, G::AgentNode, "Refuse to run where kernel settings differ from the kubelet's").agent().default("false"),
+    ConfigKey::new("protect-kernel-defaults", K::Bool, G::AgentNode, "Fail if kernel settings differ from the kubelet's defaults").agent().default("false"),
     // Agent: runtime.
-    ConfigKey::new("container-runtime-endpoint", K::Text, G::AgentRuntime, "Socket of another container runtime").agent(),
-    ConfigKey::new("default-runtime", K::Text, G::AgentRuntime, "Runtime that containerd takes when a pod names none").agent(),
-    ConfigKey::new("image-service-endpoint", K::Text, G::AgentRuntime, "Socket of another image service").agent(),
-    ConfigKey::new("disable-default-registry-endpoint", K::Bool, G::AgentRuntime, "Pull from the configured mirrors only").agent().default("false"),
-    ConfigKey::new("nonroot-devices", K::Bool, G::AgentRuntime, "Let pods without root use the devices given to them").agent().default("false"),
+    ConfigKey::new("container-runtime-endpoint", K::Text, G::AgentRuntime, "Socket of an external container runtime").agent(),
+    ConfigKey::new("default-runtime", K::Text, G::AgentRuntime, "Runtime that containerd uses for pods that specify none").agent(),
+    ConfigKey::new("image-service-endpoint", K::Text, G::AgentRuntime, "Socket of an external image service").agent(),
+    ConfigKey::new("disable-default-registry-endpoint", K::Bool, G::AgentRuntime, "Pull images only from the configured mirrors").agent().default("false"),
+    ConfigKey::new("nonroot-devices", K::Bool, G::AgentRuntime, "Let non-root pods access the devices assigned to them").agent().default("false"),
     ConfigKey::new("pause-image", K::Text, G::AgentRuntime, "Image of the pods' pause container").agent().default("rancher/mirrored-pause:3.6"),
-    ConfigKey::new("snapshotter", K::Text, G::AgentRuntime, "containerd's snapshotter").agent().default("overlayfs"),
-    ConfigKey::new("private-registry", K::Path, G::AgentRuntime, "Configuration of image registries").agent().default("/etc/rancher/k3s/registries.yaml"),
+    ConfigKey::new("snapshotter", K::Text, G::AgentRuntime, "Snapshotter that containerd uses").agent().default("overlayfs"),
+    ConfigKey::new("private-registry", K::Path, G::AgentRuntime, "Configuration file for image registries").agent().default("/etc/rancher/k3s/registries.yaml"),
     ConfigKey::new("system-default-registry", K::Registry, G::AgentRuntime, "Registry that all system images are pulled from")
         .env(&["K3S_SYSTEM_DEFAULT_REGISTRY"])
         .critical(),
-    ConfigKey::new("airgap-extra-registry", K::Text, G::AgentRuntime, "Another registry name for preloaded images").agent().many().hidden(),
+    ConfigKey::new("airgap-extra-registry", K::Text, G::AgentRuntime, "Additional registry name for preloaded images").agent().many().hidden(),
     // Agent: networking.
-    ConfigKey::new("node-ip", K::Address, G::AgentNetworking, "Addresses of this node; the first one decides the IP family").agent()
+    ConfigKey::new("node-ip", K::Address, G::AgentNetworking, "Addresses of this node; the first one determines the IP family").agent()
         .short('i')
-        .default_note("that of flannel-iface, else that of the default route")
+        .default_note("the address of flannel-iface, or else of the default route's interface")
         .split()
         .both(),
-    ConfigKey::new("node-external-ip", K::Address, G::AgentNetworking, "Addresses at which others reach this node").agent().split().both(),
-    ConfigKey::new("node-internal-dns", K::Text, G::AgentNetworking, "Inner DNS names of this node").agent().many(),
-    ConfigKey::new("node-external-dns", K::Text, G::AgentNetworking, "Outer DNS names of this node").agent().many(),
+    ConfigKey::new("node-external-ip", K::Address, G::AgentNetworking, "External addresses of this node").agent().split().both(),
+    ConfigKey::new("node-internal-dns", K::Text, G::AgentNetworking, "Internal DNS names of this node").agent().many(),
+    ConfigKey::new("node-external-dns", K::Text, G::AgentNetworking, "External DNS names of this node").agent().many(),
     ConfigKey::new("resolv-conf", K::Path, G::AgentNetworking, "resolv.conf for the kubelet").agent().env(&["K3S_RESOLV_CONF"]),
     ConfigKey::new("flannel-iface", K::Text, G::AgentNetworking, "Network interface for flannel").agent().both(),
     ConfigKey::new("flannel-conf", K::Path, G::AgentNetworking, "flannel's configuration file").agent(),
     ConfigKey::new("flannel-cni-conf", K::Path, G::AgentNetworking, "flannel's CNI configuration file").agent(),
     ConfigKey::new("vpn-auth", K::Secret, G::AgentNetworking, "Credentials of a VPN provider").agent().env(&["K3S_VPN_AUTH"]),
-    ConfigKey::new("vpn-auth-file", K::Path, G::AgentNetworking, "File that holds them").agent().env(&["K3S_VPN_AUTH_FILE"]),
+    ConfigKey::new("vpn-auth-file", K::Path, G::AgentNetworking, "File that contains the credentials of a VPN provider").agent().env(&["K3S_VPN_AUTH_FILE"]),
     // Agent: flags.
     ConfigKey::new("kubelet-arg", K::Argument, G::AgentFlags, "Flag for the kubelet").agent().many(),
     ConfigKey::new("kube-proxy-arg", K::Argument, G::AgentFlags, "Flag for kube-proxy").agent().many(),
     // Configuration and logging.
-    ConfigKey::new("config", K::Path, G::Logging, "Configuration file; `.d` after its name is the directory of drop-ins")
+    ConfigKey::new("config", K::Path, G::Logging, "Configuration file; drop-ins are read from the same path with `.d` appended")
         .short('c')
         .env(&["K3S_CONFIG_FILE"])
         .default_note(DEFAULT_FILE)
         .ours(),
-    ConfigKey::new("debug", K::Bool, G::Logging, "Log more").agent().env(&["K3S_DEBUG"]).default("false").both(),
+    ConfigKey::new("debug", K::Bool, G::Logging, "Enable debug logging").agent().env(&["K3S_DEBUG"]).default("false").both(),
     ConfigKey::new("v", K::Int(0, 1_000), G::Logging, "Verbosity of Kubernetes components").agent().short('v').default("0"),
-    ConfigKey::new("vmodule", K::Text, G::Logging, "Verbosity by source file of Kubernetes components: pattern=N,...").agent(),
-    ConfigKey::new("log", K::Path, G::Logging, "File for K3s' log").agent().short('l'),
-    ConfigKey::new("alsologtostderr", K::Bool, G::Logging, "With log: write to standard error too").agent().default("false"),
+    ConfigKey::new("vmodule", K::Text, G::Logging, "Log verbosity of Kubernetes components per source file: pattern=N,...").agent(),
+    ConfigKey::new("log", K::Path, G::Logging, "Log file of K3s").agent().short('l'),
+    ConfigKey::new("alsologtostderr", K::Bool, G::Logging, "Log to standard error as well as to the log file").agent().default("false"),
     // Experimental.
     ConfigKey::new("enable-pprof", K::Bool, G::Experimental, "Serve Go profiles on the supervisor port").agent().default("false"),
     ConfigKey::new("rootless", K::Bool, G::Experimental, "Run K3s without root").agent().default("false"),
-    ConfigKey::new("prefer-bundled-bin", K::Bool, G::Experimental, "Prefer the programs that come with k3s to those of the host").agent().default("false"),
+    ConfigKey::new("prefer-bundled-bin", K::Bool, G::Experimental, "Prefer the binaries bundled with K3s to those of the host").agent().default("false"),
     ConfigKey::new("docker", K::Bool, G::Experimental, "Use Docker instead of containerd").agent().default("false"),
-    ConfigKey::new("critical-extra-config", K::Text, G::Experimental, "Text that must be equal on all servers").critical().hidden(),
+    ConfigKey::new("critical-extra-config", K::Text, G::Experimental, "Arbitrary text that must be equal on all servers").critical().hidden(),
 ];
 
-/// Keys that K3s dropped, or that only `k3s agent` has, and what to say about each.
+/// Keys that K3s has removed, or that only `k3s agent` has, each with the fix to suggest.
 pub const RETIRED: &[(&str, &str)] = &[
     ("cluster-secret", "use `token`"),
     ("no-deploy", "use `disable`"),
     ("no-flannel", "use `flannel-backend: none`"),
-    ("disable-selinux", "remove it: SELinux is off unless `selinux: true` is there"),
+    ("disable-selinux", "remove it: SELinux is off unless `selinux: true` is set"),
     ("storage-backend", "remove it"),
     ("storage-endpoint", "use `datastore-endpoint`"),
     ("storage-cafile", "use `datastore-cafile`"),
@@ -350,12 +369,12 @@ pub const RETIRED: &[(&str, &str)] = &[
     ("disable-apiserver-lb", "remove it: only `k3s agent` has it"),
 ];
 
-/// The row of a long name.
+/// Returns the key with this long name.
 pub fn find(name: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(|key| key.name == name)
 }
 
-/// The row of a name as it may stand in a file: long, or one letter.
+/// Returns the key with this long or one-letter name. A configuration file may use either.
 pub fn find_any(name: &str) -> Option<&'static ConfigKey> {
     find(name).or_else(|| {
         let mut letters = name.chars();
@@ -364,7 +383,7 @@ pub fn find_any(name: &str) -> Option<&'static ConfigKey> {
     })
 }
 
-/// Follows an old name to the key that took its place.
+/// Returns the key that replaced a renamed key, or the key itself if it was not renamed.
 pub fn resolve(key: &'static ConfigKey) -> &'static ConfigKey {
     match key.role {
         KeyRole::Renamed(new) => find(new).unwrap_or(key),
