@@ -13,7 +13,6 @@ mod config;
 mod config_people;
 mod events;
 mod installing;
-mod metrics;
 mod pki;
 mod prometheus;
 mod unit_file;

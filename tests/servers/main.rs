@@ -16,5 +16,6 @@ mod appliance;
 mod cluster;
 mod commands;
 mod etcd;
+mod metrics;
 mod security;
 mod system;
