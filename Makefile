@@ -3,12 +3,14 @@
 #   make demo     bootstrap a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
 #   make run      build, and start one server on loopback with its data under ./demo
 #   make check    after an edit: format, clippy, tidy, unit tests and a short simulation
-#   make test     get what the tests need, and run all of them
+#   make test     get what the tests need, and run all three tiers; needs root
+#
+# The tiers by themselves: `cargo test`, `make test-servers` and, as root, `make test-system`.
 
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -19,7 +21,8 @@ run:
 	@.ci/setup build
 	@RELEASE=$(RELEASE) .ci/demo
 
-check: setup
+check:
+	@.ci/setup check
 	@.ci/test check
 
 test: setup
@@ -31,9 +34,14 @@ setup:
 build:
 	cargo build --release
 
-# Three hosts with a systemd of their own, on this machine: what tests/servers/system asks of the unit. Part of `make test`.
+# The process tier: real servers on loopback, abuse, and the comparison with real etcd. Needs no root.
+test-servers:
+	@.ci/setup servers
+	@.ci/test servers
+
+# The system tier: hosts with their own systemd, mounts, network namespaces and the image. Needs root.
 test-system: setup
-	cargo test --workspace --test servers system:: -- --nocapture
+	@.ci/test system
 
 # The events of a year on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
 #   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s takes that one
@@ -44,7 +52,8 @@ test-k3s: setup
 
 # The unit tests, the simulator, the crash tests and etcd's transcripts as arm64 programs. On amd64 under qemu-user: root.
 #   make test-arm64 ONLY="sim mixed"       some of: lib sim crash state_crash etcd mixed
-test-arm64: setup
+test-arm64:
+	@.ci/setup servers
 	.ci/test-arm64 $(ONLY)
 
 # Debian packages in target/deb.
@@ -88,7 +97,7 @@ bench:
 
 # How long a client misses the cluster address after each kind of failure; see docs/address.md. Needs root.
 bench-address: setup
-	cargo bench --bench address
+	cargo bench --features process-tests --bench address
 
 # Real etcd and this server side by side on emulated SD cards; see docs/performance.md. Needs root.
 #   make bench-sd                      everything: about three hours
@@ -122,12 +131,15 @@ bench-shared: setup
 	target/debug/examples/bench-sd shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=target/debug/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
-test-harness: setup
-	HARNESS_SUBJECT=$$(ls target/etcd | grep '^3' | sort -V | tail -n 1) cargo test --workspace --test servers etcd::
+# etcd streams ranges only from 3.7 on, and splits them differently.
+test-harness:
+	@.ci/setup servers
+	HARNESS_SUBJECT=$$(ls target/etcd | grep '^3' | sort -V | tail -n 1) cargo test --workspace --test servers -- etcd:: --skip etcd::streams::
 
 # Records tests/transcripts anew from the newest real etcd that .ci/setup found, or from
 # ETCD=/path/to/etcd.
-transcripts: setup
+transcripts:
+	@.ci/setup servers
 	UPDATE_TRANSCRIPTS=1 ETCD=$(ETCD) cargo test --workspace --test servers etcd::transcripts::
 
 # A whole cluster from one seed, 400 times for two simulated minutes; SIM passes more, as `--seeds 0..40 --case-dir cases`.

@@ -12,6 +12,7 @@ mod support;
 #[path = "../tests/servers/system"]
 mod system {
     pub mod client;
+    pub mod fake;
     pub mod host;
     pub mod lab;
     pub mod layout;
@@ -98,7 +99,7 @@ const CASES: &[(&str, bool, Act, Act)] = &[
 
 fn main() {
     let wanted = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    let Some(mut lab) = cluster() else { return };
+    let mut lab = cluster();
     let client = Client::start(&lab, Duration::from_millis(20));
     for (name, is_orderly, event, repair) in CASES {
         if wanted.as_ref().is_some_and(|wanted| !name.contains(wanted)) {

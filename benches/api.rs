@@ -56,7 +56,7 @@ fn main() {
     let ours = Machine::like_etcd(&Options::default()).started();
     let mine = runtime.block_on(measure(&ours.endpoint(), time));
     drop(ours);
-    let Some(release) = etcd::Release::newest() else {
+    let Some(release) = etcd::Release::find_newest() else {
         println!("no etcd below target/etcd to compare with; `.ci/setup` gets one");
         print_table(&mine, None);
         return;

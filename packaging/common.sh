@@ -64,7 +64,21 @@ need_root() {
     [ "$(id -u)" = 0 ] || fail "needs root: run it with sudo, or in a container"
 }
 
-# Each as PROGRAM:PACKAGE. Root gets what is missing installed, others get the command that does it.
+need_linux() {
+    [ "$(uname -s)" = Linux ] || fail "k3s-server builds and runs only on Linux: use a Debian virtual machine"
+}
+
+# Stops on other distributions, which have no Debian mirror and keyring to download from.
+need_debian() { # reason, the command to suggest
+    need_linux
+    # shellcheck disable=SC1091 # the file belongs to the machine
+    system=$(. /etc/os-release && echo "${ID:-} ${PRETTY_NAME:-}")
+    [ "${system%% *}" = debian ] || fail "$1, so it needs Debian 12 or 13, but this machine runs ${system#* }.
+With Docker, this runs it in a Debian container:  .ci/in-debian $2
+\`cargo test\` and \`make check\` work on any Linux."
+}
+
+# Takes PROGRAM:PACKAGE pairs. As root it installs the missing packages; otherwise it prints the command that does.
 need_programs() {
     absent=""
     for wanted in "$@"; do

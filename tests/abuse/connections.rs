@@ -97,9 +97,7 @@ async fn connect(endpoint: &Endpoint, count: usize) -> Vec<Box<dyn client::Strea
 async fn connections_beyond_the_limit_are_refused_and_nobody_else_suffers() {
     const LIMIT: usize = 2_048;
     let mut host = Host::plain().await;
-    if room_for(LIMIT + 64) < LIMIT + 64 {
-        return eprintln!("skipped: too few file descriptors for 2,112 connections");
-    }
+    assert!(room_for(LIMIT + 64) >= LIMIT + 64, "this test needs a higher `ulimit -Hn`");
     let mut open = Vec::new();
     let mut refused = 0;
     for _ in 0..LIMIT + 64 {

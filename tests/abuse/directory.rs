@@ -19,6 +19,7 @@ use nix::unistd::{Pid, Uid};
 use prost::Message;
 use tempfile::TempDir;
 
+use crate::support::require;
 use crate::support::client;
 use crate::support::machine::program;
 use crate::support::process::free_ports;
@@ -354,10 +355,8 @@ fn one_directory_serves_one_server() {
 }
 
 #[test]
-fn a_directory_of_another_user_is_named_and_left_alone() {
-    if !Uid::effective().is_root() {
-        return eprintln!("skipped: another user's files need root");
-    }
+fn as_root_directory_of_another_user_is_named_and_left_alone() {
+    require::root();
     let dir = used();
     let db = dir.path().join("db");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
@@ -383,10 +382,8 @@ fn a_directory_of_another_user_is_named_and_left_alone() {
 
 /// What root writes there, the service's user could not read at its next start.
 #[test]
-fn root_leaves_the_directory_of_the_services_user_alone() {
-    if !Uid::effective().is_root() {
-        return eprintln!("skipped: only root is refused");
-    }
+fn as_root_commands_leave_the_directory_of_the_service_account_alone() {
+    require::root();
     let dir = used();
     let db = dir.path().join("db");
     give(&db, STRANGER);

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use k3s_server::pki;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncReadExt;
@@ -24,7 +23,7 @@ use crate::support::machine::LONG;
 use crate::support::wire::{
     CONTINUATION, END_HEADERS, HEADERS, RST_STREAM, Wire, block, call, call_headers, frame, stream,
 };
-use crate::support::{Endpoint, skip};
+use crate::support::{Endpoint, require};
 
 /// What the servers are started with.
 const FEW_DESCRIPTORS: &str = "ulimit -n 1024";
@@ -38,13 +37,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// How long the strangers are at it.
 const SIEGE: Duration = Duration::from_secs(8);
 
-fn has_room() -> bool {
-    const OTHERS: u64 = 1_000;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    let wanted = (IDLE as u64 + OTHERS).max(soft).min(hard);
-    setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).unwrap();
-    IDLE as u64 + OTHERS <= wanted
-}
+/// The idle connections, and everything else that the test has open.
+const OPEN_FILES: u64 = IDLE as u64 + 1_000;
 
 /// What strangers did.
 #[derive(Default)]
@@ -341,9 +335,7 @@ async fn all_are_served(servers: &Cluster, siege: Siege) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_by_the_thousand_stop_nobody() {
-    if !has_room() {
-        return skip("6,000 file descriptors for 5,000 idle connections");
-    }
+    require::open_files(OPEN_FILES);
     let servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);
     siege.idle(IDLE);
@@ -353,9 +345,7 @@ async fn idle_connections_by_the_thousand_stop_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
-    if !has_room() {
-        return skip("6,000 file descriptors for 5,000 idle connections");
-    }
+    require::open_files(OPEN_FILES);
     let mut servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);
     siege.idle(1_000);

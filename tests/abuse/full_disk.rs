@@ -17,6 +17,7 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::support::require;
 use crate::support::Options;
 use crate::support::client;
 use crate::support::machine::Machine;
@@ -37,6 +38,7 @@ const CARD_BYTES: u64 = 320 << 20;
 
 impl Card {
     fn make() -> Result<Self, String> {
+        require::root();
         let mut card = Self { dir: tempfile::tempdir().unwrap(), mounted: false };
         let image = card.dir.path().join("card.img");
         fs::File::create(&image).unwrap().set_len(CARD_BYTES).unwrap();
@@ -149,11 +151,8 @@ async fn has_all(card: &Card, kept: &[u32]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
-    let card = match Card::make() {
-        Ok(card) => card,
-        Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
-    };
+async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
+    let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
     let channel = server.channel().await;
     let mut kept = twenty_keys(&channel).await;
@@ -196,11 +195,8 @@ async fn a_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
 /// Then even what was acknowledged cannot leave the log for the state; the server may have to end,
 /// but not to forget.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_card_without_a_single_free_block_loses_nothing() {
-    let card = match Card::make() {
-        Ok(card) => card,
-        Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
-    };
+async fn as_root_card_without_a_single_free_block_loses_nothing() {
+    let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
     let channel = server.channel().await;
     let mut kept = twenty_keys(&channel).await;
@@ -262,11 +258,8 @@ async fn disarm_and_put(channel: &Channel, key: u32) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_card_that_is_read_only_is_named() {
-    let card = match Card::make() {
-        Ok(card) => card,
-        Err(reason) => return eprintln!("skipped: no file system on a loop device: {reason}"),
-    };
+async fn as_root_card_that_is_read_only_is_named() {
+    let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
     let channel = server.channel().await;
     put(&channel, 1).await.unwrap();

@@ -489,10 +489,7 @@ async fn every_bad_request_has_a_definite_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_etcd_answers_bad_requests_the_same() {
-    let Some(release) = etcd::Release::newest() else {
-        support::skip("no real etcd below target/etcd");
-        return;
-    };
+    let release = etcd::Release::newest();
     let etcd = etcd::Etcd::start(&release, &Options::default());
     let channel = client::channel(etcd.endpoint()).await.unwrap();
     let wrong = all_wrong(&channel, false).await;

@@ -26,15 +26,9 @@ use tokio::sync::oneshot;
 
 const BLOCK: u64 = 4_096;
 
-/// A card, or none and why.
-fn card() -> Option<Card> {
-    match Card::make() {
-        Ok(card) => Some(card),
-        Err(reason) => {
-            eprintln!("skipped: no file system on a loop device here: {reason}");
-            None
-        }
-    }
+fn card() -> Card {
+    support::require::root();
+    Card::make().expect("a file system on a loop device")
 }
 
 /// A log on a card, with nothing going on but what the test does.
@@ -103,7 +97,7 @@ impl Log {
 
 #[tokio::test]
 async fn isolated_append_costs_one_block_and_one_flush() {
-    let Some(card) = card() else { return };
+    let card = card();
     let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
 
     const WRITES: u64 = 50;
@@ -119,7 +113,7 @@ async fn isolated_append_costs_one_block_and_one_flush() {
 /// Without `lazytime` the first append reads the inode's block, to give the journal a new time.
 #[tokio::test]
 async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
-    let Some(card) = card() else { return };
+    let card = card();
     card.remount_lazytime();
     let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
     // The writer's thread calls back. The device's count would include ext4's own reading ahead.
@@ -137,15 +131,13 @@ async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
     let after = read_by_writer(&mut log).await;
     log.close().await;
 
-    if before.is_none() {
-        eprintln!("skipped: this kernel does not count what a thread reads");
-    }
+    assert!(before.is_some(), "this test needs a kernel with CONFIG_TASK_IO_ACCOUNTING");
     assert_eq!(after, before);
 }
 
 #[tokio::test]
 async fn a_batch_of_64_costs_its_bytes_in_whole_blocks_and_one_flush() {
-    let Some(card) = card() else { return };
+    let card = card();
     let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
 
     const BATCHES: u64 = 20;
@@ -161,7 +153,7 @@ async fn a_batch_of_64_costs_its_bytes_in_whole_blocks_and_one_flush() {
 
 #[tokio::test]
 async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
-    let Some(card) = card() else { return };
+    let card = card();
     // Time stands still, so nothing is written for having waited.
     let env = Env { clock: std::sync::Arc::new(ManualClock::new()), ..host::env() };
     let mut log = Log::open(card, &env, WalOptions::default().linger).await;
@@ -188,7 +180,7 @@ async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
 
 #[tokio::test]
 async fn a_piece_of_a_growing_file_is_written_out_without_the_journal_that_a_barrier_costs() {
-    let Some(card) = card() else { return };
+    let card = card();
     let file = host::env().disk.open(&card.mount_point().join("grows"), Open::Create).unwrap();
     card.settle();
 
@@ -248,10 +240,10 @@ fn windows(writes: &[(u64, Urgency)], linger: u64) -> Vec<Vec<Urgency>> {
 }
 
 /// Plays the minute on a log whose clock the test moves; what it cost the card.
-async fn cost_of_idle_minute(linger: Duration) -> Option<Counters> {
+async fn cost_of_idle_minute(linger: Duration) -> Counters {
     let clock = ManualClock::new();
     let env = Env { clock: std::sync::Arc::new(clock.clone()), ..host::env() };
-    let mut log = Log::open(card()?, &env, linger).await;
+    let mut log = Log::open(card(), &env, linger).await;
     let before = log.card.counters();
     for window in windows(&idle_minute(), u64::try_from(linger.as_millis()).unwrap()) {
         let pending: Vec<_> = window.iter().map(|urgency| log.append(1, *urgency)).collect();
@@ -267,7 +259,7 @@ async fn cost_of_idle_minute(linger: Duration) -> Option<Counters> {
     }
     let cost = log.card.counters() - before;
     log.close().await;
-    Some(cost)
+    cost
 }
 
 #[tokio::test]
@@ -275,9 +267,7 @@ async fn an_idle_minute_costs_one_block_and_one_flush_per_linger() {
     let minute = idle_minute();
     assert_eq!(minute.len(), 90 + 30 + 72 + 3, "3.25 writes a second");
     for (linger_ms, flushes) in [(250, 105), (1_000, 48)] {
-        let Some(cost) = cost_of_idle_minute(Duration::from_millis(linger_ms)).await else {
-            return;
-        };
+        let cost = cost_of_idle_minute(Duration::from_millis(linger_ms)).await;
         assert_eq!(cost, Counters { bytes: flushes * BLOCK, flushes }, "{linger_ms} ms");
     }
 }
@@ -285,7 +275,7 @@ async fn an_idle_minute_costs_one_block_and_one_flush_per_linger() {
 /// The whole daemon: from the gRPC call to the card.
 #[tokio::test]
 async fn an_isolated_put_costs_one_block_and_one_flush() {
-    let Some(card) = card() else { return };
+    let card = card();
     let mut server = Machine::like_etcd(&support::Options::default());
     server.insert(card.mount_point().join("db"));
     server.real_timings = true;

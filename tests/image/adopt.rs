@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use crate::support::require;
 use crate::files::Board;
 
 impl Board {
@@ -45,10 +46,8 @@ fn right_file_is_adopted_with_its_name_and_said_so() {
 /// The check asks whether the account that owns the data can read the file, and it is elsewhere
 /// while it is checked.
 #[test]
-fn changed_file_is_adopted_on_a_board_that_has_data() {
-    if !nix::unistd::Uid::effective().is_root() {
-        return println!("skipped: another account's data needs root");
-    }
+fn as_root_changed_file_is_adopted_on_a_board_that_has_data() {
+    require::root();
     let board = Board::new();
     let data = board.path("data");
     let first = format!("cluster-init: true\ndb-dir: {}\n", data.display());

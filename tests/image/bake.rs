@@ -8,7 +8,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use crate::files::{attempt, must, project};
-use crate::support::skip;
+use crate::support::require;
 
 /// A line for the shell in a directory, with the project as `$PROJECT`.
 fn shell(dir: &Path, line: &str) -> Command {
@@ -18,24 +18,16 @@ fn shell(dir: &Path, line: &str) -> Command {
     command
 }
 
-/// A directory with what tests/image/small-base makes; `None` with a line that says why not.
-fn small_base() -> Option<TempDir> {
-    let able = "[ $(id -u) = 0 ] && unshare --mount --net true && [ -b \"$(losetup --find)\" ]";
-    if !attempt(&mut shell(&project(""), able)).0 {
-        eprintln!("skipped: baking needs root, namespaces and a loop device");
-        return None;
-    }
+/// Returns a directory with the output of tests/image/small-base.
+fn small_base() -> TempDir {
+    require::root();
     let tools = "command -v mcopy && command -v sfdisk && [ -e target/trees/host.complete ]";
-    if !attempt(&mut shell(&project(""), tools)).0 {
-        skip(
-            "baking needs mtools, fdisk and the tree of tests/servers/system; .ci/setup brings them",
-        );
-        return None;
-    }
+    let has_tools = attempt(&mut shell(&project(""), tools)).0;
+    assert!(has_tools, "this test needs mtools, fdisk and target/trees/host: run .ci/setup");
     let dir = TempDir::with_prefix_in("bake-", project("target")).unwrap();
     let mut command = Command::new(project("tests/image/small-base"));
     must(command.arg(project("target/trees/host")).arg(dir.path()));
-    Some(dir)
+    dir
 }
 
 /// Bakes `card`, a copy of the base that `change` has changed.
@@ -49,8 +41,8 @@ fn bake(dir: &Path, change: &str, package: &str) -> (bool, String) {
 }
 
 #[test]
-fn bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_breaks_a_fact() {
-    let Some(dir) = small_base() else { return };
+fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_breaks_a_fact() {
+    let dir = small_base();
     let dir = dir.path();
     let (done, said) = bake(dir, "", "server");
     assert!(done, "{said}");

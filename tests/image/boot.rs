@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
+use crate::support::require;
 use crate::emulated::{Board, Home};
 use crate::files::project;
 
@@ -149,10 +150,9 @@ fn can_be_reached_without_a_leader_and_hides_the_token(board: &Board) {
 }
 
 #[test]
+#[ignore = "needs an image and QEMU: make test-image"]
 fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
-    let Some(image) = std::env::var_os("K3S_TEST_IMAGE").map(PathBuf::from) else {
-        return eprintln!("skipped: the image is booted by `make test-image`");
-    };
+    let image = require::input("K3S_TEST_IMAGE");
     let mut home = Home::new(&image);
     let (mut first, mut second) = (home.flash(1), home.flash(2));
     first.put_file("k3s-server.yaml", format!("cluster-init: true\r\nnode-name: pi-1\r\n{TOKEN}"));

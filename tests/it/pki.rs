@@ -424,6 +424,7 @@ async fn files_are_private_and_the_authority_is_that_of_the_file() {
 
 /// An independent reader of X.509, strict about the standard: what it accepts, Go's does too.
 #[tokio::test]
+#[ignore = "needs openssl: make test-system"]
 async fn openssl_accepts_each_certificate_for_its_purpose_only() {
     let (node, pki) = founded().await;
     let verify = |purpose: &str, role: CertificateRole| {
@@ -439,14 +440,7 @@ async fn openssl_accepts_each_certificate_for_its_purpose_only() {
             ("sslserver", role != CertificateRole::Client),
             ("sslclient", role != CertificateRole::Server),
         ] {
-            let output = match verify(purpose, role) {
-                Ok(output) => output,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    eprintln!("SKIPPED: openssl is not installed");
-                    return;
-                }
-                Err(error) => panic!("{error}"),
-            };
+            let output = verify(purpose, role).expect("openssl");
             let text = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.success(), fit, "{role} as {purpose}: {text}");
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 const RULES: &str = include_str!("../../packaging/prometheus/rules.yaml");
 const DASHBOARD: &str = include_str!("../../packaging/prometheus/dashboard.json");
 
-/// Kind and name of each metric of a running server; `metrics.rs` keeps it true.
+/// Kind and name of each metric of a running server; `tests/servers/metrics.rs` keeps it true.
 const METRICS: &str = include_str!("../golden/metrics.txt");
 
 fn project(path: &str) -> PathBuf {
@@ -50,12 +50,10 @@ fn every_metric_that_a_rule_or_a_panel_names_exists() {
 }
 
 #[test]
+#[ignore = "needs promtool: make test-system"]
 fn promtool_passes_the_tests_of_the_rules_and_reads_the_queries_of_the_dashboard() {
     let promtool = project("target/tools/bin/promtool");
-    if !promtool.exists() {
-        assert!(std::env::var_os("CI").is_none(), "no promtool");
-        return println!("skipped: no promtool; .ci/setup unpacks one");
-    }
+    assert!(promtool.exists(), "this test needs promtool: run .ci/setup");
     let rule = |(at, query): (usize, &String)| json!({ "record": format!("panel_{at}"), "expr": query.replace("$__rate_interval", "5m") });
     let rules: Vec<Value> = dashboard_queries().iter().enumerate().map(rule).collect();
     let panels = tempfile::NamedTempFile::new().unwrap();

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -28,28 +27,22 @@ fn values<'u>(unit: &'u str, setting: &str) -> Vec<&'u str> {
     unit.lines().filter_map(|line| line.strip_prefix(setting)?.strip_prefix('=')).collect()
 }
 
-/// Runs systemd-analyze on copies of which the programs exist; `None` without the tool.
-fn analyze(arguments: &[&str], name: &str) -> Option<Output> {
+/// Runs systemd-analyze on copies of which the programs exist.
+fn analyze(arguments: &[&str], name: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     for name in UNITS.into_iter().chain([NETWORK_UNIT]) {
         let text = file(name).replace("/usr/bin/k3s-server", "/bin/true");
         fs::write(dir.path().join(name), text).unwrap();
     }
     let copy: PathBuf = dir.path().join(name);
-    match Command::new("systemd-analyze").args(arguments).arg(&copy).output() {
-        Ok(output) => Some(output),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            eprintln!("skipped: systemd-analyze is not installed (Debian: systemd)");
-            None
-        }
-        Err(error) => panic!("{error}"),
-    }
+    Command::new("systemd-analyze").args(arguments).arg(&copy).output().expect("systemd-analyze")
 }
 
 #[test]
+#[ignore = "needs systemd-analyze: make test-system"]
 fn systemd_finds_nothing_wrong_with_the_units() {
     for name in UNITS {
-        let Some(output) = analyze(&["verify", "--man=no"], name) else { return };
+        let output = analyze(&["verify", "--man=no"], name);
         let said = String::from_utf8(output.stderr).unwrap();
         let complaints: Vec<&str> =
             said.lines().filter(|line| line.contains("k3s-server")).collect();
@@ -79,12 +72,13 @@ fn units_use_no_setting_that_debian_12_does_not_know() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze: make test-system"]
 fn exposure_stays_below_the_limit() {
     let limits = UNITS.into_iter().map(|name| (name, EXPOSURE_MAX));
     for (name, limit) in limits.chain([(NETWORK_UNIT, NETWORK_EXPOSURE_MAX)]) {
         let threshold = format!("--threshold={limit}");
         let arguments = ["security", "--offline=yes", "--no-pager", &threshold];
-        let Some(output) = analyze(&arguments, name) else { return };
+        let output = analyze(&arguments, name);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     }
 }

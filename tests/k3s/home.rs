@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
@@ -40,15 +40,8 @@ const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType
     RestartSec=5s\nExecStart=/usr/local/bin/k3s ";
 
 /// Tries until it succeeds, and fails with the last error.
-pub fn eventually<T, E: Debug>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
-    let began = Instant::now();
-    loop {
-        match attempt() {
-            Ok(done) => return done,
-            Err(why) => assert!(began.elapsed() < PATIENCE, "never: {what}: {why:?}"),
-        }
-        thread::sleep(Duration::from_secs(1));
-    }
+pub fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
+    crate::support::wait::until_within(PATIENCE, what, attempt)
 }
 
 /// Waits until something holds.
@@ -85,7 +78,7 @@ pub struct Home {
 impl Home {
     /// Installs the boards as the manual says, and waits until the apps run.
     pub fn found(setup: Setup) -> Self {
-        let lab = Lab::boot_for_kubelets(BOARDS.len()).expect("hosts with systemd cannot run here");
+        let lab = Lab::boot_for_kubelets(BOARDS.len());
         // This thread and those that it starts are on the switch from now on.
         let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
         setns(switch, CloneFlags::CLONE_NEWNET).unwrap();

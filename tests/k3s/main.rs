@@ -24,6 +24,7 @@ mod support;
 #[path = "../servers/system"]
 #[allow(dead_code, unused_imports, reason = "the modules of another test, used in part")]
 mod system {
+    pub mod fake;
     pub mod host;
     pub mod lab;
     pub mod layout;

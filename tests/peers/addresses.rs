@@ -89,11 +89,9 @@ async fn host_names_are_resolved() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6 on loopback: make test-system"]
 async fn addresses_of_ipv6_are_called() {
     let cluster = Cluster::new();
-    if tokio::net::TcpListener::bind("[::1]:0").await.is_err() {
-        return eprintln!("skipped: this machine has no IPv6");
-    }
     let (one, two) = (cluster.node(1).await, cluster.node_on(2, "[::1]:0").await);
     let reply = one.peers.call(&two.member(), Method::Vote, "six".into(), SOON).await;
     assert_eq!(reply, Ok("six".into()));

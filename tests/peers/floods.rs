@@ -43,9 +43,7 @@ async fn nodes_talk(cluster: &Cluster, known: &Node, to: &Node, newcomer: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_thousand_idle_connections_keep_no_node_out() {
-    if !room() {
-        return eprintln!("skipped: too few file descriptors");
-    }
+    assert!(room(), "this test needs {DESCRIPTORS} open files: raise `ulimit -Hn`");
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     nodes_talk(&cluster, &one, &two, 3).await;

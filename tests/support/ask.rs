@@ -9,9 +9,11 @@ use tonic::transport::Channel;
 
 use super::client;
 use super::etcd::http_get;
+use super::kv::Kv;
 use super::lan::inside;
 use super::machine::Machine;
 use super::process::Ran;
+use super::status::Status;
 
 impl Machine {
     /// Runs a command of ours with this machine's configuration.
@@ -63,13 +65,29 @@ impl Machine {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    pub fn put(&self, key: &str, value: &str) {
-        assert_eq!(self.ctl(&["put", key, value]).trim(), "OK");
+    /// Returns the parsed output of `k3s-server status`.
+    pub fn cli_status(&self) -> Status {
+        Status::parse(&self.cli(&["status", "-o", "json"]).out)
     }
 
-    /// A linearizable read.
+    /// Returns an in-process client of this server.
+    pub fn kv(&self) -> Kv {
+        Kv { endpoint: self.endpoint(), network: self.place.map(|place| place.router) }
+    }
+
+    #[track_caller]
+    pub fn put(&self, key: &str, value: &str) {
+        let result = self.kv().put(key, value);
+        assert_eq!(result, Ok(()), "{} cannot write {key}", self.name);
+    }
+
+    /// Reads a key linearizably.
+    #[track_caller]
     pub fn value(&self, key: &str) -> String {
-        self.ctl(&["get", key, "--print-value-only"]).trim().to_owned()
+        match self.kv().value(key) {
+            Ok(value) => value,
+            Err(error) => panic!("{} cannot read {key}: {error}", self.name),
+        }
     }
 
     /// A page of the metrics port, status line and headers included; empty without an answer.
@@ -83,9 +101,7 @@ impl Machine {
             let metrics = self.get("/metrics");
             return metrics.lines().any(|line| line.starts_with("etcd_server_is_leader 1"));
         }
-        let (status, said) = self.etcdctl(&["endpoint", "status", "-w", "json"]);
-        let said: Value = serde_json::from_str(&said).unwrap_or_default();
-        status == 0 && said[0]["Status"]["leader"] == self.id()
+        self.kv().leads()
     }
 
     /// Returns the number of voters, and how many of them respond, as `member list` reports them.
@@ -96,8 +112,7 @@ impl Machine {
 
     /// The term in which it is.
     pub fn term(&self) -> u64 {
-        let said = self.json(&["endpoint", "status"]);
-        said[0]["Status"]["raftTerm"].as_u64().unwrap()
+        self.kv().status().unwrap().raft_term
     }
 
     /// A gRPC channel to its client port.

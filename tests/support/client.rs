@@ -1,7 +1,9 @@
 //! A client that can be as rude as a test wants: any TLS settings, any bytes as a message, any path.
 
+use std::error::Error;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -25,6 +27,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::certificates::Shown;
 use super::{Endpoint, TlsFiles};
 
 /// A connection of either kind.
@@ -34,38 +37,40 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// What a well-behaved client shows.
 pub fn tls(files: &TlsFiles) -> ClientConfig {
-    let certificates = CertificateDer::pem_file_iter(&files.certificate).unwrap();
-    let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
-    tls_with(files, Some((certificates.map(Result::unwrap).collect(), key)))
+    try_tls(files).unwrap()
 }
 
-/// Trusts the server, shows this certificate or none.
-pub fn tls_with(
-    files: &TlsFiles,
-    shown: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-) -> ClientConfig {
+fn try_tls(files: &TlsFiles) -> Result<ClientConfig, Box<dyn Error>> {
+    let chain = CertificateDer::pem_file_iter(&files.certificate)?.collect::<Result<_, _>>()?;
+    try_tls_with(files, Some((chain, PrivateKeyDer::from_pem_file(&files.key)?)))
+}
+
+/// Returns TLS settings that trust the server and present the given certificate, or none.
+pub fn tls_with(files: &TlsFiles, shown: Shown) -> ClientConfig {
+    try_tls_with(files, shown).unwrap()
+}
+
+fn try_tls_with(files: &TlsFiles, shown: Shown) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(&files.ca).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(&files.ca)?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
     let mut config = match shown {
-        Some((certificates, key)) => config.with_client_auth_cert(certificates, key).unwrap(),
+        Some((certificates, key)) => config.with_client_auth_cert(certificates, key)?,
         None => config.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
-    config
+    Ok(config)
 }
 
-/// Connects, and does the TLS handshake if there is to be one.
+/// The name that every server certificate has.
+const LOOPBACK: &str = "127.0.0.1";
+
+/// Connects, and completes the TLS handshake if `tls` is given.
 pub async fn dial(address: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let Some(config) = tls else { return Ok(Box::new(stream)) };
-    let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
+    Dialer { address: address.to_owned(), name: LOOPBACK.to_owned(), tls }.dial().await
 }
 
 /// The way a well-behaved client connects.
@@ -77,7 +82,24 @@ pub async fn dial_endpoint(endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
 #[derive(Clone)]
 struct Dialer {
     address: String,
+    /// The name that the server's certificate must have.
+    name: String,
     tls: Option<Arc<ClientConfig>>,
+}
+
+impl Dialer {
+    async fn dial(self) -> io::Result<Box<dyn Stream>> {
+        let stream = TcpStream::connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        let Some(config) = self.tls else { return Ok(Box::new(stream)) };
+        let name = ServerName::try_from(self.name).map_err(io::Error::other)?;
+        Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
+    }
+
+    async fn channel(self) -> Result<Channel, tonic::transport::Error> {
+        let endpoint = Channel::from_shared(format!("http://{}", self.address)).expect("an address");
+        endpoint.timeout(Duration::from_secs(60)).connect_with_connector(self).await
+    }
 }
 
 type Dialing = Pin<Box<dyn Future<Output = io::Result<TokioIo<Box<dyn Stream>>>> + Send>>;
@@ -92,8 +114,8 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, _: Uri) -> Dialing {
-        let Self { address, tls } = self.clone();
-        Box::pin(async move { dial(&address, tls).await.map(TokioIo::new) })
+        let dialer = self.clone();
+        Box::pin(async move { dialer.dial().await.map(TokioIo::new) })
     }
 }
 
@@ -108,9 +130,17 @@ pub async fn channel_with(
     address: &str,
     tls: Option<ClientConfig>,
 ) -> Result<Channel, tonic::transport::Error> {
-    let dialer = Dialer { address: address.to_owned(), tls: tls.map(Arc::new) };
-    let endpoint = Channel::from_shared(format!("http://{address}")).expect("an address");
-    endpoint.timeout(Duration::from_secs(60)).connect_with_connector(dialer).await
+    let (address, name) = (address.to_owned(), LOOPBACK.to_owned());
+    Dialer { address, name, tls: tls.map(Arc::new) }.channel().await
+}
+
+/// Opens a channel whose server must have a certificate for the endpoint's own address. Returns an
+/// error if the client's files are missing or do not match, as they may while a server replaces them.
+pub async fn verified_channel(endpoint: &Endpoint) -> Result<Channel, Box<dyn Error>> {
+    let address = endpoint.address.clone();
+    let name = address.parse::<SocketAddr>()?.ip().to_string();
+    let tls = endpoint.tls.as_ref().map(try_tls).transpose()?.map(Arc::new);
+    Ok(Dialer { address, name, tls }.channel().await?)
 }
 
 /// Calls any path with any bytes as the message; the answer's bytes.

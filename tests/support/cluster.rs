@@ -7,6 +7,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::lan::Lan;
+use super::load;
 use super::machine::{Machine, until};
 use super::street::Street;
 
@@ -22,6 +23,7 @@ pub struct Cluster {
 impl Cluster {
     /// No machine yet.
     pub fn empty() -> Self {
+        load::reserve(3);
         let dir = tempfile::tempdir().unwrap();
         Self { machines: Vec::new(), street: Street::new(), dir }
     }
@@ -90,6 +92,7 @@ impl Cluster {
 
     /// One more machine, without a configuration.
     pub fn add(&mut self) -> &mut Machine {
+        load::reserve(self.machines.len() + 1);
         let number = u8::try_from(self.machines.len() + 1).unwrap();
         let machine =
             Machine::new(self.dir.path(), &format!("pi-{number}"), self.street.address(number));
@@ -109,12 +112,9 @@ impl Cluster {
 
     /// The position of the leader among the machines, as it says itself; waits for one.
     pub fn leader(&self) -> usize {
-        let mut found = None;
         until("a leader", || {
-            found = self.machines.iter().position(|machine| machine.runs() && machine.leads());
-            found.is_some()
-        });
-        found.unwrap()
+            self.machines.iter().position(|machine| machine.runs() && machine.leads())
+        })
     }
 
     /// The positions of all others that run.
@@ -133,13 +133,9 @@ impl Cluster {
     pub fn settled(&self, voters: usize) {
         until(&format!("{voters} voters"), || {
             // A server that is being resynchronised refuses to list them.
-            let (status, said) = self.any().etcdctl(&["member", "list", "-w", "json"]);
-            if status != 0 {
-                return false;
-            }
-            let members = members_in(&serde_json::from_str(&said).expect(&said));
-            let learners = members.iter().filter(|member| member["isLearner"] == true).count();
-            learners == 0 && members.len() == voters
+            let members = self.any().kv().members()?;
+            let is_settled = members.len() == voters && members.iter().all(|it| !it.is_learner);
+            if is_settled { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
 
@@ -163,9 +159,5 @@ impl Cluster {
 
 /// The members, as a machine lists them.
 pub fn members(machine: &Machine) -> Vec<Value> {
-    members_in(&machine.json(&["member", "list"]))
-}
-
-fn members_in(answer: &Value) -> Vec<Value> {
-    answer["members"].as_array().cloned().unwrap_or_default()
+    machine.json(&["member", "list"])["members"].as_array().cloned().unwrap_or_default()
 }

@@ -7,7 +7,9 @@ use tempfile::TempDir;
 
 use super::certificates::{self, ServerFiles};
 use super::process::{Process, free_ports};
-use super::{Endpoint, Options};
+use super::{Endpoint, Options, load, wait};
+
+const MISSING: &str = "this test needs a real etcd under target/etcd: run .ci/setup";
 
 /// One unpacked version: the programs etcd, etcdctl and (from 3.5 on) etcdutl.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,8 +20,14 @@ pub struct Release {
 }
 
 impl Release {
-    /// All that are there, oldest first.
+    /// Returns all unpacked versions, oldest first. Fails if there is none.
     pub fn all() -> Vec<Self> {
+        let all = Self::unpacked();
+        assert!(!all.is_empty(), "{MISSING}");
+        all
+    }
+
+    fn unpacked() -> Vec<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/etcd");
         let Ok(entries) = root.read_dir() else { return Vec::new() };
         let mut found: Vec<_> = entries
@@ -35,11 +43,16 @@ impl Release {
         found
     }
 
-    /// The one whose program `ETCD` names, else the newest of all.
-    pub fn newest() -> Option<Self> {
+    /// Returns the result of [`Self::find_newest`]. Fails if there is no etcd.
+    pub fn newest() -> Self {
+        Self::find_newest().expect(MISSING)
+    }
+
+    /// Returns the etcd that the variable `ETCD` names, else the newest unpacked one.
+    pub fn find_newest() -> Option<Self> {
         match std::env::var_os("ETCD").filter(|program| !program.is_empty()) {
             Some(program) => Some(Self::of(Path::new(&program))),
-            None => Self::all().pop(),
+            None => Self::unpacked().pop(),
         }
     }
 
@@ -127,6 +140,7 @@ impl Etcd {
         data: &Path,
         name: &str,
     ) -> Self {
+        load::reserve(2);
         let [client, peer, metrics] = free_ports().map(|port| format!("127.0.0.1:{port}"));
         let (server, client_files) = certificates::write(dir.path());
         let endpoint = Endpoint {
@@ -213,5 +227,7 @@ pub fn http_get(address: &str, path: &str) -> Option<String> {
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").ok()?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok()?;
-    Some(String::from_utf8_lossy(&answer).into_owned())
+    let answer = String::from_utf8_lossy(&answer).into_owned();
+    wait::observed(&(address, path), &answer);
+    Some(answer)
 }

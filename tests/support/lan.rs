@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,8 +14,8 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, setns};
 use tempfile::TempDir;
 
-use super::machine::until;
-use super::process::{Process, behind};
+use super::process::{Process, Ran, behind};
+use super::{load, require};
 
 /// Where a machine lives: the processes that hold its namespace and the router's.
 #[derive(Clone, Copy, Debug)]
@@ -33,10 +34,17 @@ pub struct Lan {
     _dir: TempDir,
 }
 
-fn hold(dir: &TempDir) -> Process {
+/// Starts a process that holds a new network namespace, and waits until the namespace exists.
+pub fn hold_network(log: &Path) -> Process {
     let mut command = Command::new("unshare");
     command.args(["--net", "--", "sleep", "infinity"]);
-    Process::start(&mut command, &dir.path().join("namespaces"))
+    let mut process = Process::start(&mut command, log);
+    let own = fs::read_link("/proc/self/ns/net").unwrap();
+    let path = format!("/proc/{}/ns/net", process.pid());
+    process.wait_until("has a network namespace", || {
+        fs::read_link(&path).is_ok_and(|found| found != own)
+    });
+    process
 }
 
 /// This command in the namespace that a process holds.
@@ -44,42 +52,30 @@ pub fn inside(pid: u32, command: &Command) -> Command {
     behind(&["nsenter", &format!("--net=/proc/{pid}/ns/net"), "--"], command)
 }
 
-fn run(pid: u32, line: &str) -> Result<(), String> {
+/// Runs a shell line in the network namespace that a process holds. The line must succeed.
+pub fn run(pid: u32, line: &str) {
     let mut command = Command::new("sh");
-    command.args(["-c", line]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    let output = inside(pid, &command).output().map_err(|error| error.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr)))
+    command.args(["-ec", line]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+    let ran = Ran::of(&mut inside(pid, &command));
+    assert_eq!(ran.status, 0, "{line}: {}", ran.err);
 }
 
 impl Lan {
-    /// A network with places for so many machines; the error says what this host does not allow.
-    pub fn new(count: usize) -> Result<Self, String> {
+    /// Creates a network for `count` machines. Needs root.
+    pub fn new(count: usize) -> Self {
+        require::root();
+        load::reserve(count);
         let dir = tempfile::tempdir().unwrap();
-        let router = hold(&dir);
-        let nodes: Vec<Process> = (0..count).map(|_| hold(&dir)).collect();
-        let own = fs::read_link("/proc/self/ns/net").map_err(|error| error.to_string())?;
-        for holder in nodes.iter().chain([&router]) {
-            let path = format!("/proc/{}/ns/net", holder.pid());
-            let mut tries = 0;
-            until("a namespace of its own", || {
-                tries += 1;
-                fs::read_link(&path).is_ok_and(|found| found != own) || tries > 200
-            });
-            if fs::read_link(&path).is_ok_and(|found| found == own) {
-                return Err(format!("unshare --net: {}", holder.printed()));
-            }
-        }
+        let hold = || hold_network(&dir.path().join("namespaces"));
+        let (router, nodes) = (hold(), (0..count).map(|_| hold()).collect());
         let lan = Self { router, nodes, cuts: Vec::new(), hosts: vec![1; count], _dir: dir };
-        lan.lay_out()?;
-        Ok(lan)
+        lan.lay_out();
+        lan
     }
 
-    fn lay_out(&self) -> Result<(), String> {
+    fn lay_out(&self) {
         let router = self.router.pid();
-        run(router, "echo 1 > /proc/sys/net/ipv4/ip_forward && ip link set lo up")?;
+        run(router, "echo 1 > /proc/sys/net/ipv4/ip_forward && ip link set lo up");
         for (at, node) in self.nodes.iter().enumerate() {
             let node = node.pid();
             let address = self.address(at);
@@ -91,16 +87,15 @@ impl Lan {
                     "ip link add v{at} type veth peer name eth0 netns {node} && \
                      ip addr add {gateway}/24 dev v{at} && ip link set v{at} up"
                 ),
-            )?;
+            );
             run(
                 node,
                 &format!(
                     "ip link set lo up && ip addr add {address}/24 dev eth0 && \
                      ip link set eth0 up && ip route add default via {gateway}"
                 ),
-            )?;
+            );
         }
-        Ok(())
     }
 
     /// The address of a machine.
@@ -109,21 +104,20 @@ impl Lan {
     }
 
     /// Gives every machine an IPv6 address beside the one it has.
-    pub fn add_ipv6(&self) -> Result<(), String> {
+    pub fn add_ipv6(&self) {
         let router = self.router.pid();
-        run(router, "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")?;
+        run(router, "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
         for (at, node) in self.nodes.iter().enumerate() {
             let (address, network) = (Self::ipv6(at), at + 1);
             let gateway = format!("fd77:{network}::fe");
-            run(router, &format!("ip addr add {gateway}/64 dev v{at} nodad"))?;
+            run(router, &format!("ip addr add {gateway}/64 dev v{at} nodad"));
             run(
                 node.pid(),
                 &format!(
                     "ip addr add {address}/64 dev eth0 nodad && ip -6 route add default via {gateway}"
                 ),
-            )?;
+            );
         }
-        Ok(())
     }
 
     /// What [`Self::add_ipv6`] gives a machine.
@@ -140,13 +134,13 @@ impl Lan {
             "ip -4 addr flush dev eth0 && ip addr add {address}/24 dev eth0 && \
              ip route replace default via 10.77.{network}.254"
         );
-        run(self.nodes[at].pid(), &line).unwrap();
+        run(self.nodes[at].pid(), &line);
     }
 
     /// Takes a machine's address away, as before a router has booted. [`Self::readdress`] gives it
     /// one.
     pub fn take_address(&self, at: usize) {
-        run(self.nodes[at].pid(), "ip -4 addr flush dev eth0").unwrap();
+        run(self.nodes[at].pid(), "ip -4 addr flush dev eth0");
     }
 
     /// Where a machine lives.
@@ -156,7 +150,7 @@ impl Lan {
 
     fn rule(&self, verb: &str, from: usize, to: usize) {
         let line = format!("ip rule {verb} iif v{from} to {} blackhole", self.address(to));
-        run(self.router.pid(), &line).unwrap();
+        run(self.router.pid(), &line);
     }
 
     /// Nothing gets from one machine to the other any more.

@@ -19,7 +19,8 @@ use tempfile::TempDir;
 use super::lan::{Place, inside};
 use super::process::{Process, Ran, behind};
 use super::street::Street;
-use super::{Endpoint, Options, TlsFiles};
+pub use super::wait::until;
+use super::{Endpoint, Options, TlsFiles, evidence, load, wait};
 
 /// Exit status: the configuration has to be changed before another start makes sense.
 pub const CONFIGURATION: i32 = 78;
@@ -29,18 +30,6 @@ pub const LONG: Duration = super::HANGS;
 
 /// Printed once by every start that succeeds.
 const READY: &str = " event=Ready";
-
-/// Waits until something holds, and says how long that took.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) -> Duration {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < LONG, "never: {what}");
-        // A check may start a process, and takes its processor time from the servers.
-        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(250));
-        thread::sleep((began.elapsed() / 8).clamp(shortest, longest));
-    }
-    began.elapsed()
-}
 
 /// The program under test.
 pub fn program() -> Command {
@@ -112,6 +101,7 @@ impl Machine {
     }
 
     fn in_dir(dir: PathBuf, name: &str, address: Ipv4Addr) -> Self {
+        load::reserve(2);
         Self {
             name: name.to_owned(),
             address,
@@ -369,7 +359,9 @@ impl Machine {
 
     /// What this start has printed so far.
     pub fn printed(&self) -> String {
-        fs::read_to_string(self.log_file(self.runs)).unwrap_or_default()
+        let printed = fs::read_to_string(self.log_file(self.runs)).unwrap_or_default();
+        wait::observed(&self.name, &printed);
+        printed
     }
 
     /// What all starts have printed.
@@ -445,6 +437,15 @@ impl Machine {
 
     pub fn signal(&self, signal: Signal) {
         self.process().signal(signal);
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            evidence::keep_file(&self.config());
+            (1..=self.runs).for_each(|run| evidence::keep_file(&self.log_file(run)));
+        }
     }
 }
 

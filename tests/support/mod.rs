@@ -18,13 +18,19 @@ pub mod cluster;
 pub mod etcd;
 pub mod events;
 pub mod fixes;
+pub mod evidence;
 pub mod init;
 pub mod k3s_port;
+pub mod kv;
 pub mod lan;
+pub mod load;
 pub mod machine;
 pub mod process;
 pub mod random;
+pub mod require;
+pub mod status;
 pub mod street;
+pub mod wait;
 #[allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
 pub mod wire;
 
@@ -140,9 +146,9 @@ impl Subject {
     }
 }
 
-/// Says why a test did not run. Under `CI=true` nothing may be missing: `.ci/setup` was there
-/// before.
-pub fn skip(reason: &str) {
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "not available: {reason}");
-    eprintln!("skipped: {reason}");
+/// Returns the name of the test that runs on this thread; `None` on a thread that a test started.
+pub fn test_name() -> Option<String> {
+    // The test harness names each thread after its test. Other threads have no name, or tokio's.
+    let name = std::thread::current().name()?.to_owned();
+    (name != "main" && !name.contains('-')).then_some(name)
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 
-use super::HANGS;
+use super::{HANGS, evidence, wait};
 
 const POLL: Duration = Duration::from_millis(10);
 
@@ -135,6 +135,7 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {
+            evidence::keep_file(&self.log);
             let printed = self.printed();
             let tail: Vec<_> = printed.lines().rev().take(40).collect();
             eprintln!("--- last lines of {}", self.log.display());
@@ -165,7 +166,9 @@ impl Ran {
         let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let status = output.status.code().unwrap_or(-1);
-        Self { status, out: text(&output.stdout), err: text(&output.stderr) }
+        let ran = Self { status, out: text(&output.stdout), err: text(&output.stderr) };
+        wait::observed(&command.get_args(), &ran.said());
+        ran
     }
 
     /// Everything it printed.

@@ -76,6 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs python3: make test-system"]
     fn archive_can_be_extracted_by_another_zip_implementation() {
         let mut archive = Archive::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
         let data: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
@@ -95,10 +96,8 @@ mod tests {
             [info] = archive.infolist()\n\
             assert info.filename == 'etcd-snapshot-pi-1-1800000000', info\n\
             open(sys.argv[1] + '.out', 'wb').write(archive.read(info))";
-        match Command::new("python3").args(["-c", script]).arg(&path).status() {
-            Ok(status) => assert!(status.success()),
-            Err(error) => return eprintln!("skipped: python3 is not installed ({error})"),
-        }
+        let status = Command::new("python3").args(["-c", script]).arg(&path).status();
+        assert!(status.expect("python3").success());
         assert_eq!(std::fs::read(dir.path().join("a.zip.out")).unwrap(), data);
     }
 }

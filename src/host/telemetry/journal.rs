@@ -69,23 +69,11 @@ mod tests {
     const SCRIPT: &str = "mount -t tmpfs tmpfs /run || exit 1
         JOURNAL_STREAM=$(stat -L -c %d:%i /proc/self/fd/2) exec \"$@\"";
 
-    /// Runs the test in a new namespace and returns its stderr, or `None` if no namespace can be
-    /// created.
-    fn run_in_namespace(test: &str) -> Option<String> {
-        // This works as root, or as any user if user namespaces are allowed.
-        for way in ["--mount", "--map-root-user --mount"] {
-            let unshare = || {
-                let mut command = Command::new("unshare");
-                command.args(way.split(' ')).args(["sh", "-c", SCRIPT, "sh"]);
-                command
-            };
-            if unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
-                let program = rerun::this_binary();
-                return Some(rerun::pass(test, unshare().arg(program.get_program())));
-            }
-        }
-        eprintln!("SKIPPED: {test}: no private mount namespace can be made here");
-        None
+    /// Runs the test in a new mount namespace, and returns its stderr.
+    fn run_in_namespace(test: &str) -> String {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", SCRIPT, "sh"]);
+        rerun::pass(test, command.arg(rerun::this_binary().get_program()).arg("--ignored"))
     }
 
     /// A fake journald.
@@ -139,6 +127,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a mount namespace: make test-system"]
     fn events_arrive_with_the_names_and_priorities_journalctl_expects() {
         const TEST: &str = concat!(
             module_path!(),
@@ -173,6 +162,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a mount namespace: make test-system"]
     fn values_with_line_breaks_survive_and_cannot_forge_fields() {
         const TEST: &str =
             concat!(module_path!(), "::values_with_line_breaks_survive_and_cannot_forge_fields");
@@ -196,6 +186,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a mount namespace: make test-system"]
     fn journal_that_does_not_read_stops_nobody_and_learns_what_it_missed() {
         const TEST: &str = concat!(
             module_path!(),
@@ -231,14 +222,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a mount namespace: make test-system"]
     fn without_a_socket_lines_go_to_stderr_as_text() {
         const TEST: &str = concat!(module_path!(), "::without_a_socket_lines_go_to_stderr_as_text");
         if !rerun::is_child(TEST) {
-            if let Some(stderr) = run_in_namespace(TEST) {
+            let stderr = run_in_namespace(TEST);
                 let remedy = EventId::ListenFailed.remedy().unwrap();
                 let text = format!("ERROR cannot listen address=[::]:2379\n  fix: {remedy}\n");
                 assert!(stderr.contains(&text), "{stderr}");
-            }
             return;
         }
         let logs = init(&Logging::default()).unwrap();

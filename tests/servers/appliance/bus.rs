@@ -15,8 +15,7 @@ pub struct Bus {
 }
 
 impl Bus {
-    /// `None` where there is no dbus-daemon; said aloud.
-    pub fn start() -> Option<Self> {
+    pub fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         // Other users come here, too.
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -59,17 +58,10 @@ impl Bus {
             .args(["--nofork", "--print-address"])
             .stdout(Stdio::piped())
             .spawn();
-        let mut daemon = match daemon {
-            Ok(daemon) => daemon,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("skipped: dbus-daemon is not installed (Debian: dbus-daemon)");
-                return None;
-            }
-            Err(error) => panic!("{error}"),
-        };
+        let mut daemon = daemon.expect("this test needs dbus-daemon: run .ci/setup");
         let mut address = String::new();
         BufReader::new(daemon.stdout.take().unwrap()).read_line(&mut address).unwrap();
-        Some(Self { daemon, address: address.trim().to_owned(), _dir: dir })
+        Self { daemon, address: address.trim().to_owned(), _dir: dir }
     }
 
     /// A connection of the test's own.

@@ -14,6 +14,7 @@ use zbus::{OwnedFd, fdo, interface};
 
 use k3s_server::dbus::{ConditionRow, MemberRow};
 
+use crate::support::require;
 use crate::appliance::bus::Bus;
 use crate::support::HANGS;
 use crate::support::events::{EventId, assert_mentions};
@@ -73,8 +74,9 @@ async fn a_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'_>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
-    let Some(bus) = Bus::start() else { return };
+async fn as_root_properties_show_the_state_and_methods_work() {
+    require::root();
+    let bus = Bus::start();
     let mut server = Machine::configured("pi-1", "");
     let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let connection = bus.connect().await;
@@ -93,10 +95,6 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
 
     a_lost_k3s_is_a_condition(&server, &object).await;
 
-    if !nix::unistd::getuid().is_root() {
-        eprintln!("skipped: methods are for root, and this is another user");
-        return;
-    }
     let index: u64 = object.call("Checkpoint", &()).await.unwrap();
     assert!(index > 0);
     let path: String = object.call("Backup", &("first",)).await.unwrap();
@@ -142,12 +140,9 @@ async fn properties_tell_the_state_and_methods_do_their_work_for_root() {
 
 /// A user that may look must not be able to change anything.
 #[tokio::test(flavor = "multi_thread")]
-async fn another_user_may_look_and_not_touch() {
-    let Some(bus) = Bus::start() else { return };
-    if !nix::unistd::getuid().is_root() {
-        eprintln!("skipped: only root can become another user");
-        return;
-    }
+async fn as_root_another_user_can_read_properties_but_not_call_methods() {
+    require::root();
+    let bus = Bus::start();
     let mut server = Machine::configured("pi-1", "");
     let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
     let connection = bus.connect().await;
@@ -208,7 +203,7 @@ impl Logind {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_let_go() {
-    let Some(bus) = Bus::start() else { return };
+    let bus = Bus::start();
     let logind = Logind::default();
     let connection = bus.connect().await;
     connection.object_server().at("/org/freedesktop/login1", logind.clone()).await.unwrap();
@@ -258,7 +253,7 @@ impl Timedate {
 /// Each question starts timedated, which writes five lines to the journal.
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_is_judged_by_the_kernel_and_timedated_is_not_asked() {
-    let Some(bus) = Bus::start() else { return };
+    let bus = Bus::start();
     let connection = bus.connect().await;
     let timedate = Timedate::default();
     connection.object_server().at("/org/freedesktop/timedate1", timedate.clone()).await.unwrap();

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
+use crate::support::require;
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId, assert_mentions, contains_all, field, find};
 use crate::support::machine::{Machine, until};
-use crate::support::skip;
 
 /// A backup is due all the time.
 const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
@@ -180,11 +180,14 @@ fn save_and_prune_obey_the_name_of_the_configuration_key() {
 struct FullDisk(tempfile::TempDir);
 
 impl FullDisk {
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
+        require::root();
         let dir = tempfile::tempdir().unwrap();
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", "size=8m", "disk"]).arg(dir.path());
-        mount.output().ok()?.status.success().then(|| Self(dir))
+        let output = mount.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        Self(dir)
     }
 }
 
@@ -195,8 +198,8 @@ impl Drop for FullDisk {
 }
 
 #[test]
-fn a_server_without_room_passes_backups_and_copies_to_the_others() {
-    let Some(disk) = FullDisk::mount() else { return skip("mounting a small disk needs root") };
+fn as_root_server_without_room_passes_backups_and_copies_to_the_others() {
+    let disk = FullDisk::mount();
     let cluster = Cluster::with(3, ONCE, |machine| {
         hurry(machine);
         fs::create_dir_all(machine.db_dir()).unwrap();
@@ -237,18 +240,17 @@ fn a_wrong_schedule_is_a_warning_and_backups_are_made_all_the_same() {
 }
 
 #[test]
-fn a_directory_that_the_server_may_not_enter_is_named_by_check() {
+fn as_root_directory_that_the_server_may_not_enter_is_named_by_check() {
     use std::os::unix::fs::{PermissionsExt as _, chown};
+    require::root();
     let closed = tempfile::tempdir().unwrap();
     let mode = |mode| fs::set_permissions(closed.path(), fs::Permissions::from_mode(mode)).unwrap();
     let dir = closed.path().join("snapshots");
     let machine = Machine::configured("pi-1", &format!("etcd-snapshot-dir: {}\n", dir.display()));
-    let Ok(Some(user)) = nix::unistd::User::from_name("daemon") else { return skip("no user") };
+    let user = nix::unistd::User::from_name("daemon").unwrap().expect("the user `daemon`");
     for own in [machine.db_dir(), &dir] {
         fs::create_dir_all(own).unwrap();
-        if chown(own, Some(user.uid.as_raw()), None).is_err() {
-            return skip("giving a directory away needs root");
-        }
+        chown(own, Some(user.uid.as_raw()), None).unwrap();
     }
     let warns = || contains_all(&machine.command(&["check"]).1, &["etcd-snapshot-dir", "daemon"]);
 

@@ -49,13 +49,9 @@ fn write_large_value(machine: &Machine) {
     });
 }
 
-fn network() -> Option<Lan> {
-    Lan::new(3).inspect_err(|why| println!("skipped: there are no networks to be had: {why}")).ok()
-}
-
 #[test]
-fn leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
-    let Some(lan) = network() else { return };
+fn as_root_leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
+    let lan = Lan::new(3);
     let mut cluster = Cluster::of_places(&lan, 3);
     let (leader, followers) = (cluster.leader(), cluster.followers());
     let rule = format!("ip saddr {} meta length > 1400", lan.address(leader));
@@ -70,8 +66,8 @@ fn leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
 }
 
 #[test]
-fn leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_works() {
-    let Some(lan) = network() else { return };
+fn as_root_leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_works() {
+    let lan = Lan::new(3);
     let mut cluster = Cluster::of_places(&lan, 3);
     let (leader, followers) = (cluster.leader(), cluster.followers());
     drop_incoming(&cluster.machines[leader], "tcp dport 2380");
@@ -91,8 +87,8 @@ fn leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_work
 }
 
 #[test]
-fn server_has_the_address_of_flannel_iface_also_if_that_comes_late() {
-    let Some(lan) = network() else { return };
+fn as_root_server_has_the_address_of_flannel_iface_also_if_that_comes_late() {
+    let lan = Lan::new(3);
     let mut cluster = Cluster::empty();
     let machine = cluster.add();
     (machine.place, machine.finds_address) = (Some(lan.place(0)), true);

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::support::require;
 use crate::support::cluster::Cluster;
 use crate::support::events::Code;
 use crate::support::machine::{Machine, until};
@@ -14,24 +15,22 @@ use crate::support::process::Ran;
 struct Card(PathBuf);
 
 impl Card {
-    /// Moves a machine's data onto a new one. `None` where this host allows no mounts.
-    fn of(machine: &mut Machine) -> Option<Self> {
+    /// Moves a machine's data onto a new one.
+    fn of(machine: &mut Machine) -> Self {
+        require::root();
         let at = machine.dir.join("card");
         fs::create_dir(&at).unwrap();
         let mounted = Ran::of(
             Command::new("mount").args(["-t", "tmpfs", "-o", "size=140m", "card"]).arg(&at),
         );
-        if mounted.status != 0 {
-            println!("skipped: no file system of its own to be had here: {}", mounted.said());
-            return None;
-        }
+        assert_eq!(mounted.status, 0, "{}", mounted.said());
         let card = Self(at);
         machine.stop();
         machine.image(&card.db());
         machine.insert(card.db());
         machine.configure("");
         machine.up();
-        Some(card)
+        card
     }
 
     fn db(&self) -> PathBuf {
@@ -66,10 +65,9 @@ fn alarms(machine: &Machine) -> usize {
 }
 
 #[test]
-fn alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_board_stays_off() {
+fn as_root_alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_board_stays_off() {
     let mut cluster = Cluster::of(3, "");
-    let cards: Option<Vec<Card>> = cluster.machines.iter_mut().map(Card::of).collect();
-    let Some(cards) = cards else { return };
+    let cards: Vec<Card> = cluster.machines.iter_mut().map(Card::of).collect();
     for returning in [3, 2] {
         cards.iter().for_each(Card::fill);
         until("three alarms", || alarms(&cluster.machines[0]) == 3);
@@ -87,10 +85,10 @@ fn alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_board_st
 }
 
 #[test]
-fn card_without_a_free_block_starts_again_and_again_and_status_forgets_the_error() {
+fn as_root_card_without_a_free_block_starts_again_and_again_and_status_forgets_the_error() {
     let mut cluster = Cluster::of(1, "");
     let machine = &mut cluster.machines[0];
-    let Some(card) = Card::of(machine) else { return };
+    let card = Card::of(machine);
     machine.put("kept", "yes");
     let exists = |name: &str| Path::exists(&card.db().join(name));
     until("a spare block", || exists("node.json.spare"));

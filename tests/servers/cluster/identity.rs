@@ -83,14 +83,9 @@ fn cluster_follows_members_to_other_addresses() {
 }
 
 #[test]
-fn cluster_follows_members_from_ipv4_to_ipv6_one_by_one() {
-    let lan = match Lan::new(3).and_then(|lan| lan.add_ipv6().map(|()| lan)) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: there are no networks to be had here: {why}");
-            return;
-        }
-    };
+fn as_root_cluster_follows_members_from_ipv4_to_ipv6_one_by_one() {
+    let lan = Lan::new(3);
+    lan.add_ipv6();
     let mut cluster = Cluster::of_places(&lan, 3);
     cluster.machines[0].put("before", "yes");
     for at in 0..3 {
@@ -236,14 +231,8 @@ fn copy_of_a_dead_card_takes_its_place_and_the_dead_one_stays_out() {
 }
 
 #[test]
-fn running_servers_follow_their_hosts_to_other_addresses() {
-    let mut lan = match Lan::new(3) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: there are no networks to be had here: {why}");
-            return;
-        }
-    };
+fn as_root_running_servers_follow_their_hosts_to_other_addresses() {
+    let mut lan = Lan::new(3);
     let mut cluster = Cluster::that_finds_addresses(&lan, 3);
     cluster.serves("where they began");
     let leader = cluster.leader();

@@ -50,12 +50,12 @@ const SHAPES: &[Shape] = &[
 ];
 
 #[test]
-fn cutting_a_follower_off_disturbs_nobody_else() {
+fn as_root_cutting_a_follower_off_disturbs_nobody_else() {
     play(SHAPES.iter().filter(|shape| shape.2[0]));
 }
 
 #[test]
-fn cutting_the_leader_off_makes_another_one() {
+fn as_root_cutting_the_leader_off_makes_another_one() {
     play(SHAPES.iter().filter(|shape| !shape.2[0]));
 }
 
@@ -65,14 +65,8 @@ fn cutting_the_leader_off_makes_another_one() {
 /// The simulator shows the bound itself. Here a round has 0.2 s to spare, which a busy machine may
 /// take, so a few may cost an election; with TCP's own pauses half of them do.
 #[test]
-fn switch_that_restarts_costs_no_election() {
-    let lan = match Lan::new(3) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: links cannot be cut here: {why}");
-            return;
-        }
-    };
+fn as_root_switch_that_restarts_costs_no_election() {
+    let lan = Lan::new(3);
     let cluster = Cluster::of_places(&lan, 3);
     let mut elections = Vec::new();
     for round in 0..8 {
@@ -90,13 +84,7 @@ fn switch_that_restarts_costs_no_election() {
 }
 
 fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
-    let mut lan = match Lan::new(3) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: links cannot be cut here: {why}");
-            return;
-        }
-    };
+    let mut lan = Lan::new(3);
     let cluster = Cluster::of_places(&lan, 3);
     for (round, (name, cut, must_write)) in shapes.enumerate() {
         let leader = cluster.leader();

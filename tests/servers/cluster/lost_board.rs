@@ -123,14 +123,8 @@ fn cluster(lan: &Lan) -> Cluster {
 }
 
 #[test]
-fn board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_ended() {
-    let mut lan = match Lan::new(3) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: links cannot be cut here: {why}");
-            return;
-        }
-    };
+fn as_root_board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_ended() {
+    let mut lan = Lan::new(3);
     let mut cluster = cluster(&lan);
     let first = &cluster.machines[0];
     store(first, LEASE, &lease("pi-2_a"));

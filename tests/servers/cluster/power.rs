@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::support::require;
 use crate::cluster::healing::damage;
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId};
@@ -26,14 +27,8 @@ fn power_cut(cluster: &mut Cluster) {
 }
 
 #[test]
-fn boards_that_boot_before_the_router_come_back_when_it_gives_addresses() {
-    let mut lan = match Lan::new(3) {
-        Ok(lan) => lan,
-        Err(why) => {
-            println!("skipped: there are no networks to be had here: {why}");
-            return;
-        }
-    };
+fn as_root_boards_that_boot_before_the_router_come_back_when_it_gives_addresses() {
+    let mut lan = Lan::new(3);
     let mut cluster = Cluster::that_finds_addresses(&lan, 3);
     cluster.serves("before");
     // All of them late, with their old addresses and with others; then one whose neighbours are
@@ -197,13 +192,14 @@ fn damaged_block_that_a_read_finds_is_made_good_by_the_others() {
 struct SmallCard(PathBuf);
 
 impl SmallCard {
-    fn mount(at: &Path) -> Result<Self, String> {
+    fn mount(at: &Path) -> Self {
+        require::root();
         fs::create_dir_all(at).unwrap();
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", "size=260m", "card"]).arg(at);
-        let output = mount.output().map_err(|error| error.to_string())?;
-        let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.success() { Ok(Self(at.to_owned())) } else { Err(error) }
+        let output = mount.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        Self(at.to_owned())
     }
 
     fn fill(&self) {
@@ -224,15 +220,9 @@ impl Drop for SmallCard {
 }
 
 #[test]
-fn one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
+fn as_root_one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
     let mut cluster = Cluster::of(3, "");
-    let card = match SmallCard::mount(&cluster.dir().join("small")) {
-        Ok(card) => card,
-        Err(why) => {
-            println!("skipped: no file system of its own to be had here: {why}");
-            return;
-        }
-    };
+    let card = SmallCard::mount(&cluster.dir().join("small"));
     let at = cluster.followers()[0];
     let other = cluster.leader();
     cluster.machines[at].stop();

@@ -1,15 +1,15 @@
 //! Servers for different processors in one cluster. `make test-arm64` names the other program, with
 //! its emulator, in `OTHER_PROGRAM`.
 
+use crate::support::require;
 use crate::cluster::ledger::Load;
 use crate::support::cluster::Cluster;
 
 #[test]
+#[ignore = "needs a binary for another processor: make test-arm64"]
 fn each_server_changes_its_processor_and_back_under_writes() {
-    let Ok(other) = std::env::var("OTHER_PROGRAM") else {
-        return eprintln!("skipped: a cluster of two processors; `make test-arm64` has one");
-    };
-    let other: &str = format!("exec {other} \"$@\"").leak();
+    let other = require::input("OTHER_PROGRAM");
+    let other: &str = format!("exec {} \"$@\"", other.display()).leak();
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
 

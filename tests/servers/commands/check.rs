@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::support::events::assert_mentions;
 use crate::support::fixes::{expect_fix, quoted};
+use crate::support::require;
 use crate::support::machine::Machine;
 
 #[test]
@@ -85,11 +86,8 @@ fn shell(line: &str) {
 
 /// Root checks, and another account runs the server. Each remedy is run as it stands.
 #[test]
-fn what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_helps() {
-    if !nix::unistd::Uid::effective().is_root() {
-        println!("skipped: only root finds out what another account may read");
-        return;
-    }
+fn as_root_what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_helps() {
+    require::root();
     let server = Machine::configured("pi-1", "cluster-init: true\n");
     let place = server.dir.clone();
     fs::set_permissions(&place, fs::Permissions::from_mode(0o755)).unwrap();

@@ -22,7 +22,7 @@ use sha2::Digest as _;
 
 use crate::etcd::script::Session;
 use crate::support::etcd::{Etcd, Release};
-use crate::support::{Options, skip};
+use crate::support::{Options};
 
 const MEMBER: NodeId = NodeId::new(0x1234_5678_9abc_def0);
 const COMPACTED: i64 = 3;
@@ -125,9 +125,6 @@ fn run(command: &mut Command) -> String {
 #[test]
 fn etcds_own_tool_knows_our_file() {
     let releases = Release::all();
-    if releases.is_empty() {
-        return skip("no etcd below target/etcd");
-    }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup.db");
     save(&file);
@@ -143,9 +140,6 @@ fn etcds_own_tool_knows_our_file() {
 #[test]
 fn every_etcd_starts_from_our_file_and_has_the_same_data() {
     let releases = Release::all();
-    if releases.is_empty() {
-        return skip("no etcd below target/etcd");
-    }
     for release in releases {
         let dir = tempfile::tempdir().unwrap();
         let (file, data) = (dir.path().join("backup.db"), dir.path().join("restored"));
@@ -197,7 +191,7 @@ fn open(path: &Path) -> Arc<dyn DiskFile> {
 /// The small buckets of a real file are what ours are modelled on.
 #[test]
 fn a_file_written_by_a_real_etcd_reads_back_and_has_the_buckets_that_ours_has() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let etcd = Etcd::start(&release, &Options::default());
     let dir = tempfile::tempdir().unwrap();
     let (theirs, ours) = (dir.path().join("theirs.db"), dir.path().join("ours.db"));

@@ -13,7 +13,7 @@ use crate::etcd::script::Session;
 use crate::support::HANGS;
 use crate::support::etcd::{Etcd, Release};
 use crate::support::random::Random;
-use crate::support::{Endpoint, Options, Subject, skip};
+use crate::support::{Endpoint, Options, Subject};
 
 /// A run without settings is the same every time: this seed, and so many requests.
 const SEED: u64 = 20_261_120;
@@ -376,7 +376,7 @@ fn runtime() -> tokio::runtime::Runtime {
 
 #[test]
 fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let seconds = std::env::var("DIFFERENTIAL_SECONDS").ok();
     let (random, seed) = match &seconds {
         Some(_) => Random::from_env("DIFFERENTIAL_SEED"),
@@ -401,7 +401,7 @@ fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
 /// A comparison that finds nothing proves something only if it would have found something.
 #[test]
 fn a_planted_difference_is_found() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let (one, two) =
         (Etcd::start(&release, &Options::default()), Etcd::start(&release, &Options::default()));
     runtime().block_on(async {
@@ -419,7 +419,7 @@ fn a_planted_difference_is_found() {
 /// Watches are compared as thoroughly as replies.
 #[test]
 fn a_watched_event_that_differs_is_found() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let (one, two) =
         (Etcd::start(&release, &Options::default()), Etcd::start(&release, &Options::default()));
     runtime().block_on(async {

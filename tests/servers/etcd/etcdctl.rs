@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use crate::support::etcd::{Etcd, Release};
 use crate::support::events::assert_mentions;
-use crate::support::{Endpoint, Options, Subject, skip};
+use crate::support::{Endpoint, Options, Subject};
 
 /// A process that prints nothing for so long hangs.
 const HANGS: Duration = Duration::from_secs(60);
@@ -22,9 +22,7 @@ const HANGS: Duration = Duration::from_secs(60);
 /// Runs `test` with the oldest and the newest client, each against a server of its own.
 fn with_each_client(test: impl Fn(&Client)) {
     let releases = Release::all();
-    let (Some(oldest), Some(newest)) = (releases.first(), releases.last()) else {
-        return skip("no etcdctl below target/etcd");
-    };
+    let (oldest, newest) = (&releases[0], &releases[releases.len() - 1]);
     let mut chosen = vec![oldest];
     if oldest != newest {
         chosen.push(newest);
@@ -311,11 +309,7 @@ fn lock_and_elect() {
 /// The newest client only: it takes a minute at its smallest size.
 #[test]
 fn check_perf_runs_to_its_end() {
-    if ["CI", "CHECK_PERF"].iter().all(|name| std::env::var_os(name).is_none()) {
-        eprintln!("skipped: etcdctl check perf takes a minute; CHECK_PERF=1 runs it");
-        return;
-    }
-    let Some(release) = Release::newest() else { return skip("no etcdctl below target/etcd") };
+    let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
     // It judges the machine too, so its verdict is only printed.
@@ -328,7 +322,7 @@ fn check_perf_runs_to_its_end() {
 /// It reads the server's memory from `/metrics` on the client port, with the client's certificate.
 #[test]
 fn check_datascale_finds_the_memory_that_its_data_takes() {
-    let Some(release) = Release::newest() else { return skip("no etcdctl below target/etcd") };
+    let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
     let said = client.run("check datascale --load=s --auto-compact --auto-defrag");

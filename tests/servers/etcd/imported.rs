@@ -14,9 +14,10 @@ use etcd_client::{Client, GetOptions};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use crate::support::require;
 use crate::support::etcd::{Etcd, Release};
 use crate::support::machine::{Machine, program};
-use crate::support::{Endpoint, Options, skip};
+use crate::support::{Endpoint, Options};
 
 const SAMPLES: &str = "K3S_SAMPLES";
 
@@ -33,7 +34,7 @@ struct Sample {
 
 fn samples() -> Vec<Sample> {
     let mut found = Vec::new();
-    let Some(samples) = std::env::var_os(SAMPLES).map(PathBuf::from) else { return found };
+    let samples = require::input(SAMPLES);
     for dir in [samples.clone(), samples.join("k3s-1.36")] {
         for entry in fs::read_dir(dir).into_iter().flatten() {
             let packed = entry.unwrap().path();
@@ -209,13 +210,11 @@ fn restored(release: &Release, backup: &Path) -> Etcd {
 }
 
 #[test]
+#[ignore = "needs datastores of K3s: K3S_SAMPLES=/path/to/directory"]
 fn every_datastore_comes_in_whole_goes_into_a_real_etcd_and_comes_back() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let samples = samples();
-    if samples.is_empty() {
-        eprintln!("skipped: ${SAMPLES} names no datastores of K3s");
-        return;
-    }
+    assert!(!samples.is_empty(), "{SAMPLES} names a directory without datastores of K3s");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for sample in samples {
         let dir = tempfile::tempdir().unwrap();

@@ -8,7 +8,7 @@ use etcd_client::{Client, DeleteOptions, Error};
 use crate::support::etcd::{Etcd, Release};
 use crate::support::machine::Machine;
 use crate::support::random::Random;
-use crate::support::{Endpoint, Options, skip};
+use crate::support::{Endpoint, Options};
 
 /// What is written until there is no room.
 #[derive(Clone, Copy)]
@@ -85,7 +85,7 @@ async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> Fills {
 }
 
 fn assert_as_much_fits_as_into_etcd(load: Load) {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let settings = vec![format!("quota-backend-bytes={}", load.quota)];
     let options = Options { etcd_settings: settings, ..Default::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();

@@ -8,7 +8,7 @@ use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tonic::transport::Channel;
 
-use crate::support::{Options, Subject, skip};
+use crate::support::{Options, Subject};
 
 /// More than a connection holds unread, so that the server still reads from its store when the
 /// write comes.
@@ -79,9 +79,6 @@ async fn next_event(channel: Channel, revision: i64) -> (String, i64) {
 
 #[tokio::test]
 async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
-    if std::env::var("HARNESS_SUBJECT").is_ok_and(|version| version.as_str() < "3.7") {
-        return skip("etcd streams ranges from 3.7 on");
-    }
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(16 << 20);
@@ -109,9 +106,6 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
 /// Each piece is read on its own, and the next one begins behind its last key.
 #[tokio::test]
 async fn sort_target_without_an_order_neither_repeats_nor_leaves_out_keys() {
-    if std::env::var_os("HARNESS_SUBJECT").is_some() {
-        return skip("etcd 3.7.1 does both");
-    }
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel);
@@ -135,9 +129,6 @@ async fn sort_target_without_an_order_neither_repeats_nor_leaves_out_keys() {
 
 #[tokio::test]
 async fn large_values_behind_many_small_ones_come_in_messages_that_clients_accept() {
-    if std::env::var_os("HARNESS_SUBJECT").is_some() {
-        return skip("how etcd divides a stream is its own affair");
-    }
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
     // gRPC accepts 4 MiB by default.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use crate::etcd::script::Session;
 use crate::support::etcd::{Etcd, Release};
-use crate::support::{Endpoint, Options, Subject, skip};
+use crate::support::{Endpoint, Options, Subject};
 
 macro_rules! transcripts {
     ($($name:ident),* $(,)?) => {
@@ -135,7 +135,7 @@ fn check(name: &str) {
 }
 
 fn record(path: &Path, mut lines: Vec<Line>, options: &Options) {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let etcd = Etcd::start(&release, options);
     lines[0] = Line::Text(format!("# Recorded from etcd {}.", release.version()));
     let recorded = runtime().block_on(replay(&lines, etcd.endpoint()));
@@ -170,7 +170,7 @@ fn a_transcript_survives_parsing_and_printing() {
 
 #[test]
 fn a_wrong_reply_is_found() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
+    let release = Release::newest();
     let etcd = Etcd::start(&release, &Options::default());
     let lines = parse("# x\n> put a 1\nrev 2\n> put a 2\nrev 4\n");
     let replayed = runtime().block_on(replay(&lines, etcd.endpoint()));

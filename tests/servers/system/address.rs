@@ -47,7 +47,7 @@ fn moves(lab: &Lab, client: &Client, what: &str, suffer: impl Fn(usize), repair:
 
 #[test]
 fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let client = Client::start(&lab, INTERVAL);
     let on = |at: usize, line: &str| drop(lab.hosts[at].shell(line));
     for host in &lab.hosts {
@@ -95,7 +95,7 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
 
 #[test]
 fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
-    let Some(mut lab) = cluster() else { return };
+    let mut lab = cluster();
     let client = Client::start(&lab, INTERVAL);
 
     for host in &lab.hosts {
@@ -150,7 +150,7 @@ fn refused(host: &Host, address: &str) -> String {
 
 #[test]
 fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices() {
-    let Some(lab) = k3s::boot(1) else { return };
+    let lab = k3s::boot(1);
     let host = &lab.hosts[0];
     lab.on_switch("ip link set br0 address 02:00:00:00:00:fe; ip address add 10.88.0.9/32 dev br0");
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));

@@ -30,7 +30,7 @@ fn dips(host: &Host) -> Json {
 
 #[test]
 fn servers_and_workers_count_under_voltage_across_a_restart() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     add_sensors(host);
     let worker = format!("agent: true\nserver: https://10.88.0.9:6443\n{TOKEN}");
@@ -56,7 +56,7 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
 
 #[test]
 fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("{TOKEN}server: a-long-random-text\n"));
     let state = || host.shell("ip -br link; ip netns; find /var/lib /tmp /root /etc | sort");
@@ -92,7 +92,7 @@ fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
 /// `/etc/hosts` stands in for avahi: both answer through the C library. There is no DNS server.
 #[test]
 fn k3s_of_a_worker_gets_the_address_of_a_server_that_comes_late_moves_and_is_off() {
-    let Some(mut lab) = k3s::boot(1) else { return };
+    let mut lab = k3s::boot(1);
     let host = &lab.hosts[0];
     let joins = |host: &Host, address: &str| {
         let line = format!("joining https://{address}:6443 ");

@@ -22,7 +22,7 @@ fn property(host: &Host, name: &str) -> String {
 
 #[test]
 fn everybody_may_look_and_only_root_may_move_leadership() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let old = leader_of(&lab);
     let host = &lab.hosts[old];
     until("the bus says so, too", || property(host, "Role") == "s \"leader\"");
@@ -41,7 +41,7 @@ fn everybody_may_look_and_only_root_may_move_leadership() {
 
 #[test]
 fn examples_of_the_man_page_work_as_they_stand_there() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let page = include_str!("../../../man/io.k3s.Server1.5").replace("\\-", "-");
     let examples: Vec<_> =
         page.lines().map(str::trim).filter(|line| line.starts_with("busctl ")).collect();
@@ -59,7 +59,7 @@ fn examples_of_the_man_page_work_as_they_stand_there() {
 /// The daemon is not root, and asks polkit about another user.
 #[test]
 fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let host = &lab.hosts[0];
     let (status, said) = busctl(host, "nobody", "call", &["Checkpoint"]);
     assert_ne!(status, 0, "{said}");
@@ -80,7 +80,7 @@ fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
 
 #[test]
 fn update_is_judged_by_this_host_and_not_by_its_peers() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let [host, others @ ..] = &lab.hosts[..] else { unreachable!("three hosts") };
     for other in others {
         other.run(&["systemctl", "stop", UNIT]);

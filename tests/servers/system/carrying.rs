@@ -50,7 +50,7 @@ fn datastore() -> Vec<u8> {
 
 #[test]
 fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     // The datastore and `db-dir` are links, and the disk of the backups is root's.
     host.shell(

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::layout::root;
 
 pub const ADDRESS: &str = "10.88.0.50";
 
@@ -26,12 +26,10 @@ pub const DROP_ALL: &str = "root pfifo limit 0";
 
 /// Three servers with the stand-in for K3s. Only the first one's file has the address; the others
 /// join through it.
-pub fn cluster() -> Option<Lab> {
-    let lab = Lab::boot(3)?;
-    let k3s = fs::read(root().join("tests/servers/system/k3s-stand-in")).unwrap();
+pub fn cluster() -> Lab {
+    let lab = Lab::boot(3);
     for (at, host) in lab.hosts.iter().enumerate() {
-        host.write("/usr/local/bin/k3s", &k3s);
-        host.shell("chmod 755 /usr/local/bin/k3s");
+        fake::install(host, fake::script());
         let start = match at {
             0 => format!("cluster-init: true\ncluster-address: {ADDRESS}"),
             _ => format!("server: https://{ADDRESS}:6443"),
@@ -40,7 +38,7 @@ pub fn cluster() -> Option<Lab> {
         host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
     }
     lab.hosts.iter().for_each(serves);
-    Some(lab)
+    lab
 }
 
 /// Waits until the server and its K3s are ready.

@@ -17,7 +17,7 @@ fn founds_with_it(host: &Host) {
 
 #[test]
 fn token_comes_from_the_credential_store_plain_or_sealed_to_the_machine() {
-    let Some(lab) = Lab::boot(2) else { return };
+    let lab = Lab::boot(2);
     let [plain, sealed] = &lab.hosts[..] else { unreachable!("two hosts") };
     plain.shell(&format!(
         "echo {PASSWORD} | install -D -m 600 /dev/stdin /etc/credstore/k3s-server.token"

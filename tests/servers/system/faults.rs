@@ -65,8 +65,8 @@ fn alarms(host: &Host) -> Vec<String> {
 
 /// One server with the cluster's address and K3s' certificates, which misses a thing after so many
 /// seconds.
-fn server(patience: u32) -> Option<Lab> {
-    let lab = cluster(1, 0)?;
+fn server(patience: u32) -> Lab {
+    let lab = cluster(1, 0);
     let host = &lab.hosts[0];
     let short = format!("[Service]\nEnvironment={SMALL}=1 K3S_SERVER_TEST_DUTY={patience}\n");
     host.write(&format!("/etc/systemd/system/{UNIT}.d/short.conf"), short);
@@ -76,7 +76,7 @@ fn server(patience: u32) -> Option<Lab> {
          -pkeyopt ec_paramgen_curve:P-256 -out /var/lib/rancher/k3s/agent/client-kubelet.crt 2>/dev/null"
     ));
     start_anew(host);
-    Some(lab)
+    lab
 }
 
 /// What a reboot does for these units, in less time.
@@ -133,7 +133,7 @@ fn is_noticed(host: &Host, fault: &Fault, limit: Duration) -> bool {
 
 #[test]
 fn every_part_that_a_host_loses_is_back_or_is_not_well() {
-    let Some(lab) = server(10) else { return };
+    let lab = server(10);
     let (host, seed) =
         (&lab.hosts[0], std::env::var("FAULT_SEED").map_or(1, |it| it.parse().unwrap()));
     for fault in faults(host, &mut Random::new(seed)) {
@@ -149,7 +149,7 @@ fn every_part_that_a_host_loses_is_back_or_is_not_well() {
 
 #[test]
 fn masked_unit_is_told_until_its_remedy_is_followed() {
-    let Some(mut lab) = server(10) else { return };
+    let mut lab = server(10);
     let host = &lab.hosts[0];
     host.shell("systemctl mask --now --quiet k3s-server-turn.path");
     until("the remedy is shown", || {
@@ -170,7 +170,7 @@ fn masked_unit_is_told_until_its_remedy_is_followed() {
 /// The planted fault: a server that waits a day before it misses a unit.
 #[test]
 fn unit_that_is_missed_too_late_is_found_out() {
-    let Some(lab) = server(86_400) else { return };
+    let lab = server(86_400);
     let fault = Fault::UnitGone("k3s-server-role.path".to_owned());
     assert!(!is_noticed(&lab.hosts[0], &fault, Duration::from_secs(20)));
 }

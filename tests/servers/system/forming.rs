@@ -6,7 +6,7 @@ use crate::system::story::{CONFIG, cluster, found, leader_of};
 
 #[test]
 fn three_hosts_become_a_cluster_and_say_so() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let leader = leader_of(&lab);
     for (at, host) in lab.hosts.iter().enumerate() {
         // "follower of 3 servers, term 4"
@@ -31,7 +31,7 @@ fn three_hosts_become_a_cluster_and_say_so() {
 
 #[test]
 fn servers_that_start_before_the_first_one_wait_for_it() {
-    let Some(lab) = Lab::boot(3) else { return };
+    let lab = Lab::boot(3);
     let [first, others @ ..] = &lab.hosts[..] else { unreachable!("three hosts") };
     let token = "token: a-long-random-text\n";
     let hosts = format!("{} pi-1.local\n", first.parts.address);
@@ -71,7 +71,7 @@ fn tells_a_story(journal: &str) {
 
 #[test]
 fn server_runs_as_its_own_user_and_shows_its_files_to_nobody_else() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     found(host);
     let pid = host.main_pid();
@@ -85,7 +85,7 @@ fn server_runs_as_its_own_user_and_shows_its_files_to_nobody_else() {
 
 #[test]
 fn host_without_a_configuration_does_not_found_anything() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.property("ActiveState"), "inactive");

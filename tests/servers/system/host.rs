@@ -10,7 +10,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 pub use crate::support::machine::{LONG, until};
-use crate::support::process::Process;
+use crate::support::kv::Kv;
+use crate::support::process::{Process, Ran};
+use crate::support::status::Status;
+use crate::support::{Endpoint, TlsFiles, evidence};
 use crate::system::layout::root;
 
 const POLL: Duration = Duration::from_millis(50);
@@ -63,10 +66,6 @@ impl Host {
     /// Switches it on. From the thread of the test, with which everything it has started ends.
     pub fn switch_on(&mut self) {
         assert!(self.running.is_none(), "{} is on", self.name());
-        if self.parts.has_kubelet {
-            // Those of its former pods.
-            self.remove_cgroups();
-        }
         let Parts { disk, lower, network, cgroup, .. } = &self.parts;
         let mut command = Command::new(root().join("tests/servers/system/boot"));
         command.env("PATH", PATH).arg(disk).arg(lower);
@@ -202,14 +201,14 @@ impl Host {
     }
 
     /// Waits until the unit is ready.
-    pub fn ready(&self) -> Duration {
+    pub fn ready(&self) {
         let name = self.name();
         until(&format!("{name} is ready"), || {
             let state = self.property("ActiveState");
             let done = state == "failed";
             assert!(!done, "{name} failed:\n{}", self.journal());
             state == "active"
-        })
+        });
     }
 
     /// Waits until the unit's status line, as `systemctl status` shows it, holds this text.
@@ -238,13 +237,37 @@ impl Host {
         said
     }
 
-    pub fn put(&self, key: &str, value: &str) {
-        assert_eq!(self.ctl(&["put", key, value]).trim(), "OK");
+    /// Returns the parsed output of `k3s-server status`.
+    pub fn status(&self) -> Status {
+        let mut command = inside(self.leader(), &["k3s-server", "status", "-o", "json"]);
+        Status::parse(&Ran::of(command.stdin(Stdio::null())).out)
     }
 
-    /// A linearizable read through this host.
+    /// Returns an in-process client that connects on the host's loopback interface.
+    pub fn kv(&self) -> Kv {
+        let tls = PathBuf::from(format!("/proc/{}/root/var/lib/k3s-server/tls", self.leader()));
+        let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| tls.join(it));
+        let endpoint = Endpoint {
+            address: "127.0.0.1:2379".to_owned(),
+            metrics_address: "127.0.0.1:2381".to_owned(),
+            tls: Some(TlsFiles { ca, certificate, key }),
+        };
+        Kv { endpoint, network: Some(self.parts.network) }
+    }
+
+    #[track_caller]
+    pub fn put(&self, key: &str, value: &str) {
+        let result = self.kv().put(key, value);
+        assert_eq!(result, Ok(()), "{} cannot write {key}", self.name());
+    }
+
+    /// Reads a key linearizably through this host.
+    #[track_caller]
     pub fn value(&self, key: &str) -> String {
-        self.ctl(&["get", key, "--print-value-only"]).trim().to_owned()
+        match self.kv().value(key) {
+            Ok(value) => value,
+            Err(error) => panic!("{} cannot read {key}: {error}", self.name()),
+        }
     }
 
     /// Process id of the daemon, as seen from here.
@@ -280,11 +303,24 @@ impl Drop for Host {
         if self.running.is_some() {
             self.power_cut();
         }
+        if thread::panicking() {
+            self.keep_journal();
+        }
         self.remove_cgroups();
     }
 }
 
 impl Host {
+    /// Saves the journal of all boots from the disk of a host that is off.
+    fn keep_journal(&self) {
+        let mut command = Command::new("journalctl");
+        command.args(["--no-pager", "--output=short-precise", "--directory"]);
+        if let Ok(output) = command.arg(self.parts.disk.join("upper/var/log/journal")).output() {
+            let name = format!("{}-journal", self.name());
+            evidence::keep(&name, &String::from_utf8_lossy(&output.stdout));
+        }
+    }
+
     fn remove_cgroups(&self) {
         let top = PathBuf::from("/sys/fs/cgroup");
         let below = fs::read_dir(&top).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -337,8 +373,6 @@ fn inside(leader: u32, arguments: &[&str]) -> Command {
 }
 
 fn output(command: &mut Command) -> (i32, String) {
-    let output = command.stdin(Stdio::null()).output().expect("nsenter (util-linux)");
-    let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-    said.push_str(&String::from_utf8_lossy(&output.stderr));
-    (output.status.code().unwrap_or(-1), said)
+    let ran = Ran::of(command.stdin(Stdio::null()));
+    (ran.status, ran.said())
 }

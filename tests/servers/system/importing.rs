@@ -6,7 +6,6 @@
 use std::fs;
 
 use crate::support::etcd::Release;
-use crate::support::skip;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
@@ -55,8 +54,8 @@ fn start_k3s(lab: &Lab, release: &Release) {
 
 #[test]
 fn three_servers_of_k3s_become_three_of_ours_with_everything() {
-    let Some(release) = Release::newest() else { return skip("no etcd below target/etcd") };
-    let Some(lab) = Lab::boot(3) else { return };
+    let release = Release::newest();
+    let lab = Lab::boot(3);
     start_k3s(&lab, &release);
     let [second, third, first] = &lab.hosts[..] else { unreachable!("three hosts") };
     for at in 0..WRITES {

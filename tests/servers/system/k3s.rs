@@ -1,14 +1,13 @@
-//! K3s on the store: one file, one token, one `systemctl`. A small program stands in for K3s
-//! (`k3s-stand-in`).
+//! K3s on the store: one file, one token, one `systemctl`. The hosts run the fake K3s.
 
 mod restoring;
 
 use std::fs;
-use std::path::Path;
 
+use crate::support::require;
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::layout::root;
 use crate::system::story::CONFIG;
 
 pub const K3S: &str = "k3s.service";
@@ -16,19 +15,20 @@ const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
 pub const TOKEN: &str = "token: a-long-random-text\n";
 
 /// Hosts with a K3s that is not configured.
-pub fn boot(count: usize) -> Option<Lab> {
-    boot_with(count, &root().join("tests/servers/system/k3s-stand-in"))
+pub fn boot(count: usize) -> Lab {
+    boot_with(count, fake::script().as_bytes())
 }
 
-/// The same with this program as K3s.
-pub fn boot_with(count: usize, program: &Path) -> Option<Lab> {
-    let lab = Lab::boot(count)?;
-    let program = fs::read(program).unwrap();
-    for host in &lab.hosts {
-        host.write("/usr/local/bin/k3s", &program);
-        host.shell("chmod 755 /usr/local/bin/k3s");
-    }
-    Some(lab)
+/// Boots hosts that have this program as their K3s.
+pub fn boot_with(count: usize, program: &[u8]) -> Lab {
+    let lab = Lab::boot(count);
+    lab.hosts.iter().for_each(|host| fake::install(host, program));
+    lab
+}
+
+/// Returns the real K3s binary that the variable `K3S` names.
+pub fn real_binary() -> Vec<u8> {
+    fs::read(require::input("K3S")).unwrap()
 }
 
 pub fn property(host: &Host, unit: &str, name: &str) -> String {
@@ -50,17 +50,17 @@ pub fn ready(host: &Host, unit: &str) {
 }
 
 /// One server with its K3s.
-fn one() -> Option<Lab> {
-    let lab = boot(1)?;
+fn one() -> Lab {
+    let lab = boot(1);
     lab.hosts[0].write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     lab.hosts[0].run(&["systemctl", "start", UNIT]);
     ready(&lab.hosts[0], K3S);
-    Some(lab)
+    lab
 }
 
 #[test]
 fn three_hosts_run_k3s_from_one_file_and_one_token() {
-    let Some(lab) = boot(3) else { return };
+    let lab = boot(3);
     let first = format!("server: https://{}:6443\n{TOKEN}", lab.hosts[0].parts.address);
     for (at, host) in lab.hosts.iter().enumerate() {
         let start = if at == 0 { format!("cluster-init: true\n{TOKEN}") } else { first.clone() };
@@ -86,7 +86,7 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
 
 #[test]
 fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
-    let Some(lab) = one() else { return };
+    let lab = one();
     let host = &lab.hosts[0];
     let k3s = || property(host, K3S, "MainPID");
     let first = k3s();
@@ -124,7 +124,7 @@ pub fn handed_over(host: &Host) {
 /// The handover begins while the store is down, and ends when it serves.
 #[test]
 fn k3s_starts_with_a_store_whose_start_has_failed_before() {
-    let Some(lab) = one() else { return };
+    let lab = one();
     let host = &lab.hosts[0];
     handed_over(host);
     host.run(&["systemctl", "stop", UNIT]);
@@ -140,7 +140,7 @@ fn k3s_starts_with_a_store_whose_start_has_failed_before() {
 /// It once went on, and started the store again.
 #[test]
 fn k3s_that_is_still_starting_ends_with_the_store() {
-    let Some(lab) = one() else { return };
+    let lab = one();
     let host = &lab.hosts[0];
     let slow = "[Service]\nExecStartPre=/bin/sleep 600\n";
     host.write("/etc/systemd/system/k3s.service.d/slow.conf", slow);
@@ -163,7 +163,7 @@ fn k3s_that_is_still_starting_ends_with_the_store() {
 
 #[test]
 fn both_come_back_after_a_reboot() {
-    let Some(mut lab) = one() else { return };
+    let mut lab = one();
     lab.hosts[0].run(&["systemctl", "enable", "--quiet", UNIT]);
     lab.hosts[0].reboot();
     ready(&lab.hosts[0], K3S);
@@ -172,7 +172,7 @@ fn both_come_back_after_a_reboot() {
 
 #[test]
 fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
-    let Some(lab) = one() else { return };
+    let lab = one();
     let host = &lab.hosts[0];
     assert!(journal(host, K3S).contains("serving with disable:\n"));
 
@@ -202,7 +202,7 @@ pub const INSTALLED: &str = "[Unit]\nAfter=network-online.target\n[Install]\nWan
 
 #[test]
 fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back_by_another() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
     host.write("/etc/rancher/k3s/config.yaml", OWN);
@@ -234,7 +234,7 @@ fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back
 
 #[test]
 fn k3s_from_its_installer_begins_no_datastore_of_its_own() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
@@ -251,7 +251,7 @@ fn k3s_from_its_installer_begins_no_datastore_of_its_own() {
 /// once left it stopped.
 #[test]
 fn k3s_that_was_stopped_to_be_imported_starts_with_the_store() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     let before = INSTALLED.replace("/usr/local/bin/k3s \\\n    server \\", "/bin/sleep infinity");
     host.write("/etc/systemd/system/k3s.service", before.replace("Type=notify", "Type=exec"));
@@ -269,7 +269,7 @@ fn k3s_that_was_stopped_to_be_imported_starts_with_the_store() {
 
 #[test]
 fn fourth_host_becomes_a_worker_by_one_more_line() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     let worker =
         "agent: true\nserver: https://pi-9:6443\nstorage-medium: sd\nkubelet-arg: max-pods=5\n";
@@ -291,7 +291,7 @@ fn fourth_host_becomes_a_worker_by_one_more_line() {
 
 #[test]
 fn host_that_joins_another_cluster_takes_its_k3s_along() {
-    let Some(lab) = boot(2) else { return };
+    let lab = boot(2);
     let [old, other] = &lab.hosts[..] else { unreachable!("two hosts") };
     for host in &lab.hosts {
         host.write(CONFIG, format!("cluster-init: true\ntoken: the-cluster-of-{}\n", host.name()));
@@ -313,7 +313,7 @@ fn host_that_joins_another_cluster_takes_its_k3s_along() {
 /// K3s outlives the restart by which its store joins.
 #[test]
 fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
-    let Some(lab) = boot(2) else { return };
+    let lab = boot(2);
     let [lone, right] = &lab.hosts[..] else { unreachable!("two hosts") };
     for host in &lab.hosts {
         host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
@@ -336,7 +336,7 @@ fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
 /// `k3s token rotate` changes K3s' token only. It must not lead the operator into a dead end.
 #[test]
 fn token_that_k3s_has_changed_becomes_that_of_every_server() {
-    let Some(lab) = boot(2) else { return };
+    let lab = boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     first.run(&["systemctl", "start", UNIT]);

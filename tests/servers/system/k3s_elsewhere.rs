@@ -1,18 +1,16 @@
 //! A K3s that came another way: under another unit's name, in another directory, on a host without
 //! D-Bus, or with its own etcd on our ports.
 
-use std::fs;
-
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, TOKEN, boot, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::layout::root;
+use crate::system::fake;
 use crate::system::story::CONFIG;
 
 const HANDOVER: &str = "k3s-server-handover.service";
 
 fn install_as(host: &Host, unit: &str, program: &str) {
-    host.write(program, fs::read(root().join("tests/servers/system/k3s-stand-in")).unwrap());
+    host.write(program, fake::script());
     let text = INSTALLED.replace("/usr/local/bin/k3s", program);
     host.write(&format!("/etc/systemd/system/{unit}"), text);
     host.shell(&format!("chmod 755 {program}; systemctl daemon-reload"));
@@ -20,7 +18,7 @@ fn install_as(host: &Host, unit: &str, program: &str) {
 
 #[test]
 fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without_dbus() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let (host, garden) = (&lab.hosts[0], "k3s-garden.service");
     host.shell("systemctl mask --now --quiet dbus.socket dbus.service");
     install_as(host, garden, "/opt/bin/k3s");
@@ -44,7 +42,7 @@ fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without
 
 #[test]
 fn unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     install_as(host, UNIT, "/usr/local/bin/k3s");
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
@@ -59,7 +57,7 @@ fn unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line() {
 
 #[test]
 fn k3s_with_its_own_etcd_on_our_ports_is_named_and_the_start_is_not_tried_again() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     let etcd = "#!/bin/sh\nexec systemd-socket-activate --listen=127.0.0.1:2379 --accept true\n";
     host.write("/usr/local/bin/k3s", etcd);

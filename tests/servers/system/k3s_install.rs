@@ -10,6 +10,7 @@ use std::thread;
 use nix::sched::{CloneFlags, setns};
 use sha2::{Digest as _, Sha256};
 
+use super::fake::release as k3s;
 use super::host::{Host, until};
 use super::k3s::{K3S, TOKEN, property};
 use super::lab::Lab;
@@ -18,11 +19,6 @@ use k3s_server::k3s::install::release::{Architecture, PINNED};
 use k3s_server::systemctl::HANDOVER;
 
 const NEXT: &str = "v1.37.1+k3s1";
-
-/// The stand-in for K3s, as this release.
-fn k3s(version: &str) -> String {
-    include_str!("k3s-stand-in").replace("v1.36.3+k3s1", version)
-}
 
 fn checksum(text: &str) -> String {
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
@@ -68,7 +64,7 @@ fn whole(body: &str) -> String {
 
 #[test]
 fn download_is_installed_only_whole_and_with_its_checksum() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let (host, own) = (&lab.hosts[0], Architecture::own().unwrap());
     let path = |version: &str, file: &str| format!("/{}/{file}", version.replace('+', "%2B"));
     let list = format!("sha256sum-{}.txt", own.name);
@@ -111,7 +107,7 @@ fn download_is_installed_only_whole_and_with_its_checksum() {
 
 #[test]
 fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     for (name, version) in [("old", "v1.35.2+k3s1"), ("now", "v1.36.3+k3s1"), ("next", NEXT)] {
         host.write(&format!("/root/{name}"), k3s(version));
@@ -169,7 +165,7 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
 /// A handover that starts K3s would cancel the stop that the installation waits for.
 #[test]
 fn program_is_replaced_while_a_handover_is_under_way() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/root/now", k3s("v1.36.3+k3s1"));
@@ -204,7 +200,7 @@ fn image_pins_the_release_that_the_command_installs() {
 
 #[test]
 fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     let uninstall =
         |more: &[&str]| host.command(&[&["k3s-server", "k3s", "uninstall"], more].concat());

@@ -22,7 +22,7 @@ fn line<'a>(said: &'a str, after: &str) -> &'a str {
 
 #[test]
 fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     let said = refused(host, &["kubeconfig"]);
     assert!(said.contains("run this as root, on a server where K3s has started"), "{said}");
@@ -56,7 +56,7 @@ fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
 /// As after a backup of a cluster whose token was another one.
 #[test]
 fn k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.run(&["systemctl", "start", UNIT]);
@@ -99,7 +99,7 @@ fn sqlite() -> Vec<u8> {
 
 #[test]
 fn k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     let host = &lab.hosts[0];
     host.shell("mkdir -p /srv/k3s/server/db /srv/small && chmod 755 /srv/small");
     host.write("/srv/k3s/server/db/state.db", sqlite());

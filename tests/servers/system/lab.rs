@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use k3s_server::timings::SMALL;
 use tempfile::TempDir;
 
-use crate::support::machine::until;
-use crate::support::process::Process;
-use crate::support::skip;
+use crate::support::lan::{hold_network, run as network};
+use crate::support::process::{Process, Ran};
+use crate::support::{load, require};
+use crate::system::fake;
 use crate::system::host::{Host, Parts, UNIT};
-use crate::system::layout::{lay_out, root};
+use crate::system::layout::{install, lay_out, root};
 
 /// Hosts on a switch.
 pub struct Lab {
@@ -23,21 +24,6 @@ pub struct Lab {
     /// Each holds the network of one host.
     networks: BTreeMap<usize, Process>,
     dir: TempDir,
-}
-
-/// Why hosts cannot boot here, if that is so. What `.ci/setup` could have brought must not be missing where it ran.
-fn obstacle() -> Option<String> {
-    if !nix::unistd::geteuid().is_root() {
-        return Some("hosts with systemd need root".to_owned());
-    }
-    let tried = Command::new("unshare").args(["--mount", "--net", "true"]).output();
-    if !tried.is_ok_and(|output| output.status.success()) {
-        return Some("hosts with systemd need mount and network namespaces".to_owned());
-    }
-    if !Path::new("/run/systemd/system").is_dir() && !cgroups_can_be_made() {
-        return Some("hosts with systemd need a cgroup hierarchy that can be written".to_owned());
-    }
-    None
 }
 
 /// Whether every hierarchy that systemd would use takes a new cgroup.
@@ -69,39 +55,31 @@ fn try_overlay(tree: &Path) -> Result<(), String> {
     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// The tree the hosts boot from; `None` with a line that says why.
-fn tree() -> Option<&'static str> {
-    static TREE: OnceLock<Option<String>> = OnceLock::new();
-    let tree = TREE.get_or_init(|| {
-        if let Some(obstacle) = obstacle() {
-            eprintln!("skipped: {obstacle}");
-            return None;
-        }
+/// Returns the root file system that the hosts boot from. Fails if this machine cannot boot hosts.
+fn tree() -> &'static Path {
+    static TREE: OnceLock<PathBuf> = OnceLock::new();
+    require::root();
+    TREE.get_or_init(|| {
+        let unshared = Ran::of(Command::new("unshare").args(["--mount", "--net", "true"]));
+        assert_eq!(unshared.status, 0, "hosts need mount and network namespaces: {}", unshared.err);
+        let has_cgroups = Path::new("/run/systemd/system").is_dir() || cgroups_can_be_made();
+        assert!(has_cgroups, "hosts need a writable cgroup hierarchy under /sys/fs/cgroup");
         let tree = root().join("target/trees/host");
-        if !tree.with_extension("complete").exists() {
-            skip("no tree for hosts with systemd; .ci/setup makes it");
-            return None;
-        }
+        let is_complete = tree.with_extension("complete").exists();
+        assert!(is_complete, "{} is missing: run .ci/setup as root", tree.display());
         if let Err(error) = try_overlay(&tree) {
-            eprintln!("skipped: hosts with systemd need overlays on this file system: {error}");
-            return None;
+            panic!("hosts need overlay mounts on the file system of target/: {error}");
         }
-        Some(tree.display().to_string())
-    });
-    tree.as_deref()
+        tree
+    })
 }
 
-/// The package's files, to lie above the tree. Laying them out anew takes them from the hosts of
-/// another run, so a lab that does not use them leaves them alone.
-fn package() -> &'static str {
-    static PACKAGE: OnceLock<String> = OnceLock::new();
-    PACKAGE.get_or_init(|| {
-        let package = root().join("target/system/package");
-        let _ = fs::remove_dir_all(&package);
-        lay_out(&package);
-        shorten_waits(&package);
-        package.display().to_string()
-    })
+/// The software that the hosts of a lab have at their first boot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    WithPackage,
+    Bare,
+    ForKubelets,
 }
 
 /// Hosts that install the real package ([`Lab::boot_bare`]) keep the times and sizes of a release.
@@ -116,47 +94,40 @@ fn shorten_waits(package: &Path) {
     fs::write(dropins.join("00-small.conf"), text).unwrap();
 }
 
-fn hold(log: &Path) -> Process {
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--", "sleep", "infinity"]);
-    let process = Process::start(&mut command, log);
-    let own = fs::read_link("/proc/self/ns/net").unwrap();
-    let path = format!("/proc/{}/ns/net", process.pid());
-    until("a network of its own", || fs::read_link(&path).is_ok_and(|found| found != own));
-    process
-}
-
-/// A line for the shell in a network.
-fn network(pid: u32, line: &str) {
-    let mut command = Command::new("nsenter");
-    command.arg(format!("--net=/proc/{pid}/ns/net")).args(["sh", "-ec", line]);
-    let output = command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output().unwrap();
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-}
-
 impl Lab {
-    /// Boots hosts `pi-1`, `pi-2`, … that have the package and no configuration. `None` where that cannot be.
-    pub fn boot(count: usize) -> Option<Self> {
-        let tree = tree()?;
-        Some(Self::boot_from(count, &format!("{}:{tree}", package()), false))
+    /// Boots hosts `pi-1`, `pi-2`, … that have the package's files and no configuration.
+    pub fn boot(count: usize) -> Self {
+        Self::boot_as(count, Kind::WithPackage)
     }
 
-    /// The same without the package.
-    pub fn boot_bare(count: usize) -> Option<Self> {
-        Some(Self::boot_from(count, tree()?, false))
+    /// Boots hosts without the package.
+    pub fn boot_bare(count: usize) -> Self {
+        Self::boot_as(count, Kind::Bare)
     }
 
-    /// The same with hosts that can run pods.
+    /// Boots hosts without the package that can run pods.
     #[allow(dead_code, reason = "for tests/k3s")]
-    pub fn boot_for_kubelets(count: usize) -> Option<Self> {
-        Some(Self::boot_from(count, tree()?, true))
+    pub fn boot_for_kubelets(count: usize) -> Self {
+        Self::boot_as(count, Kind::ForKubelets)
     }
 
-    fn boot_from(count: usize, lower: &str, has_kubelet: bool) -> Self {
+    fn boot_as(count: usize, kind: Kind) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
+        let tree = tree();
+        // A host costs about twice as much as a server process, and the test's own commands count too.
+        load::reserve(2 * count + 1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let dir = TempDir::with_prefix_in("lab-", root().join("target/system")).unwrap();
-        let switch = hold(&dir.path().join("switch"));
+        let layer = dir.path().join("layer");
+        let binary = layer.join(fake::BINARY.trim_start_matches('/'));
+        install(Path::new(env!("CARGO_BIN_EXE_fake-k3s")), &binary, 0o755);
+        if kind == Kind::WithPackage {
+            lay_out(&layer);
+            shorten_waits(&layer);
+        }
+        let lower = format!("{}:{}", layer.display(), tree.display());
+        let has_kubelet = kind == Kind::ForKubelets;
+        let switch = hold_network(&dir.path().join("switch"));
         network(
             switch.pid(),
             "ip link add br0 address 02:88:00:00:00:fe type bridge && ip addr add 10.88.0.254/24 dev br0 && ip link set br0 up",
@@ -165,7 +136,7 @@ impl Lab {
         for at in 0..count {
             let (name, address) = (format!("pi-{}", at + 1), format!("10.88.0.{}", at + 1));
             let cgroup = format!("k3s-system-{}-{number}-{name}", std::process::id());
-            let (disk, lower) = (lab.dir.path().join(&name), lower.to_owned());
+            let (disk, lower) = (lab.dir.path().join(&name), lower.clone());
             let parts = Parts { name, address, disk, lower, network: 0, cgroup, has_kubelet };
             lab.hosts.push(Host::new(parts));
             lab.new_network(at);
@@ -184,7 +155,7 @@ impl Lab {
     /// Gives a host that is off the network of a kernel that has just booted: a cable to the
     /// switch, and nothing else.
     pub fn new_network(&mut self, at: usize) {
-        let own = hold(&self.dir.path().join(format!("network-{}", self.hosts[at].name())));
+        let own = hold_network(&self.dir.path().join(format!("network-{}", self.hosts[at].name())));
         let pid = own.pid();
         self.on_switch(&format!(
             "ip link delete v{at} 2>/dev/null || true; \

@@ -5,7 +5,7 @@ use crate::system::story::{CONFIG, cluster};
 
 #[test]
 fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let host = &lab.hosts[2];
     let right = host.shell(&format!("cat {CONFIG}"));
     host.put("before", "1");
@@ -39,7 +39,7 @@ fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
 
 #[test]
 fn mistake_in_the_file_fails_once_with_78_and_its_line() {
-    let Some(lab) = crate::system::lab::Lab::boot(1) else { return };
+    let lab = crate::system::lab::Lab::boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, "cluster-init: true\ncluster-cidr: 10.42.0.0/33\nno-such-key: 1\n");
     let (status, _) = host.command(&["systemctl", "start", UNIT]);

@@ -7,9 +7,10 @@
 //! # Shape
 //!
 //! [`host`] is one machine, [`lab`] three of them on a switch, [`layout`] puts the package's files into place, [`story`] is what they
-//! have in common. The other files are the tests, one subject each. Where hosts cannot boot, every test says `skipped:` and why.
+//! have in common. The other files are the tests, one subject each.
 
 mod client;
+mod fake;
 mod host;
 mod lab;
 mod layout;

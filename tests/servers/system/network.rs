@@ -4,7 +4,7 @@ use crate::system::story::{cluster, leader, leader_of};
 
 #[test]
 fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let old = leader_of(&lab);
     let others: Vec<_> = (0..3).filter(|at| *at != old).map(|at| &lab.hosts[at]).collect();
     lab.hosts[old].put("before", "1");

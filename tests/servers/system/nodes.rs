@@ -1,13 +1,11 @@
 //! Nodes follow their boards and members: a new address, a new card, a removal.
 
-use std::fs;
-
 use prost::encoding::bytes::encode;
 
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::layout::root;
+use crate::system::fake;
 use crate::system::story::CONFIG;
 
 /// A pod's container below its shim, as containerd leaves them. It takes a second to end.
@@ -17,32 +15,27 @@ const CONTAINER: &str = "cp -n /bin/dash /usr/local/bin/app
     systemd-run --quiet containerd-shim-runc-v2 -c 'app /run/app; sleep 600' \
         -address /run/k3s/containerd/containerd.sock";
 
-/// Servers whose K3s is `k3s-nodes-stand-in`, and after them hosts without a configuration.
-pub fn cluster(servers: usize, others: usize, lines: &str) -> Option<Lab> {
-    let here = root().join("tests/servers/system");
-    let lab = boot_with(servers + others, &here.join("k3s-nodes-stand-in"))?;
-    for host in &lab.hosts {
-        host.write("/usr/local/lib/k3s-stand-in", fs::read(here.join("k3s-stand-in")).unwrap());
-        host.shell("chmod 755 /usr/local/lib/k3s-stand-in");
-    }
+/// Servers whose K3s is the fake with Nodes, and after them hosts without a configuration.
+pub fn cluster(servers: usize, others: usize, lines: &str) -> Lab {
+    let lab = boot_with(servers + others, fake::script_with_nodes().as_bytes());
     for (at, host) in lab.hosts[..servers].iter().enumerate() {
         let start = if at == 0 { "cluster-init: true" } else { "server: https://10.88.0.1:6443" };
         host.write(CONFIG, format!("{start}\n{TOKEN}{lines}"));
         host.run(&["systemctl", "enable", "--quiet", "--now", UNIT]);
         ready(host, K3S);
     }
-    Some(lab)
+    lab
 }
 
-/// What the stand-in was told to do on any host, in order.
+/// What the fake K3s was told to do on any host, in order.
 pub fn done(host: &Host) -> Vec<String> {
-    let all = host.ctl(&["get", "--prefix", "--print-value-only", "/stand-in/done/"]);
+    let all = host.ctl(&["get", "--prefix", "--print-value-only", "/fake-k3s/done/"]);
     all.lines().map(str::to_owned).collect()
 }
 
 fn nodes(host: &Host) -> String {
-    let keys = host.etcdctl(&["get", "--prefix", "--keys-only", "/stand-in/nodes/"]).1;
-    keys.replace("/stand-in/nodes/", "").split_whitespace().collect::<Vec<_>>().join(" ")
+    let keys = host.etcdctl(&["get", "--prefix", "--keys-only", "/fake-k3s/nodes/"]).1;
+    keys.replace("/fake-k3s/nodes/", "").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// A field of a protobuf message, with these parts as its content.
@@ -89,7 +82,7 @@ fn runs_at(host: &Host, unit: &str, address: &str) {
 
 #[test]
 fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut() {
-    let Some(mut lab) = cluster(1, 1, "") else { return };
+    let mut lab = cluster(1, 1, "");
     let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
     worker.write(CONFIG, server.run(&["k3s-server", "config", "new-board", "--worker"]));
     worker.run(&["systemctl", "start", UNIT]);
@@ -119,9 +112,7 @@ fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut()
 
 #[test]
 fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_along() {
-    let Some(lab) = cluster(3, 0, "disable: [traefik]\ncluster-domain: k8s.local\n") else {
-        return;
-    };
+    let lab = cluster(3, 0, "disable: [traefik]\ncluster-domain: k8s.local\n");
     let [first, second, third] = &lab.hosts[..] else { unreachable!("three hosts") };
     until("all Nodes have their label", || nodes(first) == "pi-1 pi-2 pi-3");
     let password =
@@ -131,14 +122,14 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
         first.put(&password(host), "of the first card");
     }
 
-    let label = first.value("/stand-in/nodes/pi-3");
+    let label = first.value("/fake-k3s/nodes/pi-3");
     third.shell(
         "systemctl stop k3s-server; rm -r /var/lib/k3s-server/* /var/lib/rancher /etc/rancher /etc/k3s/config.yaml",
     );
     third.write(CONFIG, first.run(&["k3s-server", "config", "new-board", "pi-3"]));
     third.run(&["systemctl", "start", UNIT]);
     second.run(&["systemctl", "restart", K3S]);
-    until("the Node has the new card's id", || first.value("/stand-in/nodes/pi-3") != label);
+    until("the Node has the new card's id", || first.value("/fake-k3s/nodes/pi-3") != label);
     assert_eq!(first.value(&password(third)), "");
     assert_eq!(first.value(&password(second)), "of the first card");
     assert_eq!(nodes(first), "pi-1 pi-2 pi-3");
@@ -178,7 +169,7 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
     until("its Node is back", || nodes(first) == "pi-1 pi-2 pi-3");
     third.shell(CONTAINER);
     third.run(&["systemctl", "stop", UNIT]);
-    let id = first.value("/stand-in/nodes/pi-3");
+    let id = first.value("/fake-k3s/nodes/pi-3");
     until("it is removed", || {
         first.etcdctl(&["member", "remove", &id]);
         nodes(first) == "pi-1 pi-2"

@@ -56,12 +56,10 @@ impl Publisher {
         fs::write(home.join("k3s-server.deb"), first).unwrap();
         run(Command::new(root().join("packaging/board/build")).arg(home));
         publisher.publish("old");
-        publisher.site.release(RELEASE, WRAPPER);
+        let wrapper = WRAPPER.replace("\nexec ", &format!("\n{}={RELEASE} exec ", fake_k3s::VERSION));
+        publisher.site.release(RELEASE, &wrapper);
         publisher.site.put("channels/stable", RELEASE);
         for host in hosts {
-            let stand_in = include_str!("k3s-stand-in").replace("v1.36.3+k3s1", RELEASE);
-            host.write("/usr/local/bin/k3s-stand-in", stand_in);
-            host.shell("chmod 755 /usr/local/bin/k3s-stand-in");
             [UNIT, TURN].into_iter().for_each(|unit| patience(host, unit, 600));
         }
         publisher
@@ -100,7 +98,7 @@ fn refused(host: &Host, line: &str) -> String {
 
 #[test]
 fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_key() {
-    let Some(lab) = Lab::boot_bare(4) else { return };
+    let lab = Lab::boot_bare(4);
     let (hosts, publisher) = (&lab.hosts, Publisher::of(&lab.hosts));
     let first = format!("https://{}:6443", hosts[0].parts.address);
     let lines = [
@@ -146,7 +144,7 @@ fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_
 
 #[test]
 fn line_that_cannot_work_changes_nothing() {
-    let Some(lab) = Lab::boot_bare(1) else { return };
+    let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     let (site, good) = (&publisher.site, publisher.line(TOKEN, "server --cluster-init"));
 
@@ -178,7 +176,7 @@ fn line_that_cannot_work_changes_nothing() {
 
 #[test]
 fn board_with_other_plans_is_left_alone() {
-    let Some(lab) = Lab::boot_bare(1) else { return };
+    let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     host.shell("mount -t tmpfs model /sys/firmware");
     host.write("/sys/firmware/devicetree/base/model", "Raspberry Pi 5 Model B Rev 1.0\0");
@@ -214,7 +212,7 @@ fn board_with_other_plans_is_left_alone() {
 
 #[test]
 fn beside_a_k3s_that_runs_it_names_the_import() {
-    let Some(lab) = Lab::boot_bare(1) else { return };
+    let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     host.write("/usr/local/bin/k3s", "#!/bin/sh\nexec sleep infinity\n");
     host.write(

@@ -55,7 +55,7 @@ fn is_enabled(host: &Host) -> bool {
 
 #[test]
 fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
-    let Some(lab) = Lab::boot_bare(1) else { return };
+    let lab = Lab::boot_bare(1);
     let host = &lab.hosts[0];
     let first = build(host, "1");
     let second = build(host, "2");
@@ -141,7 +141,7 @@ fn is_claimed(host: &Host, veth: &str) -> bool {
 
 #[test]
 fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
-    let Some(mut lab) = Lab::boot(1) else { return };
+    let mut lab = Lab::boot(1);
     let host = &mut lab.hosts[0];
     let out = tempfile::tempdir().unwrap();
     let built = Command::new(root().join("packaging/board/build")).arg(out.path()).status();

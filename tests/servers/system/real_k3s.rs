@@ -1,10 +1,9 @@
 //! A real K3s on the store, where the environment names one: `K3S=/path/to/k3s`. It runs without
 //! kubelets, which need more than these hosts have.
 
-use std::path::Path;
 
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready};
+use crate::system::k3s::{K3S, TOKEN, boot_with, real_binary, property, ready};
 use crate::system::lab::Lab;
 use crate::system::rollouts::{TURN, patience};
 use crate::system::story::{CONFIG, leader_of};
@@ -36,12 +35,8 @@ k3s kubectl patch node "$node" --subresource=status --patch='{"status":{
 "#;
 
 /// Servers whose K3s serves. `prepare` sees each host before its first start.
-fn cluster(count: usize, prepare: impl Fn(&Host)) -> Option<Lab> {
-    let Some(program) = std::env::var_os("K3S") else {
-        eprintln!("skipped: no real K3s; K3S=/path/to/k3s names one");
-        return None;
-    };
-    let lab = boot_with(count, Path::new(&program))?;
+fn cluster(count: usize, prepare: impl Fn(&Host)) -> Lab {
+    let lab = boot_with(count, &real_binary());
     let join = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
     for (at, host) in lab.hosts.iter().enumerate() {
         prepare(host);
@@ -53,10 +48,11 @@ fn cluster(count: usize, prepare: impl Fn(&Host)) -> Option<Lab> {
         ready(host, K3S);
         serves(host);
     }
-    Some(lab)
+    lab
 }
 
 #[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
 fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() {
     let with_node = |host: &Host| {
         host.write("/usr/local/bin/register", REGISTER);
@@ -65,7 +61,7 @@ fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() 
         host.write("/etc/systemd/system/k3s.service.d/node.conf", lines);
         patience(host, TURN, 600);
     };
-    let Some(lab) = cluster(2, with_node) else { return };
+    let lab = cluster(2, with_node);
     let first = &lab.hosts[0];
     first.shell("k3s kubectl create secret generic one --from-literal=word=hidden");
 
@@ -90,8 +86,9 @@ fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() 
 }
 
 #[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
 fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
-    let Some(lab) = cluster(3, |_| ()) else { return };
+    let lab = cluster(3, |_| ());
 
     let processes = || lab.hosts.iter().map(|host| property(host, K3S, "MainPID"));
     let before: Vec<_> = processes().collect();

@@ -15,7 +15,7 @@ fn assert_handed_over(old: &Host, boot: &str, others: &[&Host]) {
 
 #[test]
 fn stopped_leader_hands_over_and_rejoins() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     let old = leader_of(&lab);
     let other = &lab.hosts[(old + 1) % 3];
     let (written, ()) = while_writing(other, || {
@@ -37,7 +37,7 @@ done | wc -l";
 
 #[test]
 fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     found(host);
     let refused = |happens: &[&str]| {
@@ -73,7 +73,7 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
 
 #[test]
 fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
-    let Some(mut lab) = cluster() else { return };
+    let mut lab = cluster();
     let old = leader_of(&lab);
     let mut host = lab.hosts.remove(old);
     let locks = host.run(&["systemd-inhibit", "--list", "--no-legend", "--no-pager"]);
@@ -94,7 +94,7 @@ fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
 
 #[test]
 fn power_cut_of_all_hosts_loses_nothing_that_was_acknowledged() {
-    let Some(mut lab) = cluster() else { return };
+    let mut lab = cluster();
     for (at, host) in lab.hosts.iter().enumerate() {
         host.put(&format!("kept/{at}"), "yes");
     }

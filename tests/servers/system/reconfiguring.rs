@@ -18,9 +18,7 @@ fn rolls(host: &Host, flag: &str, value: &str) {
 
 #[test]
 fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_change() {
-    let Some(lab) = cluster(1, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n") else {
-        return;
-    };
+    let lab = cluster(1, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n");
     let host = &lab.hosts[0];
     host.shell("mkdir /etc/k3s/config.yaml.new");
     let (status, said) = set(host, "disable", "traefik");
@@ -42,7 +40,7 @@ fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_chang
 
 #[test]
 fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
-    let Some(lab) = cluster(2, 0, "") else { return };
+    let lab = cluster(2, 0, "");
     let first = &lab.hosts[0];
     first.put(SECRET, "plain");
 
@@ -65,7 +63,7 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
 
 #[test]
 fn encryption_that_was_half_switched_off_is_switched_on_again() {
-    let Some(lab) = cluster(1, 0, "") else { return };
+    let lab = cluster(1, 0, "");
     let host = &lab.hosts[0];
     host.run(&["k3s-server", "flags", "set", "secrets-encryption", "true", "--no-wait"]);
     host.run(&["timeout", "300", "k3s-server", "rollout", "status", "--watch"]);
@@ -82,7 +80,7 @@ fn token_reaches_a_worker_that_was_off_and_its_new_card_needs_no_password() {
     const AGENT: &str = "k3s-agent.service";
     const NEW: &str = "another-long-random-text";
     const PASSWORD: &str = "/registry/secrets/kube-system/pi-2.node-password.k3s";
-    let Some(lab) = cluster(1, 1, "") else { return };
+    let lab = cluster(1, 1, "");
     let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
     let sealed = "/etc/credstore.encrypted/k3s-server.token-sealed";
     worker.shell(&format!(

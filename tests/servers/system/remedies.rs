@@ -30,7 +30,7 @@ fn quoted<'a>(said: &'a str, after: &str) -> Vec<&'a str> {
 /// there on.
 #[test]
 fn two_hosts_become_a_cluster_by_doing_what_they_print() {
-    let Some(lab) = Lab::boot(2) else { return };
+    let lab = Lab::boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.run(&["systemctl", "start", UNIT]);
     assert!(first.journal().contains("nothing is configured yet. In /etc/k3s/config.yaml write"));
@@ -60,7 +60,7 @@ fn two_hosts_become_a_cluster_by_doing_what_they_print() {
 /// One server, on which root does what root does.
 #[test]
 fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     let fix = |what: &str| {
         let (_, said) = host.command(&["k3s-server", "check"]);

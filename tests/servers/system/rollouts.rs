@@ -1,7 +1,6 @@
 //! Rollouts on hosts with the real units: restarts and reboots in turn, a K3s that never becomes
 //! ready, a board that stays off, and certificates that are about to end.
 
-use std::fs;
 use std::time::Duration;
 
 use k3s_server::timings::SMALL;
@@ -10,14 +9,14 @@ use serde_json::Value;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{self, K3S, TOKEN, journal, property};
 use crate::system::lab::Lab;
-use crate::system::layout::root;
+use crate::system::fake::{self, Start};
 use crate::system::story::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";
 pub const TURN: &str = "k3s-server-turn.service";
 
-/// Stands before the stand-in. `kubectl` keeps a node's cordon in the datastore; the kubelet's
-/// kubeconfig says whether its Node is ready. A start renews the certificate, hangs, or leaves the
+/// Wraps the fake K3s. `kubectl` keeps a node's cordon in the datastore; the kubelet's
+/// kubeconfig says whether its Node is ready. A start renews the certificate or leaves the
 /// Node not ready, if the test has left a file for that.
 pub const WRAPPER: &str = r#"#!/bin/sh
 ctl() {
@@ -32,22 +31,18 @@ case "$1 $4 $5" in
 "kubectl get pods") ctl put "/drained/${6##*=}" yes >/dev/null; echo '{}'; exit ;;
 "kubectl get poddisruptionbudgets") echo '{}'; exit ;;
 server* | agent*)
-    [ ! -e /never-ready ] || exec sleep infinity
     [ ! -e /node-fails ] || echo False >/var/lib/rancher/k3s/agent/kubelet.kubeconfig
     [ ! -e /renewed.crt ] || cp /renewed.crt /var/lib/rancher/k3s/agent/client-kubelet.crt ;;
 esac
-exec /usr/local/bin/k3s-stand-in "$@"
+exec /usr/local/lib/fake-k3s "$@"
 "#;
 
 /// Servers, then workers, all of them well.
-pub fn cluster(servers: usize, workers: usize) -> Option<Lab> {
-    let lab = Lab::boot(servers + workers)?;
-    let stand_in = fs::read(root().join("tests/servers/system/k3s-stand-in")).unwrap();
+pub fn cluster(servers: usize, workers: usize) -> Lab {
+    let lab = Lab::boot(servers + workers);
     let joins = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
     for (at, host) in lab.hosts.iter().enumerate() {
-        host.write("/usr/local/bin/k3s-stand-in", &stand_in);
-        host.write("/usr/local/bin/k3s", WRAPPER);
-        host.shell("chmod 755 /usr/local/bin/k3s*");
+        fake::install(host, WRAPPER);
         let start = match at {
             0 => "cluster-init: true\n".to_owned(),
             _ if at < servers => joins.clone(),
@@ -58,7 +53,7 @@ pub fn cluster(servers: usize, workers: usize) -> Option<Lab> {
         host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
     }
     all_well(&lab.hosts[0], lab.hosts.len());
-    Some(lab)
+    lab
 }
 
 /// From the unit's next start on.
@@ -106,7 +101,7 @@ fn restart_of(host: &Host, unit: &str) -> [u64; 2] {
 
 #[test]
 fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops_that() {
-    let Some(lab) = cluster(2, 1) else { return };
+    let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
 
     let said = succeeds(second, &["restart"]);
@@ -118,7 +113,7 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     assert!(0 < times[0] && times.is_sorted(), "{times:?}");
     assert_eq!(first.ctl(&["get", "--prefix", "/drained/"]), "");
 
-    second.write("/never-ready", "");
+    fake::set_start(second, Start::Hang);
     patience(second, TURN, 3);
     let (code, said) = follow(first, &["restart", "pi-2", "pi-3"]);
     assert_eq!(code, 1, "{said}");
@@ -135,7 +130,7 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
         "{said}"
     );
 
-    second.shell("rm /never-ready");
+    fake::set_start(second, Start::Normal);
     patience(second, TURN, 600);
     succeeds(first, &["rollout", "resume", "--no-wait"]);
     succeeds(second, &["rollout", "status", "--watch"]);
@@ -154,7 +149,7 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
 
 #[test]
 fn worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten() {
-    let Some(mut lab) = cluster(1, 1) else { return };
+    let mut lab = cluster(1, 1);
     let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
     let status = || server.command(&["k3s-server", "status", "-o", "json"]).1;
     let is_told = || status().contains("check its power and its cable");
@@ -171,7 +166,7 @@ fn worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten() {
 
 #[test]
 fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
-    let Some(mut lab) = cluster(3, 0) else { return };
+    let mut lab = cluster(3, 0);
     let mut off = lab.hosts.remove(1);
     let [asked, other] = &lab.hosts[..] else { unreachable!("two hosts") };
 
@@ -218,7 +213,7 @@ fn certificate(host: &Host, path: &str, days: u32) -> String {
 
 #[test]
 fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a_reboot() {
-    let Some(mut lab) = cluster(1, 0) else { return };
+    let mut lab = cluster(1, 0);
     let host = &mut lab.hosts[0];
     certificate(host, "/var/lib/rancher/k3s/agent/client-kubelet.crt", 89);
     let renewed = certificate(host, "/renewed.crt", 365);
@@ -230,10 +225,10 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     until("the new date is shown", || status(host)["boards"][0]["certificates_end"] == renewed);
     assert_eq!(status(host)["rollout"]["name"], "certificates");
 
-    host.write("/never-ready", "");
+    fake::set_start(host, Start::Hang);
     succeeds(host, &["restart", "--no-wait"]);
-    until("K3s hangs", || host.command(&["pgrep", "-fx", "sleep infinity"]).0 == 0);
-    host.shell("rm /never-ready");
+    until("K3s hangs", || journal(host, K3S).contains(Start::HANGING));
+    fake::set_start(host, Start::Normal);
     host.power_cut();
     host.switch_on();
     host.booted();

@@ -22,7 +22,7 @@ fn shows(host: &Host, path: &str, texts: &[&str]) {
 
 #[test]
 fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed() {
-    let Some(lab) = cluster(1, 0) else { return };
+    let lab = cluster(1, 0);
     let host = &lab.hosts[0];
     host.shell(&format!("echo 'status-page: true' >>{CONFIG}; systemctl restart {UNIT}"));
     all_well(host, 1);

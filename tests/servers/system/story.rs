@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 
@@ -13,9 +11,9 @@ use crate::system::lab::Lab;
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
 const TOKEN: &str = "/etc/k3s/token";
 
-/// Three hosts whose servers are one cluster, all of them ready. `None` where that cannot be.
-pub fn cluster() -> Option<Lab> {
-    let lab = Lab::boot(3)?;
+/// Three hosts whose servers are one cluster, all of them ready.
+pub fn cluster() -> Lab {
+    let lab = Lab::boot(3);
     found(&lab.hosts[0]);
     let token = lab.hosts[0].shell("cat /var/lib/k3s-server/token");
     for host in &lab.hosts[1..] {
@@ -30,7 +28,7 @@ pub fn cluster() -> Option<Lab> {
     for host in &lab.hosts {
         host.ready();
     }
-    Some(lab)
+    lab
 }
 
 /// The first server of a cluster, ready.
@@ -39,22 +37,9 @@ pub fn found(host: &Host) {
     host.run(&["systemctl", "enable", "--now", "--quiet", UNIT]);
 }
 
-/// Whether this host's server says that it leads.
-fn leads(host: &Host) -> bool {
-    let (status, said) = host.etcdctl(&["endpoint", "status", "-w", "json"]);
-    let said: Value = serde_json::from_str(&said).unwrap_or_default();
-    let of = &said[0]["Status"];
-    status == 0 && of["leader"].is_u64() && of["leader"] == of["header"]["member_id"]
-}
-
-/// Which of these leads; waits for one.
+/// Waits until one of these hosts leads, and returns its position.
 pub fn leader(hosts: &[&Host]) -> usize {
-    let mut found = None;
-    until("a leader", || {
-        found = hosts.iter().position(|host| leads(host));
-        found.is_some()
-    });
-    found.unwrap()
+    until("a leader", || hosts.iter().position(|host| host.kv().leads()))
 }
 
 /// The lab's leader, as a position.

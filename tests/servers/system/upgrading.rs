@@ -9,7 +9,7 @@ use crate::system::story::{cluster, while_writing};
 
 #[test]
 fn cluster_is_upgraded_one_host_at_a_time_while_clients_write() {
-    let Some(lab) = cluster() else { return };
+    let lab = cluster();
     // The way dpkg replaces a program that runs. Bytes behind the end of a program make it another file, and nothing else.
     let replace = "cp /usr/bin/k3s-server /usr/bin/k3s-server.dpkg-new && echo new >>/usr/bin/k3s-server.dpkg-new && \
                    mv /usr/bin/k3s-server.dpkg-new /usr/bin/k3s-server";

@@ -33,7 +33,7 @@ fn assert_restarted(host: &Host, old: &str) {
 
 #[test]
 fn hung_server_is_ended_by_the_watchdog_and_starts_again() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let (host, pid) = watched(&lab);
     host.run(&["kill", "-STOP", &pid]);
     until("systemd restarted it", || host.property("NRestarts") != "0");
@@ -43,7 +43,7 @@ fn hung_server_is_ended_by_the_watchdog_and_starts_again() {
 /// Only the loops hang, and the thread that feeds the watchdog lives: it must not feed.
 #[test]
 fn server_whose_loops_hang_says_so_and_is_ended_by_the_watchdog() {
-    let Some(lab) = Lab::boot(1) else { return };
+    let lab = Lab::boot(1);
     let (host, pid) = watched(&lab);
     let stopped = stop_loops(host.outer_pid());
     assert!(stopped.len() > 1, "{stopped:?}");

@@ -1,9 +1,8 @@
 //! `k3s-server restore` on one host: the other servers and their K3s follow, also one that was off.
 
-use std::path::Path;
 
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, TOKEN, boot, boot_with, journal, property, ready};
+use crate::system::k3s::{K3S, TOKEN, boot, boot_with, real_binary, journal, property, ready};
 use crate::system::lab::Lab;
 use crate::system::real_k3s::{WITHOUT_KUBELET, serves};
 use crate::system::story::CONFIG;
@@ -65,7 +64,7 @@ fn restore_on_the_second(lab: &mut Lab) {
 
 #[test]
 fn one_command_restores_three_hosts_and_their_k3s() {
-    let Some(mut lab) = boot(3) else { return };
+    let mut lab = boot(3);
     form(&lab, "");
     let second = &lab.hosts[1];
     second.put("kept", "then");
@@ -91,7 +90,7 @@ fn one_command_restores_three_hosts_and_their_k3s() {
 
 #[test]
 fn one_command_brings_a_backup_onto_a_new_card() {
-    let Some(lab) = boot(1) else { return };
+    let lab = boot(1);
     form(&lab, "");
     let host = &lab.hosts[0];
     host.put("kept", "then");
@@ -109,12 +108,9 @@ fn one_command_brings_a_backup_onto_a_new_card() {
 }
 
 #[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
 fn real_k3s_starts_on_a_backup_from_before_a_rotation() {
-    let Some(program) = std::env::var_os("K3S") else {
-        eprintln!("skipped: no real K3s; K3S=/path/to/k3s names one");
-        return;
-    };
-    let Some(mut lab) = boot_with(3, Path::new(&program)) else { return };
+    let mut lab = boot_with(3, &real_binary());
     form(&lab, WITHOUT_KUBELET);
     lab.hosts.iter().for_each(serves);
     lab.hosts[1].shell("k3s kubectl create configmap then");

@@ -13,7 +13,7 @@ const MINOR: &str = "v1.37.0+k3s1";
 
 /// A release of the stand-in.
 pub fn program(version: &str, gets_ready: bool) -> String {
-    let start = if gets_ready { "/usr/local/bin/k3s-stand-in \"$@\"" } else { "sleep infinity" };
+    let start = if gets_ready { "/usr/local/lib/fake-k3s \"$@\"" } else { "sleep infinity" };
     format!(
         "#!/bin/sh\ncase $1 in\n--version) exec echo 'k3s version {version} (0)' ;;\n\
          server | agent) echo {version} >/run/started; exec {start} ;;\nesac\n"
@@ -33,7 +33,7 @@ pub fn version(host: &Host) -> String {
 
 #[test]
 fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
-    let Some(lab) = cluster(1, 1) else { return };
+    let lab = cluster(1, 1);
     let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
     let repository = Repository::of(&lab.hosts);
     for host in &lab.hosts {

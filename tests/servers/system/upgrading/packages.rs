@@ -50,7 +50,7 @@ fn has_next_format(hosts: &[Host]) -> bool {
 
 #[test]
 fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_format_rises() {
-    let Some(mut lab) = cluster(3, 0) else { return };
+    let mut lab = cluster(3, 0);
     let repository = Repository::of(&lab.hosts);
     install_first(&lab.hosts);
     // As our own package would with a release that has a new format.
@@ -99,7 +99,7 @@ fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_forma
 
 #[test]
 fn file_reaches_only_boards_where_root_has_trusted_the_key() {
-    let Some(lab) = cluster(2, 1) else { return };
+    let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
     install_first(&lab.hosts);
     let next = package("app", 2, &[]);
@@ -148,7 +148,7 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
 
 #[test]
 fn window_brings_updates_and_a_patch_release_of_k3s_once() {
-    let Some(lab) = cluster(1, 0) else { return };
+    let lab = cluster(1, 0);
     let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
     install_first(&lab.hosts);
     repository.publish("app", 2, &[]);
