@@ -1,10 +1,7 @@
-//! Compares the imported store with its source datastore, record by record.
+//! Compares an imported store with its source datastore, record by record.
 //!
 //! Both are read in revision order. Every change in the source must be in the store unchanged,
-//! unless compaction has made it obsolete, and the store must contain nothing else. In addition, a
-//! SHA-256 over the records of each side must match.
-
-use sha2::{Digest, Sha256};
+//! unless compaction has made it obsolete, and the store must contain nothing else.
 
 use super::ImportError;
 use super::source::ImportSource;
@@ -24,7 +21,6 @@ pub(super) fn compare(
     let view = store.read()?;
     let mut stored =
         Stored { view: &view, changes: Vec::new().into_iter(), from: Some(Revision::new(0)) };
-    let (mut sum_here, mut sum_there) = (Sha256::new(), Sha256::new());
     let mut here = stored.next()?;
     source.rewind();
     loop {
@@ -32,8 +28,6 @@ pub(super) fn compare(
         let Some(last) = page.last().map(|change| change.revision) else { break };
         for there in page {
             if here.as_ref().is_some_and(|here| is_same(here, &there)) {
-                digest(&mut sum_here, here.as_ref());
-                digest(&mut sum_there, Some(&there));
                 here = stored.next()?;
             } else if !is_obsolete(&view, &there)? {
                 return Err(different(&there));
@@ -43,9 +37,6 @@ pub(super) fn compare(
     }
     if let Some(more) = here {
         return Err(different(&more));
-    }
-    if sum_here.finalize() != sum_there.finalize() {
-        return Err(ImportError::Sum);
     }
     Ok(())
 }
@@ -69,20 +60,6 @@ fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ImportError> 
 
 fn different(change: &KeyChange) -> ImportError {
     ImportError::Different { key: change.key.escape_ascii().to_string(), revision: change.revision }
-}
-
-fn digest(sum: &mut Sha256, change: Option<&KeyChange>) {
-    let Some(KeyChange { revision, key, written, .. }) = change else { return };
-    sum.update(revision.to_le_bytes());
-    sum.update((key.len() as u64).to_le_bytes());
-    sum.update(key);
-    if let Some(WrittenValue { create, version, lease, value }) = written {
-        for number in [create, version, lease] {
-            sum.update(number.to_le_bytes());
-        }
-        sum.update((value.len() as u64).to_le_bytes());
-        sum.update(value);
-    }
 }
 
 /// An iterator over the store's changes.

@@ -190,9 +190,6 @@ pub enum ImportError {
     /// A record in the new state differs from the source.
     #[error("the new state differs from the datastore at revision {revision} of key {key}")]
     Different { key: String, revision: i64 },
-    /// The checksums of the new state and the source differ, although no single record does.
-    #[error("the checksums of the new state and the old datastore differ")]
-    Sum,
     /// The card has too little space for the copy and the new state.
     #[error(
         "{} has {} MiB free, but the copy and the new state need {} MiB",
@@ -259,7 +256,7 @@ impl ImportError {
             Self::NoDatabase | Self::Order { .. } => {
                 "nothing was changed; import a snapshot or a copy of the datastore instead"
             }
-            Self::Different { .. } | Self::Sum => {
+            Self::Different { .. } => {
                 "nothing was changed, and K3s can still use its datastore; try again, and \
                  report a bug if the error repeats"
             }
