@@ -1,6 +1,5 @@
 # shellcheck shell=sh disable=SC2015,SC2016 # `|| fail` is meant for every test before it; apt expands $(NAME)
-# Sourced by the scripts of packaging/, image/ and tests/servers/system/: what is built, where Debian comes
-# from, and who may make trees of it.
+# Functions for the scripts in .ci/, packaging/, image/ and tests/servers/system/: versions, downloads and requirements.
 
 say() { printf '%s\n' "${SAY:-packaging}: $*"; }
 fail() {
@@ -11,7 +10,7 @@ fail() {
 version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1; }
 maintainer() { sed -n 's/^maintainer = "\(.*\)"/\1/p' Cargo.toml; }
 
-# The same sources give the same package.
+# Uses the date of the commit, so that the same sources give the same package.
 source_date() { git log -1 --format=%ct 2>/dev/null || date +%s; }
 
 debian_changelog() {
@@ -24,7 +23,7 @@ triple() { # Debian's name of an architecture
     case $1 in
     arm64) echo aarch64-unknown-linux-gnu ;;
     amd64) echo x86_64-unknown-linux-gnu ;;
-    *) fail "which architecture? arm64 or amd64" ;;
+    *) fail "found the architecture '$1', expected arm64 or amd64" ;;
     esac
 }
 
@@ -37,7 +36,7 @@ image_name() { # BASE, architecture
 
 need_program_for() { # architecture, file
     [ -f "$2" ] || fail "$2 is not there"
-    # Bytes 18 and 19 of a program name its processor.
+    # Bytes 18 and 19 of an ELF file name its architecture.
     case $1:$(od -An -tu2 -j18 -N2 "$2" 2>/dev/null | tr -d ' ') in
     arm64:183 | amd64:62) ;;
     *) fail "$2 is no program for $1" ;;
@@ -59,7 +58,7 @@ download() { # address, file, SHA-256, what to do without it
 
 sha256() { sha256sum <"$1" | cut -d ' ' -f 1; }
 
-# Trees and images are made as root: their files belong to many users.
+# Root file systems and images need root, because their files belong to many users.
 need_root() {
     [ "$(id -u)" = 0 ] || fail "needs root: run it with sudo, or in a container"
 }
@@ -86,24 +85,24 @@ need_programs() {
     done
     [ -n "$absent" ] || return 0
     install="apt-get install --no-install-recommends$absent"
-    [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1 || fail "missing here; as root: $install"
+    [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1 || fail "required programs are missing; as root, run: $install"
     say "installing$absent"
     { apt-get -qq update && DEBIAN_FRONTEND=noninteractive $install -qq -y >/dev/null; } </dev/null ||
         fail "could not install what is missing; as root: $install"
 }
 
-# The archive whose release the pattern names, as this machine reaches it: apt knows it after `apt-get update`, the name tells before.
+# Prints this machine's mirror of a Debian archive. Before the first `apt-get update`, apt knows no origins, so the URL decides.
 archive_of() { # pattern that must occur, pattern that must not
     { apt-get indextargets --format '$(ORIGIN)|$(REPO_URI)' 'Created-By: Packages' 2>/dev/null | grep '^Debian|' ||
         apt-get indextargets --format '?|$(REPO_URI)' 'Created-By: Packages' 2>/dev/null | grep -i debian || true; } |
         cut -d '|' -f 2 | grep -e "$1" | grep -v -e "$2" | sort -u | head -n 1
 }
 
-# Lines for sources.list of a suite, from the mirror that this machine uses already.
+# Prints the sources.list lines of a release, with the mirror that this machine already uses.
 debian_sources() { # suite, components
     keyring=/usr/share/keyrings/debian-archive-keyring.gpg
     mirror=$(archive_of . security)
-    [ -n "$mirror" ] && [ -f "$keyring" ] || fail "no Debian mirror or keyring here (package debian-archive-keyring)"
+    [ -n "$mirror" ] && [ -f "$keyring" ] || fail "apt has no Debian mirror, or the package debian-archive-keyring is missing"
     printf 'deb [signed-by=%s] %s %s %s\n' "$keyring" "$mirror" "$1" "$2"
     printf 'deb [signed-by=%s] %s %s-updates %s\n' "$keyring" "$mirror" "$1" "$2"
     security=$(archive_of security '^$')

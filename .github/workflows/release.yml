@@ -1,5 +1,5 @@
-# A tag publishes. The repository needs the secret SIGNING_KEY (`gpg --armor --export-secret-keys`), and Pages with the
-# source "GitHub Actions", whose environment `github-pages` allows tags `v*`.
+# A tag `vVERSION` publishes a release, and then starts pages.yml. docs/one-line.md lists the settings that the
+# repository needs. Any job can be run again after a failure.
 name: release
 
 on:
@@ -10,47 +10,77 @@ permissions:
   contents: read
 
 jobs:
+  # Finds in a minute what would otherwise fail after hours of tests. No build script runs beside the key.
+  check:
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: read
+      pages: read
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - run: packaging/github check "$GITHUB_REF_NAME"
+        env:
+          GH_TOKEN: ${{ github.token }}
+          KEY: ${{ secrets.SIGNING_KEY }}
+
   test:
+    needs: check
     uses: ./.github/workflows/test.yml
 
   test-k3s:
+    needs: check
     strategy:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
       - run: .ci/in-debian make test-k3s
 
+  # A native build uses the Rust of rust-toolchain.toml. A cross build would use whichever one Debian has.
+  build-arm64:
+    needs: check
+    runs-on: ubuntu-24.04-arm
+    steps:
+      - uses: actions/checkout@v7.0.1
+      - run: .ci/in-debian cargo build --locked --profile dist
+      - uses: actions/upload-artifact@v7
+        with:
+          name: arm64
+          path: target/in-debian/dist/k3s-server
+          if-no-files-found: error
+          overwrite: true
+
   release:
-    needs: [test, test-k3s]
+    needs: [test, test-k3s, build-arm64]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
-      pages: write
-      id-token: write
-    environment: github-pages
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-      - id: pages
-        uses: actions/configure-pages@v5
-      # With the image on Raspberry Pi OS, as `make image` builds it. No build script runs beside the key.
-      - run: .ci/in-debian make release TAG="$GITHUB_REF_NAME" RELEASE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-      - env:
-          KEY: ${{ secrets.SIGNING_KEY }}
-          URL: ${{ steps.pages.outputs.base_url }}
-        run: |
-          (umask 077 && printenv KEY >"$RUNNER_TEMP/key")
-          sudo make repository SIGNING_KEY="$RUNNER_TEMP/key" REPOSITORY_URL="$URL"
-      # The image is too large for Pages.
-      - run: sudo mv target/publish/k3s-server-* target/page
-      - env:
-          GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file target/page/NOTES.md target/page/*
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/download-artifact@v8
         with:
-          path: target/publish
-      - uses: actions/deploy-pages@v4
+          name: arm64
+          path: target/in-debian/built/arm64
+      - run: >-
+          .ci/in-debian make release TAG="$GITHUB_REF_NAME" BUILT=target/built
+          RELEASE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+      - run: packaging/github release "$GITHUB_REF_NAME" target/in-debian/publish/k3s-server-*
+        env:
+          GH_TOKEN: ${{ github.token }}
+
+  pages:
+    needs: release
+    runs-on: ubuntu-24.04
+    permissions:
+      actions: write
+    steps:
+      - run: gh workflow run pages.yml --repo "$GITHUB_REPOSITORY" --ref "$BRANCH" --field tag="$GITHUB_REF_NAME"
+        env:
+          GH_TOKEN: ${{ github.token }}
+          BRANCH: ${{ github.event.repository.default_branch }}
