@@ -2,6 +2,9 @@
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 
+#[cfg(not(target_os = "linux"))]
+compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");
+
 pub mod layout;
 pub mod limits;
 pub mod mutants;

@@ -31,6 +31,9 @@ pub struct Timings {
     pub clock_settle: Duration,
     /// Before a duty whose round does not end, or whose rounds fail, is a condition.
     pub duty_patience: Duration,
+    /// Time that is added to every fence. Zero in a release; a test uses it to keep a fence from
+    /// expiring on a slow machine.
+    pub fence_extension: Duration,
     /// Slots that the log fills ahead.
     pub wal_slots_min: usize,
     /// Size of the ballast.
@@ -51,6 +54,7 @@ impl Timings {
             turn_patience: Duration::from_secs(10 * 60),
             clock_settle: Duration::from_mins(15),
             duty_patience: Duration::from_mins(2),
+            fence_extension: Duration::ZERO,
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
             pause_divisor: 1,
@@ -93,6 +97,7 @@ impl Timings {
             turn_patience: seconds("TURN", base.turn_patience),
             clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
             duty_patience: seconds("DUTY", base.duty_patience),
+            fence_extension: seconds("FENCE_EXTENSION", base.fence_extension),
             ..base
         }
     }

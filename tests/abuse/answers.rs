@@ -7,6 +7,7 @@ use k3s_server::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use prost::Message;
 
+use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::Endpoint;
 use crate::support::wire::{
@@ -151,17 +152,20 @@ async fn nobody_reads(path: &str, request: impl Message) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ranges_that_nobody_reads_are_bounded_and_others_are_served() {
+    alone();
     nobody_reads(RANGE, everything_big()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn range_streams_that_nobody_reads_are_bounded() {
+    alone();
     nobody_reads(RANGE_STREAM, everything_big()).await;
 }
 
 /// What a write answers is made where it is applied, which cannot wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_whose_answers_nobody_reads_are_bounded() {
+    alone();
     let op = |request| pb::RequestOp { request: Some(request) };
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
     nobody_reads(
@@ -202,6 +206,7 @@ async fn previous_values_that_nobody_reads_are_bounded() {
 /// All history, 400 times, to a client that hears nothing of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_of_history_that_nobody_reads_are_bounded() {
+    alone();
     let create = pb::WatchCreateRequest {
         key: "big/".into(),
         range_end: "big0".into(),
@@ -234,6 +239,7 @@ async fn watches_of_history_that_nobody_reads_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_and_descriptors_that_nobody_reads_are_bounded() {
+    alone();
     let file = b"rpc.proto";
     // ServerReflectionRequest.file_by_filename.
     let descriptor = [&[0x1a, u8::try_from(file.len()).unwrap()][..], file].concat();
@@ -260,6 +266,7 @@ async fn backups_and_descriptors_that_nobody_reads_are_bounded() {
 /// Told to stop, the server does not wait for clients that take nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads_do_not_keep_the_server_from_stopping() {
+    alone();
     for deafness in ALL {
         let host = with_big_values().await;
         let mut wires = Vec::new();
@@ -295,6 +302,7 @@ async fn answers_that_nobody_reads_do_not_keep_the_server_from_stopping() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_connections_that_do_not_read_leave_room_for_one_that_does() {
     const CONNECTIONS: u32 = 60;
+    alone();
     for deafness in ALL {
         let mut host = with_big_values().await;
         let calm = host.rss_mib();

@@ -8,6 +8,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::Endpoint;
 use crate::support::client;
@@ -29,6 +30,7 @@ fn room_for(connections: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handshakes_that_never_end_delay_nobody_and_are_given_up() {
+    alone();
     let mut host = Host::with_tls().await;
     let beginnings: [&[u8]; 3] = [&[], &[22], &[22, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]];
     let started = Instant::now();

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
+use crate::support::load::alone;
 use crate::support::client::{self, serves};
 use crate::support::cluster::Cluster;
 use crate::support::machine::LONG;
@@ -335,6 +336,7 @@ async fn all_are_served(servers: &Cluster, siege: Siege) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_by_the_thousand_stop_nobody() {
+    alone();
     require::open_files(OPEN_FILES);
     let servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);
@@ -345,6 +347,7 @@ async fn idle_connections_by_the_thousand_stop_nobody() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
+    alone();
     require::open_files(OPEN_FILES);
     let mut servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
     let mut siege = Siege::of(&servers);

@@ -17,6 +17,7 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::support::load::alone;
 use crate::support::require;
 use crate::support::Options;
 use crate::support::client;
@@ -152,6 +153,7 @@ async fn has_all(card: &Card, kept: &[u32]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
+    alone();
     let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
     let channel = server.channel().await;
@@ -196,6 +198,7 @@ async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() 
 /// but not to forget.
 #[tokio::test(flavor = "multi_thread")]
 async fn as_root_card_without_a_single_free_block_loses_nothing() {
+    alone();
     let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
     let channel = server.channel().await;

@@ -11,6 +11,7 @@ use prost::Message;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
+use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::client;
 use crate::support::wire::{Wire, call, message, stream};
@@ -92,6 +93,7 @@ async fn meanwhile(host: &Host, until: Arc<tokio::sync::Notify>) -> (Duration, u
 
 #[tokio::test(flavor = "multi_thread")]
 async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_is_lost() {
+    alone();
     let mut host = Host::plain().await;
     let calm = host.rss_mib();
     let (ready, over) = (Arc::new(Barrier::new(CONNECTIONS)), Arc::new(tokio::sync::Notify::new()));
@@ -148,6 +150,7 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_never_arrive_do_not_keep_others_out() {
     const PUT: &str = "/etcdserverpb.KV/Put";
+    alone();
     let mut host = Host::plain().await;
     let put = pb::PutRequest { key: "never".into(), value: value(0).into(), ..Default::default() };
     let framed = message(1, 0, &put.encode_to_vec());

@@ -18,6 +18,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::client;
 
@@ -32,6 +33,7 @@ fn ended(status: &Status, what: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_streams_and_waiting_calls_end_when_the_server_begins_to_stop() {
+    alone();
     let host = Host::plain().await;
     let channel = client::channel(host.endpoint()).await.unwrap();
     let mut leases = LeaseClient::new(channel.clone());

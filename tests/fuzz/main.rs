@@ -15,9 +15,6 @@
 mod mutate;
 mod targets;
 
-#[path = "../support/random.rs"]
-#[allow(dead_code, reason = "shared with the other tests")]
-mod random;
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use mutate::Mutator;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use random::Random;
+use k3s_server::testkit::Random;
 use targets::Target;
 
 const SEED: u64 = 20_260_101;

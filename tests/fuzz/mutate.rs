@@ -1,6 +1,6 @@
 //! Makes new inputs from old ones: bits, lengths, pieces, words of the format, and whole protobuf fields.
 
-use super::random::Random;
+use k3s_server::testkit::Random;
 
 /// Larger inputs only make the loop slower.
 const INPUT_BYTES_MAX: usize = 64 << 10;
@@ -48,7 +48,7 @@ impl<'a> Mutator<'a> {
     }
 
     fn change(&mut self, input: &mut Vec<u8>) {
-        match self.random.below(12) {
+        match self.random.index(12) {
             0 | 1 => self.flip_bit(input),
             2 => self.set_byte(input),
             3 | 4 => self.set_number(input),
@@ -62,7 +62,7 @@ impl<'a> Mutator<'a> {
     }
 
     fn position(&mut self, input: &[u8]) -> usize {
-        self.random.below(input.len() + 1)
+        self.random.index(input.len() + 1)
     }
 
     fn piece(&mut self, input: &[u8]) -> std::ops::Range<usize> {
@@ -70,19 +70,19 @@ impl<'a> Mutator<'a> {
         let left = input.len() - from;
         // Short pieces are more telling than long ones.
         let longest = if self.random.one_in(4) { left } else { left.min(16) };
-        from..from + self.random.below(longest + 1)
+        from..from + self.random.index(longest + 1)
     }
 
     fn flip_bit(&mut self, input: &mut [u8]) {
         if !input.is_empty() {
-            let at = self.random.below(input.len());
-            input[at] ^= 1 << self.random.below(8);
+            let at = self.random.index(input.len());
+            input[at] ^= 1 << self.random.index(8);
         }
     }
 
     fn set_byte(&mut self, input: &mut [u8]) {
         if !input.is_empty() {
-            let at = self.random.below(input.len());
+            let at = self.random.index(input.len());
             input[at] = *self.random.pick(&[0x00, 0x01, 0x0a, 0x20, 0x7f, 0x80, 0xfe, 0xff]);
         }
     }
@@ -93,12 +93,12 @@ impl<'a> Mutator<'a> {
         if input.len() < width {
             return;
         }
-        let at = self.random.below(input.len() - width + 1);
+        let at = self.random.index(input.len() - width + 1);
         let place = &mut input[at..at + width];
         let mut number = [0; 8];
         number[..width].copy_from_slice(place);
         let found = u64::from_le_bytes(number);
-        let changed = match self.random.below(3) {
+        let changed = match self.random.index(3) {
             0 => *self.random.pick(&EDGES),
             1 => found.wrapping_add(1 + self.random.next_u64() % 16),
             _ => found.wrapping_sub(1 + self.random.next_u64() % 16),
@@ -120,7 +120,7 @@ impl<'a> Mutator<'a> {
         let range = self.piece(input);
         let piece = input[range].to_vec();
         let at = self.position(input);
-        for _ in 0..1 + self.random.below(4) {
+        for _ in 0..1 + self.random.index(4) {
             input.splice(at..at, piece.iter().copied());
         }
     }
@@ -153,7 +153,7 @@ impl<'a> Mutator<'a> {
 
     /// Takes what follows a short header as a protobuf message, and changes one of its fields.
     fn change_field(&mut self, input: &mut Vec<u8>) {
-        let header = self.random.below(5).min(input.len());
+        let header = self.random.index(5).min(input.len());
         if let Some(changed) = self.change_message(&input[header..], 0) {
             input.truncate(header);
             input.extend_from_slice(&changed);
@@ -164,12 +164,12 @@ impl<'a> Mutator<'a> {
 
     fn change_message(&mut self, message: &[u8], depth: usize) -> Option<Vec<u8>> {
         let mut fields = fields(message).filter(|fields| !fields.is_empty())?;
-        let at = self.random.below(fields.len());
-        match self.random.below(6) {
+        let at = self.random.index(fields.len());
+        match self.random.index(6) {
             0 => drop(fields.remove(at)),
             1 => fields.push(fields[at].clone()),
             2 => {
-                let other = self.random.below(fields.len());
+                let other = self.random.index(fields.len());
                 fields.swap(at, other);
             }
             // Another field's number, with this one's content.
@@ -182,7 +182,7 @@ impl<'a> Mutator<'a> {
     fn change_content(&mut self, field: &mut Field, depth: usize) {
         match &mut field.content {
             Content::Number(number) => {
-                *number = match self.random.below(3) {
+                *number = match self.random.index(3) {
                     0 => *self.random.pick(&EDGES),
                     1 => number.wrapping_add(1),
                     _ => number.wrapping_neg(),

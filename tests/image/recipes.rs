@@ -1,7 +1,6 @@
 //! What the image and its recipes say, where they cannot be built: parsed, and held against what
 //! the package and the design need.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,74 +24,6 @@ fn files(dir: &Path, out: &mut Vec<PathBuf>) {
     out.sort();
 }
 
-/// The fields between METABEGIN and METAEND, continued lines joined.
-fn metadata(layer: &str) -> BTreeMap<String, String> {
-    let (_, rest) = layer.split_once("# METABEGIN\n").expect("METABEGIN");
-    let (header, _) = rest.split_once("# METAEND\n").expect("METAEND");
-    let mut fields: BTreeMap<String, String> = BTreeMap::new();
-    let mut last = String::new();
-    for line in header.lines() {
-        let line = line.strip_prefix('#').expect("a comment");
-        if let Some(more) = line.strip_prefix("  ") {
-            *fields.get_mut(&last).expect("something to continue") += more;
-        } else if let Some((name, value)) = line.trim().split_once(": ") {
-            assert!(name.starts_with("X-Env-"), "{line}");
-            name.clone_into(&mut last);
-            assert!(fields.insert(name.to_owned(), value.to_owned()).is_none(), "{name} twice");
-        } else {
-            assert_eq!(line.trim(), "", "not a field");
-        }
-    }
-    fields
-}
-
-#[test]
-fn layer_of_rpi_image_gen_is_well_formed() {
-    let text = read("rpi-image-gen/layer/k3s-server.yaml");
-    let fields = metadata(&text);
-    assert_eq!(fields["X-Env-Layer-Name"], "k3s-server");
-    let version: Vec<u32> =
-        fields["X-Env-Layer-Version"].split('.').map(|part| part.parse().unwrap()).collect();
-    assert_eq!(version.len(), 3);
-    // Every variable that a hook asks for is declared under the prefix.
-    let prefix = &fields["X-Env-VarPrefix"];
-    let asked = text.matches(&format!("{prefix}_")).count();
-    assert_eq!(asked, text.matches(&format!("{prefix}_enable")).count());
-    for suffix in ["", "-Desc", "-Valid", "-Set"] {
-        assert!(fields.contains_key(&format!("X-Env-Var-enable{suffix}")), "{suffix}");
-    }
-    let yaml: serde_json::Value = parse(&text);
-    let hooks = yaml["mmdebstrap"]["customize-hooks"].as_array().expect("hooks");
-    assert!(hooks.iter().all(serde_json::Value::is_string), "{hooks:#?}");
-    assert!(yaml["mmdebstrap"]["packages"].as_array().is_some_and(|list| !list.is_empty()));
-    // A layer must not ship what would overwrite an operator's edits at every boot.
-    let mut shipped = Vec::new();
-    files(&image(OVERLAY), &mut shipped);
-    assert!(
-        shipped.iter().all(|path| !path.to_string_lossy().contains("overlay/etc/k3s")),
-        "{shipped:?}"
-    );
-}
-
-/// rpi-image-gen takes a layer's files from `NAME.rootfs-overlay` beside `NAME.yaml`, and passes
-/// over a folder of any other name without a word: then data and configuration stay in the slot
-/// that an update leaves behind.
-#[test]
-fn files_of_a_layer_are_where_rpi_image_gen_looks_for_them() {
-    let layers = image("rpi-image-gen/layer");
-    let mut folders = 0;
-    for entry in fs::read_dir(&layers).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            let name = path.file_name().unwrap().to_str().unwrap();
-            let layer = name.strip_suffix(".rootfs-overlay").unwrap_or_else(|| panic!("{name}"));
-            assert!(layers.join(format!("{layer}.yaml")).is_file(), "{name} belongs to no layer");
-            folders += 1;
-        }
-    }
-    assert_eq!(folders, 1);
-}
-
 #[test]
 fn data_and_configuration_are_declared_to_stay_across_slots() {
     let shared = read(&format!("{OVERLAY}/etc/rpi-image-gen/slot-shared.d/k3s-server.conf"));
@@ -108,19 +39,6 @@ fn data_and_configuration_are_declared_to_stay_across_slots() {
             "{path}"
         );
     }
-}
-
-#[test]
-fn configuration_of_rpi_image_gen_names_our_layer() {
-    let config = parse(&read("rpi-image-gen/config/k3s-server.yaml"));
-    let layers = config["layer"].as_object().expect("layers");
-    assert!(layers.values().any(|name| name == "k3s-server"), "{layers:?}");
-}
-
-fn parse(text: &str) -> serde_json::Value {
-    // Of several documents the last one counts, as there.
-    let body = text.rsplit("\n---\n").next().unwrap();
-    serde_yaml::from_str(body).unwrap_or_else(|error| panic!("{error}: {body}"))
 }
 
 /// The card may be edited on any system.

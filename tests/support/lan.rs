@@ -4,14 +4,11 @@
 //! What is cut is lost without a word, as by a broken switch: neither end gets an error. Needs root
 //! and `ip`; the namespaces end with the processes that hold them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
 
-use nix::sched::{CloneFlags, setns};
 use tempfile::TempDir;
 
 use super::process::{Process, Ran, behind};
@@ -172,21 +169,6 @@ impl Lan {
                 self.cut(at, other);
             }
         }
-    }
-
-    /// No link works for so long. Returns the most that it has lasted: a busy machine adds to it.
-    pub fn interrupt(&self, time: Duration) -> Duration {
-        let network = File::open(format!("/proc/{}/ns/net", self.router.pid())).unwrap();
-        let interrupt = move || {
-            setns(network, CloneFlags::CLONE_NEWNET).unwrap();
-            let forward = |on: &str| fs::write("/proc/sys/net/ipv4/ip_forward", on).unwrap();
-            let began = Instant::now();
-            forward("0");
-            thread::sleep(time);
-            forward("1");
-            began.elapsed()
-        };
-        thread::spawn(interrupt).join().unwrap()
     }
 
     /// Everything gets through again.

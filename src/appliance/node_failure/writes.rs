@@ -13,6 +13,7 @@ use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{NodeId, unix_seconds};
 use k3s_server_k3s::handover::lease_policy::LEASE_SECONDS;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
@@ -105,7 +106,8 @@ impl Writer {
         }
         if let Some(member) = fence {
             let id = lease_id_from(self.0.env().entropy.next_u64()).get();
-            let grant = LeaseGrantRequest { ttl: FENCE_SECONDS.try_into().ok()?, id };
+            let seconds = FENCE_SECONDS + Timings::of_process().fence_extension.as_secs();
+            let grant = LeaseGrantRequest { ttl: seconds.try_into().ok()?, id };
             self.propose(Command::LeaseGrant(grant)).await?;
             let fence = PutRequest { key: fence::key(member), lease: id, ..PutRequest::default() };
             txn.success.push(RequestOp { request: Some(Request::RequestPut(fence)) });

@@ -39,6 +39,16 @@ impl Random {
         self.below(100) < percent
     }
 
+    /// Returns true once in `count` calls, on average.
+    pub fn one_in(&mut self, count: usize) -> bool {
+        self.index(count) == 0
+    }
+
+    /// Returns one of the items, which must not be empty.
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.index(items.len())]
+    }
+
     /// Bytes that no compression makes shorter.
     pub fn noise(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];

@@ -63,14 +63,20 @@ pub(super) async fn tls(
     address: SocketAddr,
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
+    let stream = tcp(address).await?;
+    // Names mean nothing here; the verifiers look at the certificate's owner.
+    let name = ServerName::IpAddress(address.ip().into());
+    TlsConnector::from(config).connect(name, stream).await
+}
+
+/// Opens a TCP connection with the socket options that peer traffic needs.
+async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let timeout = u32::try_from(USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     setsockopt(&stream, sockopt::TcpUserTimeout, &timeout)?;
     repeat_often(&stream)?;
-    // Names mean nothing here; the verifiers look at the certificate's owner.
-    let name = ServerName::IpAddress(address.ip().into());
-    TlsConnector::from(config).connect(name, stream).await
+    Ok(stream)
 }
 
 /// Has the kernel repeat a lost message every 200 ms for a while, instead of doubling the pause
@@ -302,4 +308,23 @@ pub(super) async fn connect(
     };
     let late = || Err(Miss::Failed("no answer in time".to_owned()));
     tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| late())
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::socket::getsockopt;
+
+    use super::*;
+
+    /// The simulator's `a_leader_that_is_there_keeps_its_place` shows that a short outage costs no
+    /// election, provided that lost heartbeats are retransmitted without exponential backoff.
+    #[tokio::test]
+    async fn peer_connections_retransmit_at_a_fixed_interval() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = tcp(listener.local_addr().unwrap()).await.unwrap();
+        assert!(SockRef::from(&stream).tcp_thin_linear_timeouts().unwrap());
+        let control = getsockopt(&stream, sockopt::TcpCongestion).unwrap();
+        let control = control.to_string_lossy();
+        assert!(["cubic", "reno"].contains(&control.trim_end_matches('\0')), "{control}");
+    }
 }

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use k3s_server::testkit::Random;
+
 use crate::support::cluster::{Cluster, members};
 use crate::support::events::{
     Code, EventId, Marker, assert_logged, assert_mentions, assert_numbers, contains_all, entries,
@@ -14,7 +16,7 @@ use crate::support::events::{
 use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
 use crate::support::machine::{Machine, until};
-use crate::support::random::Random;
+use crate::support::seed;
 
 /// Nothing of a node is in a directory: at most the lock that was taken.
 pub fn assert_untouched(dir: &Path) {
@@ -71,14 +73,14 @@ fn interrupted(machine: &mut Machine, random: &mut Random, times: usize, usual: 
     for _ in 0..times {
         machine.start();
         // A moment to be killed at, not a synchronisation: any is as good as another.
-        thread::sleep(Duration::from_millis(random.below(usual) as u64));
+        thread::sleep(Duration::from_millis(random.index(usual) as u64));
         machine.kill();
     }
 }
 
 #[test]
 fn founding_and_joining_killed_anywhere_are_finished_by_the_next_start() {
-    let (mut random, _) = Random::from_env("CLUSTER_SEED");
+    let mut random = Random::new(seed::from_env("CLUSTER_SEED"));
     let mut cluster = Cluster::empty();
     let founder = cluster.add();
     founder.configure("cluster-init: true\n");
@@ -103,7 +105,7 @@ fn founding_and_joining_killed_anywhere_are_finished_by_the_next_start() {
 
 #[test]
 fn founder_killed_while_others_join_finds_them_again() {
-    let (mut random, _) = Random::from_env("CLUSTER_SEED");
+    let mut random = Random::new(seed::from_env("CLUSTER_SEED"));
     let mut cluster = Cluster::of(1, "");
     let lines = cluster.machines[0].joining(&cluster.machines[0]);
     for _ in 0..2 {
@@ -112,7 +114,7 @@ fn founder_killed_while_others_join_finds_them_again() {
         joiner.start();
     }
     for _ in 0..4 {
-        thread::sleep(Duration::from_millis(200 + random.below(900) as u64));
+        thread::sleep(Duration::from_millis(200 + random.index(900) as u64));
         cluster.machines[0].kill();
         cluster.machines[0].start();
     }

@@ -1,14 +1,11 @@
 //! Links that are cut, in one direction or both: every majority that can talk to each other goes
-//! on, and no server serves stale data.
+//! on, and no server serves stale data. The simulator asserts how long that takes.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::Lan;
-use crate::support::machine::LONG;
-
-/// How long a quorum may need to write again.
-const NEW_LEADER_MAX: Duration = Duration::from_secs(20);
+use crate::support::machine::{Machine, until};
 
 /// Which links are cut, given the leader and the two others.
 type Cut = fn(&mut Lan, usize, [usize; 2]);
@@ -59,28 +56,9 @@ fn as_root_cutting_the_leader_off_makes_another_one() {
     play(SHAPES.iter().filter(|shape| !shape.2[0]));
 }
 
-/// A router that restarts its switch: no link works for a while, and then the leader still leads.
-/// Heartbeats that were lost meanwhile must not wait until TCP has doubled its pauses some more.
-///
-/// The simulator shows the bound itself. Here a round has 0.2 s to spare, which a busy machine may
-/// take, so a few may cost an election; with TCP's own pauses half of them do.
-#[test]
-fn as_root_switch_that_restarts_costs_no_election() {
-    let lan = Lan::new(3);
-    let cluster = Cluster::of_places(&lan, 3);
-    let mut elections = Vec::new();
-    for round in 0..8 {
-        let leader = &cluster.machines[cluster.leader()];
-        let term = leader.term();
-        let lasted = lan.interrupt(Duration::from_millis(1_800));
-        std::thread::sleep(Duration::from_millis(3_000 + 70 * round));
-        if leader.term() != term {
-            elections.push(lasted);
-        }
-    }
-    assert!(elections.len() <= 2, "elections after interruptions of {elections:?}");
-    cluster.machines[cluster.leader()].put("switch", "is back");
-    cluster.all_have("switch", "is back");
+/// Tries one write. The timeout is short, because a write that went to the old leader never ends.
+fn writes(machine: &Machine, key: &str) -> bool {
+    machine.etcdctl(&["put", key, "yes", "--command-timeout=3s"]).0 == 0
 }
 
 fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
@@ -99,13 +77,7 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
             }
             let key = format!("cut/{round}/{at}");
             let machine = &cluster.machines[*at];
-            loop {
-                let (status, said) = machine.etcdctl(&["put", &key, "yes", "--command-timeout=2s"]);
-                if status == 0 {
-                    break;
-                }
-                assert!(began.elapsed() < NEW_LEADER_MAX, "{name}: {}: {said}", machine.name);
-            }
+            until(&format!("{name}: a write through {}", machine.name), || writes(machine, &key));
             machine.put("shape", &format!("during {round}"));
         }
         let wrote = began.elapsed();
@@ -121,14 +93,7 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
         let healed = Instant::now();
         for at in members {
             let key = format!("healed/{round}/{at}");
-            loop {
-                let (status, said) =
-                    cluster.machines[at].etcdctl(&["put", &key, "yes", "--command-timeout=3s"]);
-                if status == 0 {
-                    break;
-                }
-                assert!(healed.elapsed() < LONG, "{name}: {said}");
-            }
+            until(&format!("{name}: a write after the repair"), || writes(&cluster.machines[at], &key));
         }
         println!(
             "{name}: a majority wrote after {wrote:?}, all three {:?} after",

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,9 +24,6 @@ const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
 /// Longer than a board may be off before it counts as lost.
 const STORE_AWAY: Duration = Duration::from_secs(10);
-
-/// How long a fence lasts by itself.
-const FENCE: Duration = Duration::from_secs(75);
 
 fn encoded(object: &impl Message) -> Vec<u8> {
     let mut value = b"k8s\0".to_vec();
@@ -54,14 +51,11 @@ fn store_apps(machine: &Machine) {
 }
 
 fn read<T: Object>(machine: &Machine, path: &str) -> T {
-    let mut found = None;
     until(path, || {
         let (_, said) = machine.etcdctl(&["get", &format!("{}{path}", T::PREFIX), "-w", "json"]);
         let said: serde_json::Value = serde_json::from_str(&said).unwrap_or_default();
-        found = said["kvs"][0]["value"].as_str().and_then(|it| T::read(&STANDARD.decode(it).ok()?));
-        found.is_some()
-    });
-    found.unwrap()
+        said["kvs"][0]["value"].as_str().and_then(|it| T::read(&STANDARD.decode(it).ok()?))
+    })
 }
 
 /// `etcdctl` with this input. Says whether it has succeeded.
@@ -80,13 +74,7 @@ fn store(machine: &Machine, key: &str, value: &[u8]) {
 }
 
 fn has(machine: &Machine, key: &str, text: &str) -> bool {
-    let mut found = false;
-    until(key, || {
-        let (status, said) = machine.etcdctl(&["get", key, "--print-value-only"]);
-        found = said.contains(text);
-        status == 0
-    });
-    found
+    until(key, || machine.kv().value(key)).contains(text)
 }
 
 /// As an API server makes an object.
@@ -118,6 +106,8 @@ fn cluster(lan: &Lan) -> Cluster {
             Some(&Owners::default().terms(&machine.name, &machine.name)),
         )
         .unwrap();
+        // The fence must not expire during the test, however slow the machine is.
+        machine.environment.push(("K3S_SERVER_TEST_FENCE_EXTENSION", "86400"));
         machine.environment.push(("RUNTIME_DIRECTORY", own.display().to_string().leak()));
     })
 }
@@ -143,7 +133,6 @@ fn as_root_board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it
     assert!(!is_marked(first) && pod(first, "pi-2").is_ready());
     until("a write of its K3s", || creates(lost, "before"));
 
-    let cut = Instant::now();
     lan.isolate(1);
     until("the lease is released", || !has(first, LEASE, "pi-2_a"));
     until("its pod is deleted", || pod(first, "pi-2").metadata.deletion_timestamp.is_some());
@@ -154,19 +143,13 @@ fn as_root_board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it
     until("a write of another K3s", || creates(first, "other"));
     let fence = format!("/k3s-server/fence/{:x}", lost.id());
     let is_fenced = || !first.ctl(&["get", &fence, "--consistency=s"]).is_empty();
-    let has_written = creates(lost, "fenced");
-    // On a slow machine the fence may have run out by now.
-    assert!(!has_written || (FENCE <= cut.elapsed() && !is_fenced()));
+    assert!(!creates(lost, "fenced") && is_fenced());
 
     let mut runs = 0..;
-    until("the fence goes", || {
+    until("the fence is lifted after its K3s has ended", || {
         k3s_starts(lost, runs.next().unwrap());
         !is_fenced()
     });
-    let is_lifted = || lost.log().contains("the K3s that was fenced has ended");
-    if cut.elapsed() < FENCE {
-        until("it went with its K3s", is_lifted);
-    }
     until("a write of its next K3s", || creates(lost, "after"));
 
     store(lost, "/registry/leases/kube-node-lease/pi-2", &lease("pi-2"));

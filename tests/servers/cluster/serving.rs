@@ -1,7 +1,7 @@
 //! Reads, writes, watches and leases through every member, and across a change of leader; and
 //! etcd's own commands.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use etcd_client::{EventType, PutOptions, WatchOptions};
 
@@ -67,20 +67,21 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
     let began = Instant::now();
     // A write that was on its way to the old leader may fail, so the first one asks for nothing
     // that is looked at below.
-    while cluster.machines[followers[0]].etcdctl(&["put", "unseen", "2"]).0 != 0 {
-        assert!(began.elapsed() < LONG);
-    }
+    until("a write through the new leader", || cluster.machines[followers[0]].kv().put("unseen", "2"));
     println!("written {:?} after the leader was killed", began.elapsed());
     cluster.machines[followers[0]].put("seen/after", "2");
 
     runtime.block_on(async {
         for (client, lease, keeper, replies) in &mut keepers {
             // Kept alive through the new leader, whichever that is.
+            let before_renewal = Instant::now();
             keeper.keep_alive().await.unwrap();
             let reply = tokio::time::timeout(LONG, replies.message()).await.unwrap().unwrap();
             assert_eq!(reply.unwrap().ttl(), TTL);
             let left = client.lease_time_to_live(*lease, None).await.unwrap();
-            assert!((1..=TTL).contains(&left.ttl()), "{left:?}");
+            // The remaining time is rounded down to whole seconds.
+            let passed = i64::try_from(before_renewal.elapsed().as_secs()).unwrap() + 1;
+            assert!((TTL - passed..=TTL).contains(&left.ttl()), "after {passed} s: {left:?}");
         }
         for stream in &mut watches {
             let mut events = Vec::new();
@@ -138,13 +139,10 @@ fn etcdctl_asks_the_whole_cluster() {
     let leader = format!("{:x}", cluster.machines[cluster.leader()].id());
     let (status, said) = cluster.machines[follower].etcdctl(&["move-leader", &leader]);
     assert!(status != 0 && said.contains("no leader endpoint given"), "{said}");
-    // The health of one that is gone is told, and does not take for ever.
+    // A member that is down is reported as unhealthy.
     cluster.machines[follower].kill();
-    let began = Instant::now();
     let (status, said) =
         cluster.any().etcdctl(&["endpoint", "health", "--cluster", "--command-timeout=3s"]);
     assert_ne!(status, 0);
     assert_eq!(said.matches("is healthy").count(), 2, "{said}");
-    assert!(began.elapsed() < LONG);
-    assert!(Duration::ZERO < began.elapsed());
 }

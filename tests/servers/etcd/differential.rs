@@ -9,10 +9,12 @@
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
+use k3s_server::testkit::Random;
+
 use crate::etcd::script::Session;
 use crate::support::HANGS;
 use crate::support::etcd::{Etcd, Release};
-use crate::support::random::Random;
+use crate::support::seed;
 use crate::support::{Endpoint, Options, Subject};
 
 /// A run without settings is the same every time: this seed, and so many requests.
@@ -54,7 +56,7 @@ impl Generator {
 
     fn range(&mut self) -> String {
         let key = self.key();
-        match self.random.below(6) {
+        match self.random.index(6) {
             0 | 1 => key,
             2 => format!("{key} prefix"),
             3 => format!("{key} from"),
@@ -66,7 +68,7 @@ impl Generator {
     /// Mostly revisions that exist; some compacted, some from the future.
     fn some_revision(&mut self) -> i64 {
         let span = usize::try_from(self.revision.max(1)).unwrap_or(1);
-        let back = i64::try_from(self.random.below(span.min(40) + 2)).unwrap_or(0);
+        let back = i64::try_from(self.random.index(span.min(40) + 2)).unwrap_or(0);
         self.revision + 1 - back
     }
 
@@ -96,7 +98,7 @@ impl Generator {
         let sort = ["KEY", "VERSION", "CREATE", "MOD", "VALUE"];
         let order = ["NONE", "ASCEND", "DESCEND"];
         if self.random.one_in(3) {
-            let _ = write!(line, " limit={}", self.random.below(5));
+            let _ = write!(line, " limit={}", self.random.index(5));
         }
         if self.random.one_in(3) {
             let _ = write!(line, " rev={}", self.some_revision());
@@ -118,13 +120,13 @@ impl Generator {
     }
 
     fn compare(&mut self) -> String {
-        let end = match self.random.below(8) {
+        let end = match self.random.index(8) {
             0 => " prefix",
             1 => " from",
             _ => "",
         };
-        let (target, value) = match self.random.below(5) {
-            0 => ("version", self.random.below(4).to_string()),
+        let (target, value) = match self.random.index(5) {
+            0 => ("version", self.random.index(4).to_string()),
             1 => ("create", self.some_revision().to_string()),
             2 => ("mod", self.some_revision().to_string()),
             3 => ("lease", self.random.pick(&LEASES).to_string()),
@@ -135,9 +137,9 @@ impl Generator {
     }
 
     fn operations(&mut self, depth: usize) -> String {
-        let count = self.random.below(4);
+        let count = self.random.index(4);
         let operations: Vec<_> = (0..count)
-            .map(|_| match self.random.below(if depth < 2 { 8 } else { 7 }) {
+            .map(|_| match self.random.index(if depth < 2 { 8 } else { 7 }) {
                 0..=2 => self.put(),
                 3 | 4 => self.get(),
                 5 | 6 => self.del(),
@@ -148,7 +150,7 @@ impl Generator {
     }
 
     fn txn(&mut self, depth: usize) -> String {
-        let count = self.random.below(3);
+        let count = self.random.index(3);
         let compares: Vec<_> = (0..count).map(|_| self.compare()).collect();
         let (then, other) = (self.operations(depth), self.operations(depth));
         format!("txn if({}) then({then}) else({other})", compares.join("; "))
@@ -156,7 +158,7 @@ impl Generator {
 
     fn lease(&mut self) -> String {
         let id = *self.random.pick(&LEASES);
-        match self.random.below(6) {
+        match self.random.index(6) {
             0 | 1 => format!("grant 5000 id={id}"),
             2 => format!("revoke {id}"),
             3 => format!("keepalive {id}"),
@@ -168,7 +170,7 @@ impl Generator {
     fn watch(&mut self) -> Vec<String> {
         let stream = *self.random.pick(&STREAMS);
         if self.random.one_in(4) && 0 < self.watchers {
-            let id = self.random.below(usize::try_from(self.watchers).unwrap_or(1));
+            let id = self.random.index(usize::try_from(self.watchers).unwrap_or(1));
             // Which events come before the cancellation is a race, so all that are due come first.
             return vec![
                 format!("watch {stream} drain"),
@@ -180,7 +182,7 @@ impl Generator {
             // etcd never answers a progress request again on a stream that had a watcher canceled by compaction.
             self.single_streams += 1;
             let (stream, range) = (self.single_streams, self.range());
-            let start = 1 + self.random.below(usize::try_from(self.compacted).unwrap_or(1));
+            let start = 1 + self.random.index(usize::try_from(self.compacted).unwrap_or(1));
             let create = format!("watch single{stream} create {range} rev={start}");
             let count = 1 + usize::from(i64::try_from(start).unwrap_or(0) < self.compacted);
             return vec![create, format!("watch single{stream} recv {count}")];
@@ -203,7 +205,7 @@ impl Generator {
 
     /// The next few lines.
     fn lines(&mut self) -> Vec<String> {
-        match self.random.below(60) {
+        match self.random.index(60) {
             0..=17 => vec![self.put()],
             18..=23 => vec![self.del()],
             24..=33 => vec![self.get()],
@@ -378,10 +380,11 @@ fn runtime() -> tokio::runtime::Runtime {
 fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
     let release = Release::newest();
     let seconds = std::env::var("DIFFERENTIAL_SECONDS").ok();
-    let (random, seed) = match &seconds {
-        Some(_) => Random::from_env("DIFFERENTIAL_SEED"),
-        None => Random::from_env_or("DIFFERENTIAL_SEED", SEED),
+    let seed = match &seconds {
+        Some(_) => seed::from_env("DIFFERENTIAL_SEED"),
+        None => seed::from_env_or("DIFFERENTIAL_SEED", SEED),
     };
+    let random = Random::new(seed);
     let requests_max = if seconds.is_some() { usize::MAX } else { REQUESTS };
     let seconds =
         seconds.map_or(HANGS.as_secs(), |text| text.parse().expect("DIFFERENTIAL_SECONDS"));

@@ -12,8 +12,9 @@ use k3s_server::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
 use tonic::transport::Channel;
+use k3s_server::testkit::Random;
 
-use crate::support::random::Random;
+use crate::support::seed;
 use crate::support::{Endpoint, HANGS, Options, Subject};
 
 const SECONDS: u64 = 8;
@@ -104,7 +105,7 @@ async fn check_old_revisions(kv: &mut KvClient<Channel>, ledger: &BTreeMap<Strin
 
 #[test]
 fn acknowledged_writes_survive_being_killed_under_load() {
-    let (mut random, _) = Random::from_env("KILL9_SEED");
+    let mut random = Random::new(seed::from_env("KILL9_SEED"));
     let seconds = std::env::var("KILL9_SECONDS").ok();
     let seconds = seconds.map_or(SECONDS, |text| text.parse().expect("KILL9_SECONDS"));
     let mut subject = Subject::start(&Options::default());

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcd_client::{Client, DeleteOptions, Error};
+use k3s_server::testkit::Random;
 
 use crate::support::etcd::{Etcd, Release};
 use crate::support::machine::Machine;
-use crate::support::random::Random;
 use crate::support::{Endpoint, Options};
 
 /// What is written until there is no room.

@@ -3,15 +3,17 @@
 //!
 //! `FAULT_SEED` draws other faults, and `FAULTS=all` takes every one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k3s_server::testkit::Random;
 use k3s_server::timings::SMALL;
-use serde_json::Value;
 
+use crate::support::seed;
+use crate::support::status::{Condition, Status};
+use crate::system::fake::{self, Start};
 use crate::system::client::ADDRESS;
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::K3S;
+use crate::system::k3s::{K3S, property};
 use crate::system::lab::Lab;
 use crate::system::rollouts::cluster;
 use crate::system::story::CONFIG;
@@ -19,8 +21,6 @@ use crate::system::story::CONFIG;
 /// The units that start by themselves, or that the daemon starts.
 const WAITING: &str = "k3s-server-handover.path k3s-server-role.path k3s-server-turn.path \
                        k3s-server-cluster-address.socket";
-
-const LIMIT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug)]
 enum Fault {
@@ -46,21 +46,32 @@ fn faults(host: &Host, random: &mut Random) -> Vec<Fault> {
     if std::env::var("FAULTS").is_ok_and(|how_many| how_many == "all") {
         return kinds.concat();
     }
-    let mut draw =
-        |kind: &[Fault]| kind[usize::try_from(random.below(kind.len() as u64)).unwrap()].clone();
-    [draw(&kinds[0]), draw(&kinds[1])].into_iter().chain(kinds[2].clone()).collect()
+    [random.pick(&kinds[0]).clone(), random.pick(&kinds[1]).clone()].into_iter().chain(kinds[2].clone()).collect()
 }
 
-/// The conditions that need the owner, but for those of the machine that runs the test.
-fn alarms(host: &Host) -> Vec<String> {
-    std::thread::sleep(Duration::from_millis(500));
-    let (_, said) = host.command(&["k3s-server", "status", "-o", "json"]);
-    let status: Value = serde_json::from_str(&said).unwrap_or_default();
-    let Some(all) = status["cluster"]["conditions"].as_array() else { return vec![said] };
+/// Returns the conditions that need an operator, except those about the machine that runs the test.
+fn alarms(status: &Status) -> Vec<&Condition> {
     let is_ours = |id: &str| !id.starts_with("card-") && id != "clock-wrong";
-    let is_alarm =
-        |one: &&Value| one["severity"] != "notice" && is_ours(one["id"].as_str().unwrap());
-    all.iter().filter(is_alarm).map(|one| one["sentence"].as_str().unwrap().to_owned()).collect()
+    status.conditions().iter().filter(|it| it.severity != "notice" && is_ours(&it.id)).collect()
+}
+
+/// Returns whether `files-missing` is active and names this unit or file.
+fn is_reported_missing(status: &Status, name: &str) -> bool {
+    alarms(status).iter().any(|it| it.id == "files-missing" && it.sentence.contains(name))
+}
+
+/// Waits until K3s is ready, the address has a holder, the certificates are known, and no condition
+/// needs an operator.
+fn all_is_well(host: &Host) {
+    until("all is well", || {
+        let status = host.status();
+        let cluster = &status.json["cluster"];
+        let board = &cluster["boards"][0];
+        board["k3s"] == "ready"
+            && !board["certificates_end"].is_null()
+            && !cluster["address"]["holder"].is_null()
+            && alarms(&status).is_empty()
+    });
 }
 
 /// One server with the cluster's address and K3s' certificates, which misses a thing after so many
@@ -85,92 +96,109 @@ fn start_anew(host: &Host) {
         "systemctl daemon-reload; systemctl stop {K3S} {UNIT} {WAITING}
          systemctl reset-failed; systemctl start --no-block {UNIT} {K3S} {WAITING}"
     ));
-    until("K3s is ready and the address held", || {
-        let (_, said) = host.command(&["k3s-server", "status"]);
-        said.contains("| ready") && said.contains("held by") && said.contains("certificates: ")
-    });
-    until("all is well", || alarms(host).is_empty());
-    // A file is missed only by a daemon that has seen it, and it looks every 4 s.
-    std::thread::sleep(Duration::from_secs(6));
+    all_is_well(host);
 }
 
-/// Plants the fault, looks for `limit`, and mends it. Returns whether it was healed or noticed.
-fn is_noticed(host: &Host, fault: &Fault, limit: Duration) -> bool {
-    let mask = |units: &str| format!("systemctl mask --runtime --quiet {units}");
-    // How to plant it, what a sentence must name, and what succeeds once it is healed.
-    let (plant, named, healed) = match fault {
-        Fault::FileGone(path) if path.ends_with("turn/state") => {
-            (format!("rm {path}"), "k3s-server-turn.service", format!("test -e {path}"))
+fn mask(units: &str) -> String {
+    format!("systemctl mask --runtime --quiet {units}")
+}
+
+/// The daemon misses only files that it has seen. One check covers files and units, so a masked
+/// unit that is reported proves that the daemon has seen the files.
+fn wait_for_inventory(host: &Host) {
+    const PROBE: &str = "k3s-server-role.path";
+    host.shell(&mask(PROBE));
+    until("the daemon has checked its files", || is_reported_missing(&host.status(), PROBE));
+    host.shell(&format!("systemctl unmask --runtime --quiet {PROBE}"));
+}
+
+fn plant(host: &Host, fault: &Fault) {
+    host.shell(&match fault {
+        Fault::FileGone(path) => {
+            wait_for_inventory(host);
+            format!("rm {path}")
         }
-        Fault::FileGone(path) => (format!("rm {path}"), &**path, format!("ls -d {path}")),
-        Fault::UnitGone(unit) => (mask(unit), &**unit, "false".to_owned()),
+        Fault::UnitGone(unit) => mask(unit),
         // Without a bus the daemon must still see what happens to K3s.
-        Fault::BusGone => (
-            format!("{}; systemctl stop dbus.socket dbus {K3S}", mask("dbus.socket dbus.service")),
-            "K3s on pi-1",
-            "false".to_owned(),
-        ),
-        Fault::K3sDies => (
-            format!("systemctl kill --signal=KILL {K3S}"),
-            "K3s on pi-1",
-            format!(
-                "[ $(systemctl show --value -p NRestarts {K3S}) != 0 ] && systemctl is-active {K3S}"
-            ),
-        ),
-    };
-    host.shell(&plant);
-    let (began, mut is_seen) = (Instant::now(), false);
-    while !is_seen && began.elapsed() < limit {
-        is_seen = alarms(host).iter().any(|one| one.contains(named))
-            || host.command(&["sh", "-c", &healed]).0 == 0;
+        Fault::BusGone => {
+            format!("{}; systemctl stop dbus.socket dbus {K3S}", mask("dbus.socket dbus.service"))
+        }
+        Fault::K3sDies => format!("systemctl kill --signal=KILL {K3S}"),
+    });
+}
+
+/// Returns whether the fault was repaired, or is reported by a condition.
+fn is_noticed(host: &Host, fault: &Fault) -> bool {
+    let status = host.status();
+    let is_k3s_reported = || alarms(&status).iter().any(|it| it.id.starts_with("k3s-"));
+    match fault {
+        Fault::FileGone(path) => {
+            let name = if path.ends_with("turn/state") { "k3s-server-turn.service" } else { path };
+            alarms(&status).iter().any(|it| it.sentence.contains(name))
+                || host.command(&["ls", "-d", path]).0 == 0
+        }
+        Fault::UnitGone(unit) => alarms(&status).iter().any(|it| it.sentence.contains(unit)),
+        Fault::BusGone => is_k3s_reported(),
+        Fault::K3sDies => {
+            let is = |name, value| property(host, K3S, name) == value;
+            is_k3s_reported() || (!is("NRestarts", "0") && is("ActiveState", "active"))
+        }
     }
-    host.shell(
-        "find /run/systemd/system -maxdepth 1 -lname /dev/null -delete
-         systemctl daemon-reload; systemctl start dbus",
-    );
-    is_seen
 }
 
 #[test]
-fn every_part_that_a_host_loses_is_back_or_is_not_well() {
+fn every_lost_part_is_restored_or_reported() {
     let lab = server(10);
-    let (host, seed) =
-        (&lab.hosts[0], std::env::var("FAULT_SEED").map_or(1, |it| it.parse().unwrap()));
-    for fault in faults(host, &mut Random::new(seed)) {
-        println!("{fault:?}");
-        assert!(
-            is_noticed(host, &fault, LIMIT),
-            "FAULT_SEED={seed}: {fault:?}: {:?}",
-            alarms(host)
+    let host = &lab.hosts[0];
+    for fault in faults(host, &mut Random::new(seed::from_env_or("FAULT_SEED", 1))) {
+        plant(host, &fault);
+        until(&format!("{fault:?} is noticed"), || is_noticed(host, &fault));
+        host.shell(
+            "find /run/systemd/system -maxdepth 1 -lname /dev/null -delete
+             systemctl daemon-reload; systemctl start dbus",
         );
         start_anew(host);
     }
 }
 
 #[test]
-fn masked_unit_is_told_until_its_remedy_is_followed() {
+fn masked_unit_is_reported_until_its_fix_is_applied() {
     let mut lab = server(10);
     let host = &lab.hosts[0];
     host.shell("systemctl mask --now --quiet k3s-server-turn.path");
-    until("the remedy is shown", || {
-        let (_, said) = host.command(&["k3s-server", "status"]);
-        said.contains("bring a unit back with `systemctl unmask`")
-    });
+    let condition = until("the condition", || host.status().condition("files-missing").cloned());
+    assert!(condition.remedy.contains("systemctl unmask"), "{condition:?}");
 
     host.shell("systemctl unmask k3s-server-turn.path; sync");
     lab.hosts[0].power_cut();
     lab.boot_all();
 
-    let host = &lab.hosts[0];
-    until("K3s is ready", || host.command(&["k3s-server", "status"]).1.contains("| ready"));
-    until("all is well", || alarms(host).is_empty());
-    host.run(&["systemctl", "is-active", "k3s-server-turn.path"]);
+    all_is_well(&lab.hosts[0]);
+    lab.hosts[0].run(&["systemctl", "is-active", "k3s-server-turn.path"]);
 }
 
-/// The planted fault: a server that waits a day before it misses a unit.
+/// Shows that [`is_noticed`] can be false: this server reports a missing unit only after a day.
 #[test]
-fn unit_that_is_missed_too_late_is_found_out() {
+fn fault_that_the_server_does_not_report_counts_as_unnoticed() {
     let lab = server(86_400);
-    let fault = Fault::UnitGone("k3s-server-role.path".to_owned());
-    assert!(!is_noticed(&lab.hosts[0], &fault, Duration::from_secs(20)));
+    let (host, fault) = (&lab.hosts[0], Fault::UnitGone("k3s-server-role.path".to_owned()));
+    plant(host, &fault);
+    // Longer than the other tests' servers need to report it.
+    std::thread::sleep(Duration::from_secs(20));
+    assert!(!is_noticed(host, &fault));
+}
+
+#[test]
+fn k3s_that_exits_at_its_start_is_reported_and_recovers_through_a_slow_start() {
+    let lab = server(10);
+    let host = &lab.hosts[0];
+    fake::set_start(host, Start::Exit { status: 3 });
+    host.command(&["systemctl", "restart", K3S]);
+    until("K3s has exited", || property(host, K3S, "ExecMainStatus") == "3");
+    until("K3s is reported", || alarms(&host.status()).iter().any(|it| it.id.starts_with("k3s-")));
+
+    fake::set_start(host, Start::Slow { seconds: 5 });
+
+    until("K3s is ready", || host.status().json["cluster"]["boards"][0]["k3s"] == "ready");
+    until("the condition ends", || !host.status().has("k3s-not-ready"));
 }
