@@ -59,7 +59,7 @@ fn unwritable_location_is_replaced_through_db_dir() {
 
 #[test]
 fn as_root_start_on_another_users_directory_prints_a_runuser_command() {
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    crate::support::require::root();
     let server = with_data("");
     set_mode(&server.dir, 0o755);
     set_mode(&server.config(), 0o755);
@@ -247,7 +247,7 @@ fn damaged_ca_is_restored() {
 #[test]
 fn as_root_other_accounts_get_access_by_the_printed_fixes() {
     const PERSON: &str = "--reuid=4000 --regid=4000";
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    crate::support::require::root();
     let mut server = with_data("");
     set_mode(&server.dir, 0o755);
     let config = server.config().display().to_string();

@@ -230,7 +230,7 @@ fn second_import_replaces_one_that_was_never_started() {
 
 #[test]
 fn as_root_import_that_another_user_was_refused_works() {
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    crate::support::require::root();
     let (server, db) = with_k3s("");
     let import =
         format!("k3s-server import --config= --db-dir {} {}", text(server.db_dir()), text(&db));
