@@ -7,9 +7,9 @@ use k3s_server::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use prost::Message;
 
-use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::Endpoint;
+use crate::support::load::alone;
 use crate::support::wire::{
     END_STREAM, SETTINGS, WINDOW_UPDATE, Wire, call, frame, message, stream,
 };

@@ -8,10 +8,10 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::Endpoint;
 use crate::support::client;
+use crate::support::load::alone;
 
 /// The server gives a handshake 5 seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(20);

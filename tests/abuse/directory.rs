@@ -15,14 +15,14 @@ use bytes::Bytes;
 use k3s_server::proto::etcdserverpb as pb;
 use k3s_server::timings::SMALL;
 use nix::sys::signal::{self, Signal};
-use nix::unistd::{Pid, Uid};
+use nix::unistd::Pid;
 use prost::Message;
 use tempfile::TempDir;
 
-use crate::support::require;
 use crate::support::client;
 use crate::support::machine::program;
 use crate::support::process::free_ports;
+use crate::support::require;
 use crate::support::{Endpoint, TlsFiles};
 
 const FAILED: i32 = 1;

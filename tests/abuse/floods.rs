@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-use crate::support::load::alone;
 use crate::support::client::{self, serves};
 use crate::support::cluster::Cluster;
+use crate::support::load::alone;
 use crate::support::machine::LONG;
 use crate::support::wire::{
     CONTINUATION, END_HEADERS, HEADERS, RST_STREAM, Wire, block, call, call_headers, frame, stream,

@@ -17,11 +17,11 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::support::load::alone;
-use crate::support::require;
 use crate::support::Options;
 use crate::support::client;
+use crate::support::load::alone;
 use crate::support::machine::Machine;
+use crate::support::require;
 
 /// Longest time until the server notices, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -11,9 +11,9 @@ use prost::Message;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::client;
+use crate::support::load::alone;
 use crate::support::wire::{Wire, call, message, stream};
 
 const CONNECTIONS: usize = 4;

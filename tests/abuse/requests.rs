@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use crate::host::Host;
 use crate::support::client;
-use crate::support::{self, Options, etcd};
+use crate::support::{Options, etcd};
 
 /// What the server is to say.
 #[derive(Clone, Copy, Debug)]

@@ -18,9 +18,9 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::support::load::alone;
 use crate::host::Host;
 use crate::support::client;
+use crate::support::load::alone;
 
 /// Less than the server's patience with calls under way, so that one which waits for that is seen.
 const STOP_MAX: Duration = Duration::from_millis(1_400);

@@ -76,7 +76,9 @@ async fn serve(is_server: bool, has_nodes: bool) -> Result<ExitCode> {
             println!("k3s: {}", Start::HANGING);
             std::future::pending().await
         }
-        Start::Slow { seconds } => tokio::time::sleep(std::time::Duration::from_secs(seconds)).await,
+        Start::Slow { seconds } => {
+            tokio::time::sleep(std::time::Duration::from_secs(seconds)).await
+        }
         Start::Exit { status } => return Ok(ExitCode::from(status)),
     }
     if has_nodes {
@@ -84,9 +86,14 @@ async fn serve(is_server: bool, has_nodes: bool) -> Result<ExitCode> {
     }
     let config = Config::read()?;
     if is_server {
-        config.unknown_keys(config::SERVER_KEYS).for_each(|key| println!("k3s: unknown flag --{key}"));
+        config
+            .unknown_keys(config::SERVER_KEYS)
+            .for_each(|key| println!("k3s: unknown flag --{key}"));
         bootstrap::start_server(&config).await?;
-        println!("{}", format!("k3s: serving with disable: {}", config.value("disable")).trim_end());
+        println!(
+            "{}",
+            format!("k3s: serving with disable: {}", config.value("disable")).trim_end()
+        );
         tokio::spawn(port::listen()?);
     } else {
         // K3s' server ignores an unknown key, but its agent exits.

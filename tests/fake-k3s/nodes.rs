@@ -10,7 +10,7 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use serde_json::json;
 
@@ -80,7 +80,7 @@ fn first_address(node: &str) -> Option<String> {
 }
 
 async fn record(datastore: &Datastore, command: &str) -> Result<()> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
+    let now = UNIX_EPOCH.elapsed()?.as_nanos();
     datastore.put(&format!("/fake-k3s/done/{now}"), command).await
 }
 

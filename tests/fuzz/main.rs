@@ -15,15 +15,14 @@
 mod mutate;
 mod targets;
 
-
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use k3s_server::testkit::Random;
 use mutate::Mutator;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use k3s_server::testkit::Random;
 use targets::Target;
 
 const SEED: u64 = 20_260_101;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::require;
 use crate::files::Board;
+use crate::support::require;
 
 impl Board {
     /// Writes the file with a PC.

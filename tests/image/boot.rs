@@ -3,13 +3,12 @@
 //!
 //! One story, because each emulated boot costs minutes.
 
-use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use crate::support::require;
 use crate::emulated::{Board, Home};
 use crate::files::project;
+use crate::support::require;
 
 /// The account that is typed into Imager.
 const OWNER: &str = "owner";

@@ -96,7 +96,11 @@ fn units_of_the_board_are_understood_by_systemd() {
         fs::write(&copy, text).unwrap();
         names.push(copy);
     }
-    let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).args(&names).output().expect("this test needs systemd-analyze: run .ci/setup");
+    let output = Command::new("systemd-analyze")
+        .args(["verify", "--man=no"])
+        .args(&names)
+        .output()
+        .expect("this test needs systemd-analyze: run .ci/setup");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     let ours: Vec<&str> = said.lines().filter(|line| line.contains("k3s-server-")).collect();
     assert!(ours.is_empty(), "{ours:#?}");

@@ -97,7 +97,8 @@ impl Dialer {
     }
 
     async fn channel(self) -> Result<Channel, tonic::transport::Error> {
-        let endpoint = Channel::from_shared(format!("http://{}", self.address)).expect("an address");
+        let endpoint =
+            Channel::from_shared(format!("http://{}", self.address)).expect("an address");
         endpoint.timeout(Duration::from_secs(60)).connect_with_connector(self).await
     }
 }

@@ -26,7 +26,8 @@ pub fn keep(name: &str, log: &str) {
 /// Saves a log file under the names of its directory and of the file.
 pub fn keep_file(path: &Path) {
     let (dir, file) = (path.parent().and_then(Path::file_name), path.file_name());
-    let name = format!("{}-{}", dir.unwrap_or_default().display(), file.unwrap_or_default().display());
+    let name =
+        format!("{}-{}", dir.unwrap_or_default().display(), file.unwrap_or_default().display());
     if let Ok(log) = fs::read(path) {
         keep(name.trim_start_matches('.'), &String::from_utf8_lossy(&log));
     }

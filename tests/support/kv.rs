@@ -117,7 +117,9 @@ impl Kv {
         loop {
             match client::verified_channel(&self.endpoint).await {
                 Ok(channel) => return Ok(channel),
-                Err(_) if began.elapsed() < CONNECT_TIMEOUT => tokio::time::sleep(4 * BACKOFF).await,
+                Err(_) if began.elapsed() < CONNECT_TIMEOUT => {
+                    tokio::time::sleep(4 * BACKOFF).await
+                }
                 Err(error) => return Err(format!("cannot connect: {error:?}")),
             }
         }

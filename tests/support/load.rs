@@ -57,8 +57,9 @@ pub fn reserve(count: usize) {
         if held.0 == 0 {
             let (began, own) = (Instant::now(), thread::current().id());
             pool.queue.push_back(own);
-            let must_wait =
-                |pool: &mut Pool| pool.queue.front() != Some(&own) || pool.taken + count > *CAPACITY;
+            let must_wait = |pool: &mut Pool| {
+                pool.queue.front() != Some(&own) || pool.taken + count > *CAPACITY
+            };
             pool = CHANGED.wait_timeout_while(pool, WAIT_MAX, must_wait).unwrap().0;
             pool.queue.retain(|waiting| *waiting != own);
             CHANGED.notify_all();

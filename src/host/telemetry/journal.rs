@@ -227,9 +227,9 @@ mod tests {
         const TEST: &str = concat!(module_path!(), "::without_a_socket_lines_go_to_stderr_as_text");
         if !rerun::is_child(TEST) {
             let stderr = run_in_namespace(TEST);
-                let remedy = EventId::ListenFailed.remedy().unwrap();
-                let text = format!("ERROR cannot listen address=[::]:2379\n  fix: {remedy}\n");
-                assert!(stderr.contains(&text), "{stderr}");
+            let remedy = EventId::ListenFailed.remedy().unwrap();
+            let text = format!("ERROR cannot listen address=[::]:2379\n  fix: {remedy}\n");
+            assert!(stderr.contains(&text), "{stderr}");
             return;
         }
         let logs = init(&Logging::default()).unwrap();

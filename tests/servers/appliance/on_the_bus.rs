@@ -14,13 +14,13 @@ use zbus::{OwnedFd, fdo, interface};
 
 use k3s_server::dbus::{ConditionRow, MemberRow};
 
-use crate::support::require;
 use crate::appliance::bus::Bus;
 use crate::support::HANGS;
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::init::Init;
 use crate::support::k3s_port::K3sPort;
 use crate::support::machine::Machine;
+use crate::support::require;
 
 const NAME: &str = "io.k3s.Server1";
 const PATH: &str = "/io/k3s/Server1";

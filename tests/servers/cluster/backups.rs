@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use crate::support::require;
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId, assert_mentions, contains_all, field, find};
 use crate::support::machine::{Machine, until};
+use crate::support::require;
 
 /// A backup is due all the time.
 const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";

@@ -5,11 +5,11 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::require;
 use crate::support::cluster::Cluster;
 use crate::support::events::Code;
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
+use crate::support::require;
 
 /// A small file system in memory.
 struct Card(PathBuf);

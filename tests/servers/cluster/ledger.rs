@@ -114,7 +114,9 @@ impl Load {
     /// Waits until so many more writes were answered.
     pub fn goes_on(&self, more: u64) -> Duration {
         let target = self.acknowledged.load(Ordering::Relaxed) + more;
-        until("writes go on", || target <= self.acknowledged.load(Ordering::Relaxed))
+        let began = Instant::now();
+        until("writes go on", || target <= self.acknowledged.load(Ordering::Relaxed));
+        began.elapsed()
     }
 
     /// Ends the load.

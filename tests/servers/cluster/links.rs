@@ -93,7 +93,9 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
         let healed = Instant::now();
         for at in members {
             let key = format!("healed/{round}/{at}");
-            until(&format!("{name}: a write after the repair"), || writes(&cluster.machines[at], &key));
+            until(&format!("{name}: a write after the repair"), || {
+                writes(&cluster.machines[at], &key)
+            });
         }
         println!(
             "{name}: a majority wrote after {wrote:?}, all three {:?} after",

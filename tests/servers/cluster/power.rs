@@ -6,13 +6,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::require;
 use crate::cluster::healing::damage;
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId};
 use crate::support::fixes::quoted;
 use crate::support::lan::Lan;
 use crate::support::machine::{Machine, until};
+use crate::support::require;
 
 /// A durable checkpoint on every card, as after half an hour.
 fn checkpoints(cluster: &mut Cluster, which: &[usize]) {

@@ -1,9 +1,9 @@
 //! Servers for different processors in one cluster. `make test-arm64` names the other program, with
 //! its emulator, in `OTHER_PROGRAM`.
 
-use crate::support::require;
 use crate::cluster::ledger::Load;
 use crate::support::cluster::Cluster;
+use crate::support::require;
 
 #[test]
 #[ignore = "needs a binary for another processor: make test-arm64"]

@@ -67,7 +67,9 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
     let began = Instant::now();
     // A write that was on its way to the old leader may fail, so the first one asks for nothing
     // that is looked at below.
-    until("a write through the new leader", || cluster.machines[followers[0]].kv().put("unseen", "2"));
+    until("a write through the new leader", || {
+        cluster.machines[followers[0]].kv().put("unseen", "2")
+    });
     println!("written {:?} after the leader was killed", began.elapsed());
     cluster.machines[followers[0]].put("seen/after", "2");
 

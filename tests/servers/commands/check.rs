@@ -6,8 +6,8 @@ use std::process::Command;
 
 use crate::support::events::assert_mentions;
 use crate::support::fixes::{expect_fix, quoted};
-use crate::support::require;
 use crate::support::machine::Machine;
+use crate::support::require;
 
 #[test]
 fn an_empty_disk_has_nothing_to_compare_with_and_stays_empty() {

@@ -21,8 +21,8 @@ use prost::Message as _;
 use sha2::Digest as _;
 
 use crate::etcd::script::Session;
+use crate::support::Options;
 use crate::support::etcd::{Etcd, Release};
-use crate::support::{Options};
 
 const MEMBER: NodeId = NodeId::new(0x1234_5678_9abc_def0);
 const COMPACTED: i64 = 3;

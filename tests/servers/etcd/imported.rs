@@ -14,9 +14,9 @@ use etcd_client::{Client, GetOptions};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::support::require;
 use crate::support::etcd::{Etcd, Release};
 use crate::support::machine::{Machine, program};
+use crate::support::require;
 use crate::support::{Endpoint, Options};
 
 const SAMPLES: &str = "K3S_SAMPLES";

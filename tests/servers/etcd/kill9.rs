@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use k3s_server::proto::etcdserverpb as pb;
+use k3s_server::testkit::Random;
 use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
 use tonic::transport::Channel;
-use k3s_server::testkit::Random;
 
 use crate::support::seed;
 use crate::support::{Endpoint, HANGS, Options, Subject};

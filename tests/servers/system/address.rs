@@ -3,8 +3,6 @@
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::Value;
-
 use crate::support::lan::inside;
 use crate::system::client::{ADDRESS, Client, DROP_ALL, SIGNAL_UNIT, cluster, has, serves};
 use crate::system::host::{Host, UNIT, until};
@@ -20,12 +18,16 @@ fn is_in_certificates(host: &Host, address: &str) -> bool {
     host.shell(ours).contains(address) && host.shell(told).contains(address)
 }
 
-/// As the host's own daemon sees it.
+/// Returns the state of the host's K3s as its own daemon sees it; `None` if the daemon is silent.
+fn k3s_state(host: &Host) -> Option<String> {
+    let status = host.status().json;
+    let own =
+        status["cluster"]["boards"].as_array()?.iter().find(|it| it["name"] == host.name())?;
+    own["k3s"].as_str().map(str::to_owned)
+}
+
 fn k3s_is_ready(host: &Host) -> bool {
-    let (_, said) = host.command(&["k3s-server", "status", "-o", "json"]);
-    let status: Value = serde_json::from_str(&said).unwrap_or_default();
-    let mut boards = status["cluster"]["boards"].as_array().into_iter().flatten();
-    boards.any(|board| board["name"] == host.name() && board["k3s"] == "ready")
+    k3s_state(host).is_some_and(|state| state == "ready")
 }
 
 /// The files of k3s-server with their times, and the number of its lines in the journal.
@@ -124,8 +126,7 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     }
     client.answered_by("the last server answers", |host| host == last);
     lab.hosts[last].shell("systemctl kill -s KILL k3s");
-    // Until it has noticed.
-    std::thread::sleep(Duration::from_secs(4));
+    until("the daemon has noticed", || k3s_state(&lab.hosts[last]).is_some_and(|it| it != "ready"));
     until("it holds the address without K3s and quorum", || has(&lab.hosts[last], ADDRESS));
 
     lab.hosts[last].power_cut();

@@ -10,8 +10,8 @@ use k3s_server::timings::SMALL;
 
 use crate::support::seed;
 use crate::support::status::{Condition, Status};
-use crate::system::fake::{self, Start};
 use crate::system::client::ADDRESS;
+use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, property};
 use crate::system::lab::Lab;
@@ -46,7 +46,10 @@ fn faults(host: &Host, random: &mut Random) -> Vec<Fault> {
     if std::env::var("FAULTS").is_ok_and(|how_many| how_many == "all") {
         return kinds.concat();
     }
-    [random.pick(&kinds[0]).clone(), random.pick(&kinds[1]).clone()].into_iter().chain(kinds[2].clone()).collect()
+    [random.pick(&kinds[0]).clone(), random.pick(&kinds[1]).clone()]
+        .into_iter()
+        .chain(kinds[2].clone())
+        .collect()
 }
 
 /// Returns the conditions that need an operator, except those about the machine that runs the test.

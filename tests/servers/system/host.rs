@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-pub use crate::support::machine::{LONG, until};
 use crate::support::kv::Kv;
+pub use crate::support::machine::{LONG, until};
 use crate::support::process::{Process, Ran};
 use crate::support::status::Status;
 use crate::support::{Endpoint, TlsFiles, evidence};

@@ -1,10 +1,10 @@
 //! A K3s that came another way: under another unit's name, in another directory, on a host without
 //! D-Bus, or with its own etcd on our ports.
 
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, TOKEN, boot, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::fake;
 use crate::system::story::CONFIG;
 
 const HANDOVER: &str = "k3s-server-handover.service";

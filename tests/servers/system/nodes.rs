@@ -2,10 +2,10 @@
 
 use prost::encoding::bytes::encode;
 
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::fake;
 use crate::system::story::CONFIG;
 
 /// A pod's container below its shim, as containerd leaves them. It takes a second to end.

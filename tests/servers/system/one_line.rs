@@ -56,7 +56,8 @@ impl Publisher {
         fs::write(home.join("k3s-server.deb"), first).unwrap();
         run(Command::new(root().join("packaging/board/build")).arg(home));
         publisher.publish("old");
-        let wrapper = WRAPPER.replace("\nexec ", &format!("\n{}={RELEASE} exec ", fake_k3s::VERSION));
+        let wrapper =
+            WRAPPER.replace("\nexec ", &format!("\n{}={RELEASE} exec ", fake_k3s::VERSION));
         publisher.site.release(RELEASE, &wrapper);
         publisher.site.put("channels/stable", RELEASE);
         for host in hosts {

@@ -1,9 +1,8 @@
 //! A real K3s on the store, where the environment names one: `K3S=/path/to/k3s`. It runs without
 //! kubelets, which need more than these hosts have.
 
-
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, TOKEN, boot_with, real_binary, property, ready};
+use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready, real_binary};
 use crate::system::lab::Lab;
 use crate::system::rollouts::{TURN, patience};
 use crate::system::story::{CONFIG, leader_of};

@@ -6,10 +6,10 @@ use std::time::Duration;
 use k3s_server::timings::SMALL;
 use serde_json::Value;
 
+use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{self, K3S, TOKEN, journal, property};
 use crate::system::lab::Lab;
-use crate::system::fake::{self, Start};
 use crate::system::story::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";

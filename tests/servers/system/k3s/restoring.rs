@@ -1,8 +1,7 @@
 //! `k3s-server restore` on one host: the other servers and their K3s follow, also one that was off.
 
-
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, TOKEN, boot, boot_with, real_binary, journal, property, ready};
+use crate::system::k3s::{K3S, TOKEN, boot, boot_with, journal, property, ready, real_binary};
 use crate::system::lab::Lab;
 use crate::system::real_k3s::{WITHOUT_KUBELET, serves};
 use crate::system::story::CONFIG;
