@@ -1,5 +1,5 @@
-//! Answers that are asked for and never read. They cost a few kilobytes to ask for and megabytes to
-//! hold.
+//! Clients that request large responses and never read them. Each request costs the client a few
+//! kilobytes, and would cost the server megabytes.
 
 use std::time::{Duration, Instant};
 
@@ -22,46 +22,45 @@ const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 
-/// Each answer is so large.
+/// The number of values in each response.
 const VALUES: usize = 4;
 const VALUE_BYTES: usize = 1 << 20;
 const CALLS: u32 = 400;
 
-/// Well-behaved clients are served meanwhile, for so long.
+/// The time for which a well-behaved client measures the server.
 const MEANWHILE: Duration = Duration::from_secs(2);
 
-/// A read of one key is answered within this, on a busy machine. One that was held up behind
-/// megabytes would wait until the client that does not read them lost its connection, which takes 5
-/// s.
-const PROMPT: Duration = Duration::from_secs(4);
+/// The time limit of a single-key read. A read that was queued behind the unread responses would
+/// wait 5 s, until the server closes their connection.
+const LATENCY_MAX: Duration = Duration::from_secs(4);
 
-/// The same of a short list.
-const PROMPT_LIST: Duration = Duration::from_secs(5);
+/// The time limit of a short list.
+const LIST_LATENCY_MAX: Duration = Duration::from_secs(5);
 
-/// The budget for answers is 64 MiB. Beside it there are an idle server, its caches, and what
-/// glibc's allocator keeps of what was free in each of its arenas, which is more than as much
-/// again. Without the budget it would be 2 GiB.
+/// The budget for responses is 64 MiB. The limit also covers an idle server, its caches, and the
+/// freed memory that glibc keeps in its arenas, which is more than the budget again. Without the
+/// budget, the server would need 2 GiB.
 const RSS_MIB_MAX: u64 = 256;
 
-/// How a client does not read.
+/// The way in which a client fails to read.
 #[derive(Clone, Copy, Debug)]
-enum Deafness {
-    /// It leaves the socket full.
+enum Stall {
+    /// The client leaves its socket full.
     Socket,
-    /// So, but it said that anything may be sent.
+    /// The client leaves its socket full, and has announced the largest flow-control window.
     SocketWithEndlessWindow,
-    /// It reads the socket and never opens a window.
+    /// The client reads its socket, but never extends the flow-control window.
     Window,
 }
 
-const ALL: [Deafness; 3] = [Deafness::Socket, Deafness::SocketWithEndlessWindow, Deafness::Window];
+const ALL: [Stall; 3] = [Stall::Socket, Stall::SocketWithEndlessWindow, Stall::Window];
 
-async fn connect(endpoint: &Endpoint, deafness: Deafness) -> Wire {
-    let mut wire = match deafness {
-        Deafness::Socket | Deafness::SocketWithEndlessWindow => Wire::deaf(endpoint).await,
-        Deafness::Window => Wire::listening(endpoint).await,
+async fn connect(endpoint: &Endpoint, stall: Stall) -> Wire {
+    let mut wire = match stall {
+        Stall::Socket | Stall::SocketWithEndlessWindow => Wire::deaf(endpoint).await,
+        Stall::Window => Wire::listening(endpoint).await,
     };
-    if matches!(deafness, Deafness::SocketWithEndlessWindow) {
+    if matches!(stall, Stall::SocketWithEndlessWindow) {
         let window = [&[0, 4][..], &0x7fff_ffff_u32.to_be_bytes()].concat();
         wire.send(&frame(SETTINGS, 0, 0, &window)).await.unwrap();
         let more = (0x7fff_ffff_u32 - 65_535).to_be_bytes();
@@ -70,7 +69,7 @@ async fn connect(endpoint: &Endpoint, deafness: Deafness) -> Wire {
     wire
 }
 
-/// Asks for the same again and again.
+/// Sends the same request `calls` times.
 async fn ask(wire: &mut Wire, calls: u32, path: &str, request: &impl Message) {
     let request = request.encode_to_vec();
     let taken = wire
@@ -101,7 +100,7 @@ async fn get(host: &Host, range: pb::RangeRequest) -> (Duration, usize) {
     (start.elapsed(), answer.kvs.iter().map(|kv| kv.value.len()).sum())
 }
 
-/// What well-behaved clients see while others misbehave.
+/// The worst latencies and memory use that a well-behaved client saw during the abuse.
 #[derive(Debug, Default)]
 struct Meanwhile {
     slowest_get: Duration,
@@ -125,24 +124,24 @@ async fn meanwhile(host: &Host) -> Meanwhile {
     seen
 }
 
-async fn is_bounded(host: &mut Host, calm: u64, what: &str) {
+async fn is_bounded(host: &mut Host, idle_mib: u64, what: &str) {
     let seen = meanwhile(host).await;
-    println!("{what}: {calm} MiB before, then {seen:?}");
+    println!("{what}: {idle_mib} MiB before, then {seen:?}");
     assert!(seen.rss_mib_max <= RSS_MIB_MAX, "{what}: {seen:?}");
-    assert!(seen.slowest_get <= PROMPT, "{what}: {seen:?}");
-    assert!(seen.slowest_list <= PROMPT_LIST, "{what}: {seen:?}");
+    assert!(seen.slowest_get <= LATENCY_MAX, "{what}: {seen:?}");
+    assert!(seen.slowest_list <= LIST_LATENCY_MAX, "{what}: {seen:?}");
     host.is_well().await;
 }
 
-/// One connection asks 400 times for 4 MiB and reads nothing, in each way of not reading.
-async fn nobody_reads(path: &str, request: impl Message) {
-    for deafness in ALL {
+/// Requests 4 MiB 400 times on one connection and reads nothing, once for each [`Stall`].
+async fn is_bounded_when_unread(path: &str, request: impl Message) {
+    for stall in ALL {
         let mut host = with_big_values().await;
-        let calm = host.rss_mib();
-        let mut wire = connect(host.endpoint(), deafness).await;
+        let idle_mib = host.rss_mib();
+        let mut wire = connect(host.endpoint(), stall).await;
         ask(&mut wire, CALLS, path, &request).await;
 
-        is_bounded(&mut host, calm, &format!("400 of {path}, {deafness:?}")).await;
+        is_bounded(&mut host, idle_mib, &format!("400 of {path}, {stall:?}")).await;
 
         drop(wire);
         host.is_well().await;
@@ -151,24 +150,24 @@ async fn nobody_reads(path: &str, request: impl Message) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ranges_that_nobody_reads_are_bounded_and_others_are_served() {
+async fn unread_ranges_are_bounded() {
     alone();
-    nobody_reads(RANGE, everything_big()).await;
+    is_bounded_when_unread(RANGE, everything_big()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn range_streams_that_nobody_reads_are_bounded() {
+async fn unread_range_streams_are_bounded() {
     alone();
-    nobody_reads(RANGE_STREAM, everything_big()).await;
+    is_bounded_when_unread(RANGE_STREAM, everything_big()).await;
 }
 
-/// What a write answers is made where it is applied, which cannot wait.
+/// The response to a write is built while the write is applied, which cannot wait for memory.
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_whose_answers_nobody_reads_are_bounded() {
+async fn unread_write_responses_are_bounded() {
     alone();
     let op = |request| pb::RequestOp { request: Some(request) };
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-    nobody_reads(
+    is_bounded_when_unread(
         TXN,
         pb::TxnRequest {
             success: vec![
@@ -182,11 +181,11 @@ async fn writes_whose_answers_nobody_reads_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn previous_values_that_nobody_reads_are_bounded() {
+async fn unread_previous_values_are_bounded() {
     let host = with_big_values().await;
-    let calm = host.rss_mib();
-    let mut wire = connect(host.endpoint(), Deafness::Socket).await;
-    // Nothing is there to be deleted after the first, but none of them can know.
+    let idle_mib = host.rss_mib();
+    let mut wire = connect(host.endpoint(), Stall::Socket).await;
+    // Only the first delete finds keys, but the server cannot know that when it admits the others.
     let delete =
         pb::DeleteRangeRequest { key: "big/".into(), range_end: "big0".into(), prev_kv: true };
     ask(&mut wire, CALLS, DELETE, &delete).await;
@@ -198,14 +197,14 @@ async fn previous_values_that_nobody_reads_are_bounded() {
     tokio::time::timeout(Duration::from_secs(10), gone)
         .await
         .expect("the first delete was applied");
-    assert!(host.rss_mib() <= RSS_MIB_MAX, "{calm} MiB, then {}", host.rss_mib());
+    assert!(host.rss_mib() <= RSS_MIB_MAX, "{idle_mib} MiB, then {}", host.rss_mib());
     drop(wire);
     host.stops().await;
 }
 
-/// All history, 400 times, to a client that hears nothing of it.
+/// A client requests the whole history 400 times and reads none of it.
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_of_history_that_nobody_reads_are_bounded() {
+async fn unread_watch_history_is_bounded() {
     alone();
     let create = pb::WatchCreateRequest {
         key: "big/".into(),
@@ -218,10 +217,10 @@ async fn watches_of_history_that_nobody_reads_are_bounded() {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
     let request = request.encode_to_vec();
-    for deafness in ALL {
+    for stall in ALL {
         let mut host = with_big_values().await;
-        let calm = host.rss_mib();
-        let mut wire = connect(host.endpoint(), deafness).await;
+        let idle_mib = host.rss_mib();
+        let mut wire = connect(host.endpoint(), stall).await;
         // The streams stay open.
         let open = |number| {
             let id = stream(number);
@@ -229,7 +228,7 @@ async fn watches_of_history_that_nobody_reads_are_bounded() {
         };
         assert_eq!(wire.flood(CALLS, open).await, CALLS);
 
-        is_bounded(&mut host, calm, &format!("400 watches, {deafness:?}")).await;
+        is_bounded(&mut host, idle_mib, &format!("400 watches, {stall:?}")).await;
 
         drop(wire);
         host.is_well().await;
@@ -238,24 +237,24 @@ async fn watches_of_history_that_nobody_reads_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_and_descriptors_that_nobody_reads_are_bounded() {
+async fn unread_snapshots_and_descriptors_are_bounded() {
     alone();
     let file = b"rpc.proto";
     // ServerReflectionRequest.file_by_filename.
     let descriptor = [&[0x1a, u8::try_from(file.len()).unwrap()][..], file].concat();
-    for deafness in ALL {
+    for stall in ALL {
         let mut host = with_big_values().await;
-        let calm = host.rss_mib();
-        let mut backups = connect(host.endpoint(), deafness).await;
+        let idle_mib = host.rss_mib();
+        let mut backups = connect(host.endpoint(), stall).await;
         ask(&mut backups, CALLS, SNAPSHOT, &pb::SnapshotRequest::default()).await;
-        let mut descriptors = connect(host.endpoint(), deafness).await;
+        let mut descriptors = connect(host.endpoint(), stall).await;
         let open = |number| {
             let id = stream(number);
             [call(id, REFLECTION), message(id, END_STREAM, &descriptor)].concat()
         };
         assert_eq!(descriptors.flood(4_000, open).await, 4_000);
 
-        is_bounded(&mut host, calm, &format!("backups and descriptors, {deafness:?}")).await;
+        is_bounded(&mut host, idle_mib, &format!("backups and descriptors, {stall:?}")).await;
 
         drop((backups, descriptors));
         host.is_well().await;
@@ -263,11 +262,11 @@ async fn backups_and_descriptors_that_nobody_reads_are_bounded() {
     }
 }
 
-/// Told to stop, the server does not wait for clients that take nothing.
+/// A stopping server does not wait for clients that do not read.
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_do_not_keep_the_server_from_stopping() {
+async fn unread_responses_do_not_block_the_shutdown() {
     alone();
-    for deafness in ALL {
+    for stall in ALL {
         let host = with_big_values().await;
         let mut wires = Vec::new();
         for (path, request) in [
@@ -275,7 +274,7 @@ async fn answers_that_nobody_reads_do_not_keep_the_server_from_stopping() {
             (RANGE_STREAM, everything_big().encode_to_vec()),
             (SNAPSHOT, Vec::new()),
         ] {
-            let mut wire = connect(host.endpoint(), deafness).await;
+            let mut wire = connect(host.endpoint(), stall).await;
             let open = |number| {
                 let id = stream(number);
                 [call(id, path), message(id, END_STREAM, &request)].concat()
@@ -283,39 +282,40 @@ async fn answers_that_nobody_reads_do_not_keep_the_server_from_stopping() {
             assert_eq!(wire.flood(20, open).await, 20);
             wires.push(wire);
         }
-        // They are at work: another connection was answered after theirs were asked.
+        // A response on another connection shows that the server has begun on the earlier requests.
         get(&host, everything_big()).await;
 
         let start = Instant::now();
         host.stops().await;
 
-        // Two seconds on an idle machine. Without the cut it waits for ever.
-        println!("{deafness:?}: stopped in {:?}", start.elapsed());
-        assert!(start.elapsed() < Duration::from_secs(30), "{deafness:?}: {:?}", start.elapsed());
+        // The stop takes two seconds on an idle machine. It would never end if the server did not
+        // close the connections.
+        println!("{stall:?}: stopped in {:?}", start.elapsed());
+        assert!(start.elapsed() < Duration::from_secs(30), "{stall:?}: {:?}", start.elapsed());
         drop(wires);
     }
 }
 
-/// Sixty connections want 2 GiB. None of them reads, so all of the room is taken, yet a client that
-/// wants little gets it at once; and one that wants much gets it when the first of them have lost
-/// their connection.
+/// Sixty connections request 2 GiB and read nothing, which exhausts the budget. A small request is
+/// still served at once, and a large one as soon as the server has closed some of those
+/// connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_connections_that_do_not_read_leave_room_for_one_that_does() {
+async fn many_stalled_connections_do_not_starve_a_reading_client() {
     const CONNECTIONS: u32 = 60;
     alone();
-    for deafness in ALL {
+    for stall in ALL {
         let mut host = with_big_values().await;
-        let calm = host.rss_mib();
+        let idle_mib = host.rss_mib();
         let mut wires = Vec::new();
         for _ in 0..CONNECTIONS {
-            let mut wire = connect(host.endpoint(), deafness).await;
+            let mut wire = connect(host.endpoint(), stall).await;
             ask(&mut wire, 8, RANGE, &everything_big()).await;
             wires.push(wire);
         }
 
         let mut slowest = Duration::ZERO;
         let mut rss_mib_max = 0;
-        // Another connection, so that one's wait is not the other's.
+        // The list uses its own connection, so that it cannot delay the small reads.
         let channel = crate::support::client::channel(host.endpoint()).await.unwrap();
         let listed = async move {
             let mut kv =
@@ -339,11 +339,11 @@ async fn many_connections_that_do_not_read_leave_room_for_one_that_does() {
             assert!(start.elapsed() < Duration::from_secs(30), "a list was never answered");
         }
         println!(
-            "60 connections, {deafness:?}: list after {:?}, slowest get {slowest:?}, {calm} MiB, then {rss_mib_max}",
+            "60 connections, {stall:?}: list after {:?}, slowest get {slowest:?}, {idle_mib} MiB, then {rss_mib_max}",
             start.elapsed()
         );
-        assert!(slowest <= PROMPT, "{slowest:?}");
-        assert!(rss_mib_max <= RSS_MIB_MAX, "{calm} MiB, then {rss_mib_max}");
+        assert!(slowest <= LATENCY_MAX, "{slowest:?}");
+        assert!(rss_mib_max <= RSS_MIB_MAX, "{idle_mib} MiB, then {rss_mib_max}");
         drop(wires);
         host.is_well().await;
         host.stops().await;

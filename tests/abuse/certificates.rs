@@ -1,4 +1,5 @@
-//! Who may not come in: no certificate, a stranger's, an old one, another role's, and no TLS at all.
+//! Clients that the server must reject: those with no certificate, a foreign or expired one, one
+//! for another role, or no TLS at all.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use crate::support::TlsFiles;
 use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
 use crate::support::client;
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
-fn strangers(dir: &Path) -> Vec<(&'static str, Shown)> {
+fn invalid_certificates(dir: &Path) -> Vec<(&'static str, Shown)> {
     let client = uri(dir, "client");
     let own = authority(dir);
     let good = Wish::of(&client);
@@ -41,14 +42,15 @@ fn files(host: &Host) -> TlsFiles {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_turned_away_in_the_handshake() {
+async fn invalid_certificates_are_rejected_in_the_handshake() {
     let mut host = Host::with_tls().await;
     let files = files(&host);
     let dir = files.ca.parent().unwrap().to_owned();
-    for (what, shown) in strangers(&dir) {
+    for (what, shown) in invalid_certificates(&dir) {
         let config = Arc::new(client::tls_with(&files, shown));
-        let refused = timeout(PATIENCE, async {
-            // With TLS 1.3 the client is done before the server has looked at its certificate.
+        let refused = timeout(TIMEOUT, async {
+            // With TLS 1.3, the client finishes its handshake before the server has checked the
+            // client's certificate.
             match client::dial(&host.endpoint().address, Some(config)).await {
                 Err(_) => true,
                 Ok(mut stream) => {
@@ -59,7 +61,8 @@ async fn strangers_are_turned_away_in_the_handshake() {
         });
         assert!(refused.await.expect("an answer in time"), "{what} was let in");
     }
-    // The same maker's certificate with the right contents does get in: the others failed for their own faults.
+    // A valid certificate from the same generator is accepted, so the others were rejected for
+    // their defects.
     let shown = Wish::of(&uri(&dir, "client")).issue(&authority(&dir));
     let config = client::tls_with(&files, shown);
     let channel = client::channel_with(&host.endpoint().address, Some(config)).await.unwrap();
@@ -70,7 +73,7 @@ async fn strangers_are_turned_away_in_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_tls_is_dropped() {
+async fn connections_without_tls_are_closed() {
     let mut host = Host::with_tls().await;
     let client_hello = [22, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
     let noise: Vec<u8> = (0..100_000_u32).map(|n| (n * 167 % 251) as u8).collect();
@@ -87,7 +90,7 @@ async fn what_is_not_tls_is_dropped() {
         let mut stream = TcpStream::connect(&host.endpoint().address).await.unwrap();
         drop(stream.write_all(&bytes).await);
         let mut answer = Vec::new();
-        let ended = timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+        let ended = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
         assert!(ended.is_ok(), "{what}: the connection stays");
         assert!(answer.len() < 100, "{what}: answered with {} bytes", answer.len());
     }

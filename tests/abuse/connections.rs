@@ -1,4 +1,4 @@
-//! Connections that do nothing, or next to nothing, in great number.
+//! Large numbers of connections that send little or nothing.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +13,14 @@ use crate::support::Endpoint;
 use crate::support::client;
 use crate::support::load::alone;
 
-/// The server gives a handshake 5 seconds.
+/// The time within which the server must close a stalled handshake. Its own timeout is 5 seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(20);
 
-/// More than any cluster has, less than the server's own limit.
+/// More connections than any cluster has, and fewer than the server's limit.
 const IDLE: usize = 1_200;
 
-/// Makes room for sockets, as far as the machine allows; how many connections fit.
-fn room_for(connections: usize) -> usize {
+/// Raises the limit of open files as far as possible, and returns how many of the connections fit.
+fn connections_that_fit(connections: usize) -> usize {
     const OTHERS: u64 = 200;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     let wanted = (connections as u64 + OTHERS).max(soft).min(hard);
@@ -29,7 +29,7 @@ fn room_for(connections: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handshakes_that_never_end_delay_nobody_and_are_given_up() {
+async fn stalled_handshakes_time_out_without_delaying_other_clients() {
     alone();
     let mut host = Host::with_tls().await;
     let beginnings: [&[u8]; 3] = [&[], &[22], &[22, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]];
@@ -42,7 +42,7 @@ async fn handshakes_that_never_end_delay_nobody_and_are_given_up() {
     }
 
     host.is_well().await;
-    // A newcomer is served too, while the slow ones still hold their places.
+    // A new client is served too, while the stalled handshakes still occupy their slots.
     let newcomer = client::channel(host.endpoint()).await.unwrap();
     let health = client::call(&newcomer, "/grpc.health.v1.Health/Check", bytes::Bytes::new());
     timeout(Duration::from_secs(3), health).await.expect("in time").expect("a healthy server");
@@ -58,16 +58,15 @@ async fn handshakes_that_never_end_delay_nobody_and_are_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_idle_connections_disturb_nobody() {
+async fn a_thousand_idle_connections_do_not_affect_other_clients() {
     let mut host = Host::with_tls().await;
-    let (calm, count) = (host.rss_mib(), room_for(IDLE));
+    let (idle_mib, count) = (host.rss_mib(), connections_that_fit(IDLE));
     let mut connections = connect(host.endpoint(), count).await;
-    println!("{} idle connections: {} MiB more", connections.len(), host.rss_mib() - calm);
+    println!("{} idle connections: {} MiB more", connections.len(), host.rss_mib() - idle_mib);
 
     host.is_well().await;
 
-    // They were not dropped behind our back: a few of them, picked from all over, still speak
-    // HTTP/2.
+    // The server has not closed the idle connections: a sample of them still speaks HTTP/2.
     for stream in connections.iter_mut().step_by(97) {
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
         let mut header = [0; 9];
@@ -93,13 +92,16 @@ async fn connect(endpoint: &Endpoint, count: usize) -> Vec<Box<dyn client::Strea
     connected
 }
 
-/// Beyond the limit newcomers are turned away at once, and there is room again when a connection
-/// closes.
+/// Beyond the limit, the server closes new connections at once. It accepts them again when others
+/// close.
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_beyond_the_limit_are_refused_and_nobody_else_suffers() {
+async fn connections_beyond_the_limit_are_refused() {
     const LIMIT: usize = 2_048;
     let mut host = Host::plain().await;
-    assert!(room_for(LIMIT + 64) >= LIMIT + 64, "this test needs a higher `ulimit -Hn`");
+    assert!(
+        connections_that_fit(LIMIT + 64) >= LIMIT + 64,
+        "this test needs a higher `ulimit -Hn`"
+    );
     let mut open = Vec::new();
     let mut refused = 0;
     for _ in 0..LIMIT + 64 {
@@ -107,7 +109,7 @@ async fn connections_beyond_the_limit_are_refused_and_nobody_else_suffers() {
             refused += 1;
             continue;
         };
-        // A connection that is let in hears nothing; one that is not hears the end.
+        // An accepted connection receives nothing, and a refused one is closed.
         let mut byte = [0];
         if LIMIT - 8 < open.len()
             && let Ok(Ok(0) | Err(_)) =
@@ -123,7 +125,7 @@ async fn connections_beyond_the_limit_are_refused_and_nobody_else_suffers() {
     }
     assert!(3 <= refused, "{} connections were let in", open.len());
 
-    // The well-behaved client was there before.
+    // The well-behaved client connected before the limit was reached.
     host.is_well().await;
     drop(open);
     host.is_well().await;

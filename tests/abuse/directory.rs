@@ -1,5 +1,5 @@
-//! A data directory that is missing, in use, not ours, not readable, or not what it was: the server says what it found,
-//! what it expected and what to do; ends with the right status; and leaves everything as it was.
+//! A data directory that is missing, in use, owned by another user, unreadable or damaged. The
+//! server must name the file, print a fix, exit with the right status, and change nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,28 +20,30 @@ use prost::Message;
 use tempfile::TempDir;
 
 use crate::support::client;
+use crate::support::events::{EventId, assert_mentions, find};
 use crate::support::machine::program;
 use crate::support::process::free_ports;
 use crate::support::require;
 use crate::support::{Endpoint, TlsFiles};
 
+const READY: &str = " event=Ready";
 const FAILED: i32 = 1;
 const CONFIGURATION: i32 = 78;
 
-/// Longest time until a server ends or serves.
-const PATIENCE: Duration = crate::support::HANGS;
+/// The timeout for a server to exit or to become ready.
+const TIMEOUT: Duration = crate::support::HANGS;
 
 /// The uid of `nobody`.
-const STRANGER: u32 = 65_534;
+const OTHER_USER: u32 = 65_534;
 
-/// How a start ended.
+/// The result of one start.
 struct Ended {
-    /// `None` if it served, and was stopped.
+    /// The exit status, or `None` if the server became ready and the test stopped it.
     status: Option<i32>,
     printed: String,
 }
 
-/// What to do with a server that serves, before it is stopped.
+/// A function that uses a ready server before the test stops it.
 type WhileServing<'a> = &'a dyn Fn(&Endpoint);
 
 /// A start of the server on a directory.
@@ -85,12 +87,12 @@ impl<'a> Start<'a> {
         Endpoint { address: client, metrics_address: metrics, tls: Some(tls) }
     }
 
-    /// Waits until it ends, or stops it once it serves.
+    /// Starts the server, and waits until it exits. A server that becomes ready is stopped.
     fn run(&self) -> Ended {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let mut child = self.command(&log).spawn().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut served = false;
         loop {
             let printed = || fs::read_to_string(&log).unwrap();
@@ -103,7 +105,7 @@ impl<'a> Start<'a> {
                 }
                 return Ended { status: Some(status.code().expect("an exit code")), printed };
             }
-            if !served && printed().contains("ready, serving") {
+            if !served && printed().contains(READY) {
                 served = true;
                 (self.serving)(&self.endpoint());
                 let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
@@ -119,7 +121,7 @@ impl<'a> Start<'a> {
     }
 }
 
-/// Calls the server as a client would.
+/// Sends one gRPC request as a valid client.
 fn call(endpoint: &Endpoint, path: &str, message: &impl Message) -> Bytes {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -136,7 +138,7 @@ fn write(endpoint: &Endpoint) {
     }
 }
 
-/// Everything that was acknowledged is there.
+/// Asserts that every key of [`write`] is present.
 fn read(endpoint: &Endpoint) {
     for key in KEYS {
         let key = Bytes::from_static(key.as_bytes());
@@ -154,20 +156,20 @@ fn write_and_read(endpoint: &Endpoint) {
 
 const KEYS: [&str; 3] = ["first", "second", "third"];
 
-/// A directory on which a server has served, kept three writes and was stopped.
+/// Returns a data directory on which a server has stored three keys and stopped.
 fn pristine() -> &'static Path {
     static USED: OnceLock<PathBuf> = OnceLock::new();
     USED.get_or_init(|| {
-        // For all tests, so none of them removes it; the next run does.
+        // All tests share this directory, so none of them removes it. The next run does.
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("abuse-directory");
         drop(fs::remove_dir_all(&dir));
         let wal = dir.join("wal");
         let first = Start { serving: &write, ..Start::on(&dir) }.run();
         assert_eq!(first.status, None, "{}", first.printed);
-        // The second start reads what the first one wrote, and goes on until a spare slot is filled.
+        // The second start reads the keys, and runs until it has preallocated a spare log slot.
         let wait_for_spare = |endpoint: &Endpoint| {
             read(endpoint);
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             while spare_header(&wal).is_none() {
                 assert!(Instant::now() < deadline, "no slot is filled ahead");
                 std::thread::sleep(Duration::from_millis(20));
@@ -179,7 +181,7 @@ fn pristine() -> &'static Path {
     })
 }
 
-/// The header block of a slot that holds nothing yet.
+/// Returns the header block of a log slot that is still unused.
 fn spare_header(wal: &Path) -> Option<Vec<u8>> {
     const SPARE: &[u8] = &[2, 0, 0, 0];
     let slots = wal.read_dir().ok()?.map(|entry| entry.unwrap().path());
@@ -191,27 +193,27 @@ fn spare_header(wal: &Path) -> Option<Vec<u8>> {
     headers.find(|block| block.starts_with(b"K3SWALS1") && &block[12..16] == SPARE)
 }
 
-/// A copy of the used directory.
+/// Returns a copy of [`pristine`], in the subdirectory `db`.
 fn used() -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_all(pristine(), &copy.path().join("db"));
     copy
 }
 
-/// Makes a user the owner of all that is there.
+/// Changes the owner of a path recursively.
 fn give(path: &Path, user: u32) {
     let owner = format!("{user}:{user}");
     assert!(Command::new("chown").arg("-R").arg(owner).arg(path).status().unwrap().success());
 }
 
-/// Sparse, and with modes and owners as they are.
+/// Copies a file or directory with its holes, modes and owners.
 fn copy_all(from: &Path, to: &Path) {
     let mut cp = Command::new("cp");
     let cp = cp.args(["-a", "--sparse=always", "-T"]).arg(from).arg(to);
     assert!(cp.status().unwrap().success());
 }
 
-/// Every file below a directory, its mode and what is in it.
+/// Returns the path, mode and content of everything under a directory.
 fn contents(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     let mut found = Vec::new();
     let Ok(entries) = dir.read_dir() else { return found };
@@ -230,7 +232,8 @@ fn contents(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     found
 }
 
-/// The start is refused with these words, a remedy and this status.
+/// Asserts that the start exits with this status, and that its output has these fragments and a
+/// fix.
 fn refused(start: &Start<'_>, status: i32, words: &[&str]) {
     let ended = start.run();
     let printed = &ended.printed;
@@ -238,11 +241,11 @@ fn refused(start: &Start<'_>, status: i32, words: &[&str]) {
     for word in words {
         assert!(printed.contains(word), "expected {word:?} in:\n{printed}");
     }
-    assert!(printed.contains("fix: "), "no remedy in:\n{printed}");
+    assert!(printed.contains("fix: "), "no fix in:\n{printed}");
 }
 
-/// Damages a used directory, expects a refusal that names the file, and that nothing else was harmed: with the damaged
-/// files put back as they were, the server serves everything.
+/// Damages a used directory, and expects a refusal with these fragments. Then restores only the
+/// damaged files, and checks that the server still has all keys.
 fn refused_when(damage: impl FnOnce(&Path), words: &[&str]) {
     refused_as(FAILED, damage, words);
 }
@@ -268,7 +271,7 @@ fn refused_as(status: i32, damage: impl FnOnce(&Path), words: &[&str]) {
     assert_eq!(again.status, None, "after all was put right: {}", again.printed);
 }
 
-/// Names, from the top, of what is not the same in two directories.
+/// Returns the relative paths that differ between two directories.
 fn difference(one: &Path, other: &Path) -> Vec<PathBuf> {
     let listed = |dir: &Path| -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
         let all = contents(dir).into_iter();
@@ -280,7 +283,7 @@ fn difference(one: &Path, other: &Path) -> Vec<PathBuf> {
     names.into_iter().filter(|name| one.get(name) != other.get(name)).collect()
 }
 
-/// Damages a used directory in a way that does no harm.
+/// Damages a used directory, and checks that the server still starts and has all keys.
 fn served_when(damage: impl FnOnce(&Path)) {
     let dir = used();
     let db = dir.path().join("db");
@@ -308,8 +311,8 @@ fn db_dir_that_is_a_file_is_a_mistake_in_the_configuration() {
     let file = dir.path().join("file");
     fs::write(&file, "precious").unwrap();
 
-    refused(&Start::on(&file), CONFIGURATION, &["is a file, expected a directory"]);
-    refused(&Start::on(&file.join("below")), CONFIGURATION, &["is a file, expected a directory"]);
+    refused(&Start::on(&file), CONFIGURATION, &[file.to_str().unwrap()]);
+    refused(&Start::on(&file.join("below")), CONFIGURATION, &[file.to_str().unwrap()]);
 
     assert_eq!(fs::read(&file).unwrap(), b"precious");
 }
@@ -317,7 +320,7 @@ fn db_dir_that_is_a_file_is_a_mistake_in_the_configuration() {
 #[test]
 fn db_dir_that_cannot_be_made_or_entered_is_named() {
     let nowhere = Path::new("/proc/k3s-server/db");
-    refused(&Start::on(nowhere), FAILED, &["cannot use the data directory /proc/k3s-server/db"]);
+    refused(&Start::on(nowhere), FAILED, &["/proc/k3s-server/db"]);
 }
 
 #[test]
@@ -327,13 +330,13 @@ fn one_directory_serves_one_server() {
     let log = dir.path().join("first.log");
     let first = Start::on(&db);
     let mut holder = first.command(&log).spawn().unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    while !fs::read_to_string(&log).unwrap().contains("ready, serving") {
+    let deadline = Instant::now() + TIMEOUT;
+    while !fs::read_to_string(&log).unwrap().contains(READY) {
         assert!(Instant::now() < deadline, "the first server does not serve");
         std::thread::sleep(Duration::from_millis(10));
     }
 
-    // Log and state are in use, so only the outcome is looked at here.
+    // The first server is writing to the directory, so the test does not compare its contents.
     let second = Start::on(&db).run();
     let (other, third) = (dir.path().join("other"), dir.path().join("third"));
     let same_ports = Start { ports: first.ports, ..Start::on(&other) }.run();
@@ -342,11 +345,11 @@ fn one_directory_serves_one_server() {
         Start { ports: [first.ports[0], peer, metrics], ..Start::on(&third) }.run();
 
     assert_eq!(second.status, Some(FAILED), "{}", second.printed);
-    assert!(second.printed.contains("in use by another process"), "{}", second.printed);
+    assert_mentions(&second.printed, &[db.to_str().unwrap(), "fix: "]);
     for taken in [same_ports, same_client_port] {
         assert_eq!(taken.status, Some(FAILED), "{}", taken.printed);
-        assert!(taken.printed.contains("the port is in use by `k3s-server`"), "{}", taken.printed);
-        assert!(taken.printed.contains("fix: stop the process"), "{}", taken.printed);
+        let entries = find(&taken.printed, EventId::ListenFailed, &["`k3s-server`", "fix: "]);
+        assert_eq!(entries.len(), 1, "{}", taken.printed);
     }
     assert!(!other.exists() && !third.exists(), "a directory was made for nothing");
     assert!(holder.try_wait().unwrap().is_none(), "the first server is gone");
@@ -360,10 +363,10 @@ fn as_root_directory_of_another_user_is_named_and_left_alone() {
     let dir = used();
     let db = dir.path().join("db");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    let start = Start { user: Some(STRANGER), ..Start::on(&db) };
-    refused(&start, FAILED, &["cannot use the data directory", "Permission denied"]);
+    let start = Start { user: Some(OTHER_USER), ..Start::on(&db) };
+    refused(&start, FAILED, &[db.to_str().unwrap(), "Permission denied"]);
 
-    // The directory is his, a file in it is not.
+    // The user owns the directory, but not one file in it.
     for (file, words) in [
         ("node.json", "node.json"),
         ("state.redb", "state.redb"),
@@ -373,56 +376,54 @@ fn as_root_directory_of_another_user_is_named_and_left_alone() {
         let dir = used();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let db = dir.path().join("db");
-        give(&db, STRANGER);
+        give(&db, OTHER_USER);
         give(&db.join(file), 0);
-        let start = Start { user: Some(STRANGER), ..Start::on(&db) };
+        let start = Start { user: Some(OTHER_USER), ..Start::on(&db) };
         refused(&start, FAILED, &[words, "Permission denied"]);
     }
 }
 
-/// What root writes there, the service's user could not read at its next start.
+/// The service account could not read files that root had created there.
 #[test]
 fn as_root_commands_leave_the_directory_of_the_service_account_alone() {
     require::root();
     let dir = used();
     let db = dir.path().join("db");
-    give(&db, STRANGER);
-    refused(&Start::on(&db), CONFIGURATION, &["belongs to", "runs as root", "runuser -u"]);
+    give(&db, OTHER_USER);
+    refused(&Start::on(&db), CONFIGURATION, &["runuser -u"]);
 }
 
 #[test]
 fn damaged_identity_is_named() {
     let file = |db: &Path| db.join("node.json");
-    refused_when(
-        |db| fs::write(file(db), "garbage").unwrap(),
-        &["node.json is not a node identity"],
-    );
-    refused_when(|db| truncate(&file(db), 0), &["node.json is not a node identity"]);
-    refused_when(|db| truncate(&file(db), 1 << 20), &["node.json is not a node identity"]);
-    refused_when(
-        |db| fs::remove_file(file(db)).unwrap(),
-        &["no node.json, which says whose it is"],
-    );
-    // Starting again would not help: another release is needed.
+    refused_when(|db| fs::write(file(db), "garbage").unwrap(), &["node.json"]);
+    refused_when(|db| truncate(&file(db), 0), &["node.json"]);
+    refused_when(|db| truncate(&file(db), 1 << 20), &["node.json"]);
+    refused_when(|db| fs::remove_file(file(db)).unwrap(), &["node.json"]);
+    // A restart cannot help, because the data needs another release.
     refused_as(
         CONFIGURATION,
         |db| {
             let text = fs::read_to_string(file(db)).unwrap();
             fs::write(file(db), text.replace("\"format\": 2", "\"format\": 9")).unwrap();
         },
-        &[
-            "node.json has format 9, this release reads 1 to 2",
-            "the data is untouched; install the",
-        ],
+        &["node.json", "code=data-format-too-new"],
     );
     let other = used_by_another();
     refused_when(
         |db| copy_all(&other.path().join("db/node.json"), &file(db)),
-        &["belong", "expected"],
+        &[&identity(&other.path().join("db"), "cluster"), &identity(pristine(), "cluster")],
     );
 }
 
-/// A directory of another cluster.
+/// Returns the `node` or `cluster` id of a data directory, as error messages print it.
+fn identity(db: &Path, field: &str) -> String {
+    let json: serde_json::Value =
+        serde_json::from_slice(&fs::read(db.join("node.json")).unwrap()).unwrap();
+    json[field].as_str().unwrap().trim_start_matches('0').to_owned()
+}
+
+/// Returns a data directory of another cluster.
 fn used_by_another() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let ended = Start::on(&dir.path().join("db")).run();
@@ -433,27 +434,27 @@ fn used_by_another() -> TempDir {
 #[test]
 fn damaged_state_is_named() {
     let file = |db: &Path| db.join("state.redb");
-    refused_when(|db| garble(&file(db), 4_096, 65_536), &["state.redb", "damaged"]);
-    refused_when(|db| garble(&file(db), 0, 8_192), &["state.redb", "does not begin as one"]);
-    refused_when(|db| truncate(&file(db), 5_000), &["state.redb", "damaged"]);
-    refused_when(|db| truncate(&file(db), 300_000), &["state.redb", "damaged"]);
+    refused_when(|db| garble(&file(db), 4_096, 65_536), &["state.redb"]);
+    refused_when(|db| garble(&file(db), 0, 8_192), &["state.redb"]);
+    refused_when(|db| truncate(&file(db), 5_000), &["state.redb"]);
+    refused_when(|db| truncate(&file(db), 300_000), &["state.redb"]);
     let other = used_by_another();
     refused_when(
         |db| copy_all(&other.path().join("db/state.redb"), &file(db)),
-        &["the state is of cluster"],
+        &[&identity(&other.path().join("db"), "cluster")],
     );
 }
 
-/// What there are two copies of, and the state from the whole log.
+/// The server recovers files that have a second copy, and rebuilds the state from a complete log.
 #[test]
-fn what_can_be_made_again_is() {
+fn recoverable_files_are_rebuilt() {
     let state = |db: &Path| db.join("state.redb");
     served_when(|db| garble(&state(db), 0, 4_096));
     served_when(|db| garble(&state(db), 4_096, 4_096));
     served_when(|db| truncate(&state(db), 0));
     served_when(|db| fs::remove_file(state(db)).unwrap());
     served_when(|db| fs::remove_file(db.join("lock")).unwrap());
-    // The CA's key may be kept elsewhere; nothing has to be signed now.
+    // The operator may keep the CA's key elsewhere, and nothing needs a signature now.
     served_when(|db| fs::remove_file(db.join("tls/ca.key")).unwrap());
     served_when(|db| fs::write(db.join("tls/server.crt.tmp"), "half").unwrap());
 }
@@ -461,51 +462,46 @@ fn what_can_be_made_again_is() {
 #[test]
 fn damaged_log_is_named() {
     let slot = |db: &Path| db.join("wal/slot-00.wal");
-    refused_when(|db| garble(&slot(db), 0, 4_096), &["slot-00.wal is damaged at byte 0"]);
-    refused_when(|db| truncate(&slot(db), 10_000), &["slot-00.wal is damaged", "expected 8388608"]);
-    refused_when(|db| fs::remove_file(slot(db)).unwrap(), &["do not belong together", "the log"]);
-    refused_when(
-        |db| fs::remove_dir_all(db.join("wal")).unwrap(),
-        &["do not belong together", "there is no log, but the state has applied"],
-    );
+    refused_when(|db| garble(&slot(db), 0, 4_096), &["slot-00.wal", "byte 0"]);
+    refused_when(|db| truncate(&slot(db), 10_000), &["slot-00.wal", "8388608"]);
+    refused_when(|db| fs::remove_file(slot(db)).unwrap(), &["event=Failed"]);
+    refused_when(|db| fs::remove_dir_all(db.join("wal")).unwrap(), &["event=Failed"]);
     refused_when(
         |db| {
             fs::remove_dir_all(db.join("wal")).unwrap();
             fs::write(db.join("wal"), "").unwrap();
         },
-        &["db/wal: Not a directory"],
+        &["db/wal", "Not a directory"],
     );
     let other = used_by_another();
     refused_when(
         |db| copy_all(&other.path().join("db/wal/slot-00.wal"), &slot(db)),
-        &["slot-00.wal belongs to node", "expected node"],
+        &["slot-00.wal", &identity(&other.path().join("db"), "node")],
     );
 }
 
-/// The state has what the damaged frame held, and no other node votes.
+/// The state already contains the damaged frame's entries, and no other node relies on this log.
 #[test]
-fn damage_that_the_state_covers_is_mended_and_said() {
+fn log_damage_that_the_state_covers_is_repaired() {
     for frame in [1, 2, 4] {
         let dir = used();
         let db = dir.path().join("db");
         garble(&db.join("wal/slot-00.wal"), frame * 4_096, 4_096);
         let ended = Start { serving: &read, ..Start::on(&db) }.run();
         assert_eq!(ended.status, None, "{}", ended.printed);
-        let said = format!("slot-00.wal is damaged at byte {}", frame * 4_096);
-        let nothing = "nothing has to be done now; a card that lost a bit will lose more";
-        for words in [&said, "the log starts over after it", "nothing was lost", nothing] {
-            assert!(ended.printed.contains(words), "expected {words:?} in:\n{}", ended.printed);
-        }
-        // It is a log like any other now, and takes writes.
+        let position = ["slot-00.wal", &(frame * 4_096).to_string()];
+        let entries = find(&ended.printed, EventId::LogStartedOver, &position);
+        assert_eq!(entries.len(), 1, "{}", ended.printed);
+        // The repaired log accepts writes like any other.
         let again = Start { serving: &write_and_read, ..Start::on(&db) }.run();
         assert_eq!(again.status, None, "{}", again.printed);
-        assert!(!again.printed.contains("damaged"), "{}", again.printed);
+        assert_eq!(find(&again.printed, EventId::LogStartedOver, &[]), [""; 0]);
         let again = Start { serving: &read, ..Start::on(&db) }.run();
         assert_eq!(again.status, None, "{}", again.printed);
     }
 }
 
-/// A card may give a block back as it was before. An old header hides a segment.
+/// An SD card may return an old version of a block. An old slot header would hide a whole segment.
 #[test]
 fn a_log_whose_header_went_back_in_time_is_not_taken_for_empty() {
     refused_when(
@@ -516,7 +512,7 @@ fn a_log_whose_header_went_back_in_time_is_not_taken_for_empty() {
             content[..4_096].copy_from_slice(&header);
             fs::write(slot, content).unwrap();
         },
-        &["slot-00.wal is damaged at byte 0", "header is not that of segment 1"],
+        &["slot-00.wal", "byte 0", "segment 1"],
     );
 }
 
@@ -525,24 +521,24 @@ fn damaged_certificates_are_named() {
     let tls = |db: &Path, name: &str| db.join("tls").join(name);
     for name in ["ca.crt", "server.crt", "client.crt"] {
         let path = format!("tls/{name}");
-        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path, "damaged"]);
-        refused_when(|db| truncate(&tls(db, name), 0), &[&path, "damaged"]);
-        refused_when(|db| truncate(&tls(db, name), 1 << 20), &[&path, "found 1048576 bytes"]);
-        refused_when(|db| garble(&tls(db, name), 100, 40), &[&path, "damaged"]);
+        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path]);
+        refused_when(|db| truncate(&tls(db, name), 0), &[&path]);
+        refused_when(|db| truncate(&tls(db, name), 1 << 20), &[&path, "1048576"]);
+        refused_when(|db| garble(&tls(db, name), 100, 40), &[&path]);
     }
     for name in ["ca.key", "server.key", "peer.key"] {
         let path = format!("tls/{name}");
-        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path, "damaged"]);
+        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path]);
         let open = fs::Permissions::from_mode(0o644);
         refused_when(
             |db| fs::set_permissions(tls(db, name), open).unwrap(),
-            &[&path, "found mode 0644, expected 0600"],
+            &[&path, "0644", "0600"],
         );
     }
-    refused_when(|db| fs::remove_file(tls(db, "ca.crt")).unwrap(), &["tls/ca.crt is missing"]);
+    refused_when(|db| fs::remove_file(tls(db, "ca.crt")).unwrap(), &["tls/ca.crt"]);
     refused_when(
         |db| copy_all(&tls(db, "peer.key"), &tls(db, "server.key")),
-        &["tls/server.crt does not belong to", "tls/server.key"],
+        &["tls/server.crt", "tls/server.key"],
     );
     refused_when(
         |db| {
@@ -551,16 +547,17 @@ fn damaged_certificates_are_named() {
                 fs::copy(tls(db, &name("peer")), tls(db, &name("server"))).unwrap();
             }
         },
-        &["tls/server.crt names the wrong owner"],
+        &["tls/server.crt"],
     );
 }
 
-/// A write that was acknowledged after the last checkpoint is in the log only.
+/// A write that was acknowledged after the last checkpoint exists only in the log.
 #[test]
 fn damage_that_hides_a_write_is_repaired_only_with_consent() {
     let dir = used();
     let (db, crashed) = (dir.path().join("db"), dir.path().join("crashed"));
-    // What a power cut leaves: the log has the write, the state's last checkpoint does not.
+    // The copy is what a power cut would leave: the log has the write, but the last checkpoint does
+    // not.
     let write_and_copy = |endpoint: &Endpoint| {
         let put = pb::PutRequest { key: Bytes::from_static(b"last"), ..Default::default() };
         call(endpoint, "/etcdserverpb.KV/Put", &put);
@@ -574,11 +571,7 @@ fn damage_that_hides_a_write_is_repaired_only_with_consent() {
     let used = content.chunks(4_096).take_while(|block| block.iter().any(|b| *b != 0)).count();
     garble(&slot, (used - 2) * 4_096, 4_096);
 
-    refused(
-        &Start::on(&crashed),
-        FAILED,
-        &["slot-00.wal is damaged at byte", "is not in the state"],
-    );
+    refused(&Start::on(&crashed), FAILED, &["slot-00.wal", "wal repair"]);
     let repair = |flags: &[&str]| {
         let output = program().args(["wal", "repair"]).args(flags).arg(&crashed).output();
         let output = output.unwrap();
@@ -588,16 +581,18 @@ fn damage_that_hides_a_write_is_repaired_only_with_consent() {
     let before = contents(&crashed.join("wal"));
     let (status, out, err) = repair(&[]);
     assert_eq!(status, Some(1), "{out}{err}");
-    assert!(out.contains("damage: ") && out.contains("\nlost: entr"), "{out}");
-    assert!(err.contains("nothing was changed") && err.contains("--accept-data-loss"), "{err}");
-    assert!(contents(&crashed.join("wal")) == before, "it said that nothing was changed");
+    assert_mentions(&out, &["slot-00.wal", "\nlost: "]);
+    assert!(err.contains("--accept-data-loss"), "{err}");
+    assert!(contents(&crashed.join("wal")) == before, "the log was changed without consent");
 
     let (status, out, err) = repair(&["--accept-data-loss"]);
     assert_eq!(status, Some(0), "{out}{err}");
     let aside = crashed.join("wal.damaged-1/slot-00.wal");
-    assert!(out.contains("done; the damaged log is in") && aside.exists(), "{out}");
-    let (status, out, _) = repair(&[]);
-    assert_eq!((status, out.as_str()), (Some(0), "the log is whole; nothing was changed\n"));
+    assert!(out.contains("wal.damaged-1") && aside.exists(), "{out}");
+    let repaired = contents(&crashed.join("wal"));
+    let (status, out, err) = repair(&[]);
+    assert_eq!(status, Some(0), "{out}{err}");
+    assert!(contents(&crashed.join("wal")) == repaired, "a whole log was changed");
     let again = Start { serving: &write_and_read, ..Start::on(&crashed) }.run();
     assert_eq!(again.status, None, "{}", again.printed);
 }

@@ -1,6 +1,7 @@
-//! Strangers in great number at all doors of three servers, which go on serving those who belong there.
+//! Floods of unauthenticated connections on all ports of three servers, which must go on serving
+//! valid clients.
 //!
-//! The servers have 1,024 file descriptors each, as a service has by default.
+//! Each server has 1,024 file descriptors, the default for a service.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,22 +27,22 @@ use crate::support::wire::{
 };
 use crate::support::{Endpoint, require};
 
-/// What the servers are started with.
+/// The shell line that runs before each server starts.
 const FEW_DESCRIPTORS: &str = "ulimit -n 1024";
 
-/// Connections that are held open and do nothing, or next to nothing.
+/// The number of connections that stay open and send little or nothing.
 const IDLE: usize = 5_000;
 
-/// How long a client waits for an answer at the very most: Kubernetes gives a lease renewal ten seconds.
+/// The time limit of a valid client's request. Kubernetes allows ten seconds for a lease renewal.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// How long the strangers are at it.
-const SIEGE: Duration = Duration::from_secs(8);
+/// The duration of a flood.
+const FLOOD_TIME: Duration = Duration::from_secs(8);
 
 /// The idle connections, and everything else that the test has open.
 const OPEN_FILES: u64 = IDLE as u64 + 1_000;
 
-/// What strangers did.
+/// The numbers of what a flood has sent.
 #[derive(Default)]
 struct Counts {
     opened: AtomicU64,
@@ -50,61 +51,61 @@ struct Counts {
     floods: AtomicU64,
 }
 
-/// Strangers at work. Dropped, they go home.
-struct Siege {
-    doors: Arc<Vec<SocketAddr>>,
+/// A running flood, which ends when it is dropped.
+struct Flood {
+    targets: Arc<Vec<SocketAddr>>,
     counts: Arc<Counts>,
     over: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
-impl Drop for Siege {
+impl Drop for Flood {
     fn drop(&mut self) {
         self.over.store(true, Relaxed);
     }
 }
 
-impl Siege {
-    /// Of every door of every server.
+impl Flood {
+    /// Prepares a flood of every port of every server.
     fn of(servers: &Cluster) -> Self {
-        let doors = servers
+        let targets = servers
             .machines
             .iter()
             .flat_map(|server| [2379, 2380, 2381].map(|port| server.at(port).parse().unwrap()));
         Self {
-            doors: Arc::new(doors.collect()),
+            targets: Arc::new(targets.collect()),
             counts: Arc::default(),
             over: Arc::default(),
             tasks: JoinSet::new(),
         }
     }
 
-    fn doors(&self, ports: &[u16]) -> Vec<SocketAddr> {
-        self.doors.iter().copied().filter(|door| ports.contains(&door.port())).collect()
+    fn targets(&self, ports: &[u16]) -> Vec<SocketAddr> {
+        self.targets.iter().copied().filter(|target| ports.contains(&target.port())).collect()
     }
 
-    /// Keeps connections open on which nothing comes, or only the beginning of something.
+    /// Keeps connections open that send nothing, or only the beginning of a request.
     fn idle(&mut self, connections: usize) {
-        let doors = self.doors(&[2379, 2380, 2381]);
-        let each = connections.div_ceil(doors.len());
-        for door in doors {
+        let targets = self.targets(&[2379, 2380, 2381]);
+        let each = connections.div_ceil(targets.len());
+        for target in targets {
             let (counts, over) = (Arc::clone(&self.counts), Arc::clone(&self.over));
-            self.tasks.spawn(keep_open(door, each, counts, over));
+            self.tasks.spawn(keep_open(target, each, counts, over));
         }
     }
 
-    /// Shakes hands without a certificate, again and again.
+    /// Repeats TLS handshakes without a client certificate.
     fn handshakes(&mut self, callers: usize) {
-        let doors = self.doors(&[2379, 2380]);
+        let targets = self.targets(&[2379, 2380]);
         for number in 0..callers {
-            let door = doors[number % doors.len()];
+            let target = targets[number % targets.len()];
             let (counts, over) = (Arc::clone(&self.counts), Arc::clone(&self.over));
             self.tasks.spawn(async move {
                 let config = stranger("h2");
                 while !over.load(Relaxed) {
-                    match timeout(ANSWER_MAX, shake_hands(door, &config)).await {
+                    match timeout(ANSWER_MAX, shake_hands(target, &config)).await {
                         Ok(true) => drop(counts.handshakes.fetch_add(1, Relaxed)),
-                        // It is gone, or full; no use in asking at once.
+                        // The server is down or at its limit, so back off.
                         Ok(false) | Err(_) => tokio::time::sleep(PAUSE).await,
                     }
                 }
@@ -112,14 +113,15 @@ impl Siege {
         }
     }
 
-    /// Abuses HTTP/2 where a stranger may speak it: at the doors for newcomers, one caller a kind and door.
+    /// Abuses HTTP/2 on the join service, which unauthenticated clients can reach. Each server gets
+    /// one task for each kind of abuse.
     fn frames(&mut self) {
-        for door in self.doors(&[2380]) {
+        for target in self.targets(&[2380]) {
             for abuse in [Abuse::Resets, Abuse::Continuations, Abuse::SlowHeaders] {
                 let (counts, over) = (Arc::clone(&self.counts), Arc::clone(&self.over));
                 self.tasks.spawn(async move {
                     while !over.load(Relaxed) {
-                        match abuse.of(door).await {
+                        match abuse.of(target).await {
                             Some(()) => drop(counts.floods.fetch_add(1, Relaxed)),
                             None => tokio::time::sleep(PAUSE).await,
                         }
@@ -132,7 +134,7 @@ impl Siege {
     async fn end(mut self) {
         self.over.store(true, Relaxed);
         let ended = async { while self.tasks.join_next().await.is_some() {} };
-        timeout(LONG, ended).await.expect("strangers go home");
+        timeout(LONG, ended).await.expect("the flood ends");
         let Counts { opened, closed, handshakes, floods } = &*self.counts;
         println!(
             "{opened:?} connections, {closed:?} of them closed by servers; {handshakes:?} handshakes, {floods:?} floods of frames"
@@ -142,16 +144,16 @@ impl Siege {
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Beginnings of things that never go on.
+/// The beginnings of requests that are never completed.
 const BEGINNINGS: [&[u8]; 4] = [
     b"",
     b"\x16",
-    // Half a greeting of TLS.
+    // The first bytes of a TLS ClientHello.
     b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     b"GET /metrics HTTP/1.1\r\nHost: x\r\nX-Slow: ",
 ];
 
-async fn keep_open(door: SocketAddr, count: usize, counts: Arc<Counts>, over: Arc<AtomicBool>) {
+async fn keep_open(target: SocketAddr, count: usize, counts: Arc<Counts>, over: Arc<AtomicBool>) {
     let mut open: Vec<TcpStream> = Vec::new();
     let mut number = 0;
     while !over.load(Relaxed) {
@@ -162,7 +164,9 @@ async fn keep_open(door: SocketAddr, count: usize, counts: Arc<Counts>, over: Ar
         });
         counts.closed.fetch_add((before - open.len()) as u64, Relaxed);
         while open.len() < count && !over.load(Relaxed) {
-            let Ok(Ok(stream)) = timeout(ANSWER_MAX, TcpStream::connect(door)).await else { break };
+            let Ok(Ok(stream)) = timeout(ANSWER_MAX, TcpStream::connect(target)).await else {
+                break;
+            };
             drop(stream.try_write(BEGINNINGS[number % BEGINNINGS.len()]));
             number += 1;
             counts.opened.fetch_add(1, Relaxed);
@@ -178,19 +182,19 @@ fn stranger(protocol: &str) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Whether there was a handshake.
-async fn shake_hands(door: SocketAddr, config: &Arc<ClientConfig>) -> bool {
-    let Ok(stream) = TcpStream::connect(door).await else { return false };
+/// Returns whether the client completed its side of a TLS handshake.
+async fn shake_hands(target: SocketAddr, config: &Arc<ClientConfig>) -> bool {
+    let Ok(stream) = TcpStream::connect(target).await else { return false };
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let Ok(mut stream) = TlsConnector::from(Arc::clone(config)).connect(name, stream).await else {
         return false;
     };
-    // The end of it, with the server's opinion.
+    // Wait for the server to reject the handshake.
     drop(stream.read(&mut [0; 16]).await);
     true
 }
 
-/// What can be done to HTTP/2.
+/// A kind of HTTP/2 abuse.
 #[derive(Clone, Copy)]
 enum Abuse {
     Resets,
@@ -199,12 +203,12 @@ enum Abuse {
 }
 
 impl Abuse {
-    /// Nothing if the door was shut.
-    async fn of(self, door: SocketAddr) -> Option<()> {
+    /// Sends the abuse on a new connection. Returns `None` if the server refused the connection.
+    async fn of(self, target: SocketAddr) -> Option<()> {
         const BEGIN: &str = "/node.Join/Begin";
         const FRAMES: u32 = 20_000;
         let connecting = async {
-            let stream = TcpStream::connect(door).await.ok()?;
+            let stream = TcpStream::connect(target).await.ok()?;
             let name = ServerName::try_from("127.0.0.1").unwrap();
             TlsConnector::from(stranger("k3s-join")).connect(name, stream).await.ok()
         };
@@ -234,7 +238,7 @@ impl Abuse {
     }
 }
 
-/// How long good clients waited.
+/// The latencies of valid clients.
 #[derive(Default)]
 struct Waits(Vec<Duration>);
 
@@ -256,13 +260,13 @@ impl Waits {
     }
 }
 
-/// A write and a read, in time.
+/// Asserts that a write and a read succeed within the time limit.
 async fn is_served(channel: Channel, name: &str) {
     let served = timeout(ANSWER_MAX, serves(channel, name)).await;
     served.unwrap_or_else(|_| panic!("{name}: no answer")).unwrap();
 }
 
-/// Clients that were there before, one at each server: none of their calls may fail.
+/// Uses one connection to each server that was opened before the flood. No request may fail.
 async fn old_clients(channels: Vec<Channel>, until: Instant) -> Waits {
     let mut waits = Waits::default();
     while Instant::now() < until {
@@ -276,7 +280,8 @@ async fn old_clients(channels: Vec<Channel>, until: Instant) -> Waits {
     waits
 }
 
-/// Clients that come now. A connection may fail, as it may at any full door; a client tries again, and is served soon.
+/// Opens new connections during the flood. One attempt may fail, but a client that retries must be
+/// served within the time limit.
 async fn new_clients(endpoints: Vec<Endpoint>, until: Instant) -> (Waits, u32) {
     let (mut waits, mut failures) = (Waits::default(), 0);
     while Instant::now() < until {
@@ -291,7 +296,7 @@ async fn new_clients(endpoints: Vec<Endpoint>, until: Instant) -> (Waits, u32) {
                     break;
                 }
                 failures += 1;
-                assert!(began.elapsed() < ANSWER_MAX, "a new client is not let in");
+                assert!(began.elapsed() < ANSWER_MAX, "a new client was not served in time");
             }
             waits.add(began);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -300,7 +305,7 @@ async fn new_clients(endpoints: Vec<Endpoint>, until: Instant) -> (Waits, u32) {
     (waits, failures)
 }
 
-/// Leader and term, as every server sees them: all agree.
+/// Returns the leader and the term, on which all running servers must agree.
 async fn leadership(servers: &Cluster) -> (u64, u64) {
     let mut seen = Vec::new();
     for server in servers.machines.iter().filter(|server| server.runs()) {
@@ -311,14 +316,14 @@ async fn leadership(servers: &Cluster) -> (u64, u64) {
     seen[0]
 }
 
-async fn all_are_served(servers: &Cluster, siege: Siege) {
+async fn all_are_served(servers: &Cluster, flood: Flood) {
     let before = leadership(servers).await;
     let mut channels = Vec::new();
     for server in &servers.machines {
         channels.push(server.channel().await);
     }
     let endpoints = servers.machines.iter().map(|server| server.endpoint()).collect();
-    let until = Instant::now() + SIEGE;
+    let until = Instant::now() + FLOOD_TIME;
 
     let (old, (new, failures)) =
         tokio::join!(old_clients(channels, until), new_clients(endpoints, until));
@@ -326,8 +331,8 @@ async fn all_are_served(servers: &Cluster, siege: Siege) {
     old.say("clients that were there");
     new.say("clients that came");
     println!("{failures} attempts of clients that came failed");
-    assert_eq!(leadership(servers).await, before, "the leader did not keep its place");
-    siege.end().await;
+    assert_eq!(leadership(servers).await, before, "the leader has changed");
+    flood.end().await;
     for server in &servers.machines {
         println!("{}: {:?}", server.name, server.usage());
         assert!(!server.printed().contains("panicked"));
@@ -335,32 +340,32 @@ async fn all_are_served(servers: &Cluster, siege: Siege) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connections_by_the_thousand_stop_nobody() {
+async fn cluster_serves_during_a_flood_of_idle_connections() {
     alone();
     require::open_files(OPEN_FILES);
     let servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
-    let mut siege = Siege::of(&servers);
-    siege.idle(IDLE);
-    all_are_served(&servers, siege).await;
+    let mut flood = Flood::of(&servers);
+    flood.idle(IDLE);
+    all_are_served(&servers, flood).await;
     servers.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
+async fn cluster_serves_and_elects_during_a_flood_of_handshakes_and_frames() {
     alone();
     require::open_files(OPEN_FILES);
     let mut servers = Cluster::with(3, "", |machine| machine.shell = Some(FEW_DESCRIPTORS));
-    let mut siege = Siege::of(&servers);
-    siege.idle(1_000);
-    siege.handshakes(24);
-    siege.frames();
-    all_are_served(&servers, siege).await;
+    let mut flood = Flood::of(&servers);
+    flood.idle(1_000);
+    flood.handshakes(24);
+    flood.frames();
+    all_are_served(&servers, flood).await;
 
-    // The same again, and the leader is gone.
-    let mut siege = Siege::of(&servers);
-    siege.idle(1_000);
-    siege.handshakes(24);
-    siege.frames();
+    // Repeat the flood, and kill the leader during it.
+    let mut flood = Flood::of(&servers);
+    flood.idle(1_000);
+    flood.handshakes(24);
+    flood.frames();
     let (leader, term) = leadership(&servers).await;
     let mut ids = Vec::new();
     for server in &servers.machines {
@@ -380,6 +385,6 @@ async fn floods_of_handshakes_and_frames_stop_nobody_and_no_election() {
     println!("served again {:?} after the leader was killed", began.elapsed());
     let (new, later) = leadership(&servers).await;
     assert!(new != leader && term < later, "term {later} after {term}, leader {new:x}");
-    siege.end().await;
+    flood.end().await;
     servers.stop();
 }

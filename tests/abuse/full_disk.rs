@@ -1,7 +1,7 @@
-//! A file system that fills up under a running server, and one that turns read-only.
+//! A file system that fills up under a running server, and one that becomes read-only.
 //!
-//! A real ext4 on a loop device: what the kernel does then (delayed allocation, errors on
-//! write-back) cannot be made up.
+//! The tests use a real ext4 on a loop device, because a fake would not reproduce delayed
+//! allocation and write-back errors.
 
 use std::fs;
 use std::io::Write;
@@ -19,12 +19,13 @@ use tonic::{Code, Status};
 
 use crate::support::Options;
 use crate::support::client;
+use crate::support::events::EventId;
 use crate::support::load::alone;
 use crate::support::machine::Machine;
 use crate::support::require;
 
-/// Longest time until the server notices, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for the server to notice a change of the free space.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const VALUE_BYTES: usize = 256 << 10;
 
@@ -34,7 +35,7 @@ struct Card {
     mounted: bool,
 }
 
-/// The log, the ballast, and so much that the server, too, finds it enough when it is not full.
+/// Enough for the log, the ballast, and the free space that the server requires.
 const CARD_BYTES: u64 = 320 << 20;
 
 impl Card {
@@ -58,7 +59,7 @@ impl Card {
 impl Drop for Card {
     fn drop(&mut self) {
         if self.mounted {
-            // The server may not quite be gone.
+            // The server may not have exited completely yet.
             let unmounted = run("umount", &["--lazy", text(&self.mount_point())]);
             if !std::thread::panicking() {
                 unmounted.expect("a card that stays mounted fills /tmp");
@@ -80,7 +81,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
     Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// A server with its data on the card, and with the log and the ballast of a release.
+/// Configures a server with its data on the card, and with the log and ballast sizes of a release.
 fn on(card: &Card) -> Machine {
     let mut server = Machine::like_etcd(&Options::default());
     server.insert(card.mount_point().join("db"));
@@ -109,7 +110,7 @@ fn name(key: u32) -> Bytes {
     format!("key-{key:06}").into()
 }
 
-/// Whether a key is there, with its value.
+/// Returns whether the key exists with its expected value.
 async fn has(channel: &Channel, key: u32) -> bool {
     let get = pb::RangeRequest { key: name(key), ..Default::default() };
     let path = "/etcdserverpb.KV/Range";
@@ -118,7 +119,8 @@ async fn has(channel: &Channel, key: u32) -> bool {
     found.kvs.len() == 1 && found.kvs[0].value == vec![key as u8; VALUE_BYTES]
 }
 
-/// Takes room until no more than so much is left; what the server gives back meanwhile, too.
+/// Fills the file system until at most `leave` bytes are free, including space that the server
+/// releases meanwhile.
 fn fill(card: &Card, leave: u64) -> PathBuf {
     let path = card.mount_point().join("filler");
     let mut file = fs::File::create(&path).unwrap();
@@ -128,7 +130,7 @@ fn fill(card: &Card, leave: u64) -> PathBuf {
         found.blocks_available() * found.fragment_size()
     };
     while leave < free() && file.write_all(&chunk).is_ok() {}
-    // What is refused may show only when it is written back.
+    // With delayed allocation, an error may appear only at write-back.
     drop(run("sync", &["-f", text(&card.mount_point())]));
     path
 }
@@ -140,7 +142,7 @@ async fn twenty_keys(channel: &Channel) -> Vec<u32> {
     (0..20).collect()
 }
 
-/// A server on this card has all of them, and then stops as it should.
+/// Starts a server on the card, checks that it has all these keys, and stops it.
 async fn has_all(card: &Card, kept: &[u32]) {
     let mut server = on(card).started();
     let channel = server.channel().await;
@@ -152,7 +154,7 @@ async fn has_all(card: &Card, kept: &[u32]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() {
+async fn as_root_nearly_full_disk_refuses_writes_until_space_is_freed() {
     alone();
     let card = Card::make().expect("a file system on a loop device");
     let mut server = on(&card).started();
@@ -160,9 +162,9 @@ async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() 
     let mut kept = twenty_keys(&channel).await;
 
     let filler = fill(&card, 16 << 20);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let refused = loop {
-        // Small ones: the room that is left is to last until the server looks.
+        // The puts are small, so that the remaining space lasts until the server checks it.
         match small_put(&channel).await {
             Ok(()) => assert!(Instant::now() < deadline, "16 MiB are enough for a server"),
             Err(status) => break status,
@@ -176,12 +178,12 @@ async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() 
     for key in &kept {
         assert!(has(&channel, *key).await, "{key} was acknowledged and is gone");
     }
-    // What makes room is not refused.
+    // Deletes are still accepted, because they free space.
     delete(&channel, kept.remove(0)).await.unwrap();
 
-    // With room again, and the alarm cleared as with etcd, writes go on.
+    // Writes work again once there is free space and the alarm is disarmed, as with etcd.
     fs::remove_file(filler).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let next = kept.last().unwrap() + 1;
     while let Err(status) = disarm_and_put(&channel, next).await {
         assert!(Instant::now() < deadline, "{status}: {}", server.printed());
@@ -194,8 +196,8 @@ async fn as_root_card_that_is_nearly_full_takes_no_writes_until_there_is_room() 
     has_all(&card, &kept).await;
 }
 
-/// Then even what was acknowledged cannot leave the log for the state; the server may have to end,
-/// but not to forget.
+/// Without a free block, acknowledged writes cannot move from the log to the state. The server may
+/// exit, but it must not lose them.
 #[tokio::test(flavor = "multi_thread")]
 async fn as_root_card_without_a_single_free_block_loses_nothing() {
     alone();
@@ -205,13 +207,13 @@ async fn as_root_card_without_a_single_free_block_loses_nothing() {
     let mut kept = twenty_keys(&channel).await;
 
     let filler = fill(&card, 0);
-    // It used to be "request timed out": puts were admitted until the alarm had been through the
-    // log, and the log was full of puts.
+    // Puts must be refused before the alarm has passed through the log. Otherwise they fill the log
+    // and time out.
     let refused = keep_putting(&channel, &mut kept).await;
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}: {}", server.printed());
     all_are_refused_at_once(&channel).await;
-    let deadline = Instant::now() + PATIENCE;
-    while !server.printed().contains("stopping: ") && Instant::now() < deadline {
+    let deadline = Instant::now() + TIMEOUT;
+    while server.logged(EventId::Stopping).is_empty() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
@@ -220,7 +222,7 @@ async fn as_root_card_without_a_single_free_block_loses_nothing() {
     assert!(!printed.contains("panicked"), "{printed}");
     if status != 0 {
         assert_eq!(status, 1, "{printed}");
-        for words in ["No space left on device", "fix: free space on the file system that holds"] {
+        for words in ["No space left on device", "fix: "] {
             assert!(printed.contains(words), "expected {words:?} in:\n{printed}");
         }
     }
@@ -228,7 +230,7 @@ async fn as_root_card_without_a_single_free_block_loses_nothing() {
     has_all(&card, &kept).await;
 }
 
-/// Many large puts together, none of which waits for the card.
+/// Sends many large puts at once. Each must be refused without waiting for the disk.
 async fn all_are_refused_at_once(channel: &Channel) {
     const AT_ONCE: Duration = Duration::from_secs(3);
     let puts = (0..32).map(|key| tokio::time::timeout(AT_ONCE, put(channel, 1_000 + key)));
@@ -238,9 +240,9 @@ async fn all_are_refused_at_once(channel: &Channel) {
     }
 }
 
-/// Puts until one is refused; how.
+/// Sends puts until the server refuses one, and returns that status.
 async fn keep_putting(channel: &Channel, kept: &mut Vec<u32>) -> Status {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let key = kept.last().unwrap() + 1;
         match put(channel, key).await {

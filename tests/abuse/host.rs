@@ -1,4 +1,4 @@
-//! A server under abuse, beside a well-behaved client that remembers what it was promised.
+//! A server under abuse, and a well-behaved client that records its acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,13 +7,14 @@ use k3s_server::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tonic::transport::Channel;
 
+use crate::support::events::EventId;
 use crate::support::machine::Machine;
-use crate::support::{Endpoint, HANGS, Options};
+use crate::support::{Endpoint, Options};
 
-/// Longest time a well-behaved client waits for an answer, on a busy machine.
+/// The time limit of the well-behaved client's requests.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// Memory that abuse may cost, whatever it is. Measured: an idle server of this build has 30 MiB.
+/// The memory limit under any abuse. An idle server of this build uses 30 MiB.
 const RSS_MIB_MAX: u64 = 192;
 
 pub struct Host {
@@ -24,17 +25,18 @@ pub struct Host {
 }
 
 impl Host {
-    /// Plain HTTP/2: for everything that is not about TLS.
+    /// Starts a server with plain HTTP/2, for tests that are not about TLS.
     pub async fn plain() -> Self {
         Self::start(&Options::default()).await
     }
 
-    /// As in production.
+    /// Starts a server with TLS, as in production.
     pub async fn with_tls() -> Self {
         Self::start(&Options { tls: true, ..Options::default() }).await
     }
 
-    /// Blocks the test's own thread, on purpose: a server dies with the thread that started it.
+    /// Starts a server. This blocks the test's thread on purpose: the kernel kills a server when
+    /// the thread that started it ends.
     pub async fn start(options: &Options) -> Self {
         let machine = Machine::like_etcd(options).started();
         let (endpoint, channel) = (machine.endpoint(), machine.channel().await);
@@ -55,7 +57,7 @@ impl Host {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Writes a key that must never be lost again.
+    /// Writes a key, and records it for the later checks.
     pub async fn write(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         let (key, value) = (key.into(), value.into());
         let put = pb::PutRequest {
@@ -68,7 +70,8 @@ impl Host {
         self.written.insert(key, value);
     }
 
-    /// The server is there, serves, has a bounded size, and everything it promised.
+    /// Asserts that the server accepts writes, has every acknowledged write, stays within its
+    /// memory limit, and has not panicked.
     pub async fn is_well(&mut self) {
         self.write(format!("after-{}", self.written.len()), "abuse").await;
         self.has_everything().await;
@@ -87,7 +90,7 @@ impl Host {
         }
     }
 
-    /// Runs something while the server stands still, as it does when its board has no time for it.
+    /// Runs a future while the server's process is stopped, as it would be on an overloaded board.
     pub async fn frozen<T>(&self, meanwhile: impl Future<Output = T>) -> T {
         self.machine.pause();
         let result = meanwhile.await;
@@ -95,17 +98,12 @@ impl Host {
         result
     }
 
-    /// Waits until it has said something.
-    pub async fn says(&self, words: &str) -> bool {
-        let said = async {
-            while !self.machine.printed().contains(words) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(HANGS, said).await.is_ok()
+    /// Waits until the server has logged an event that contains all of `data`.
+    pub fn wait_for(&mut self, event: EventId, data: &[&str]) {
+        self.machine.wait_for_with(event, data);
     }
 
-    /// Killed and started again, it still has everything.
+    /// Kills and restarts the server, and checks that it has every acknowledged write.
     pub async fn survives_a_kill(mut self) {
         self.has_not_panicked();
         self.machine.kill();
@@ -115,7 +113,7 @@ impl Host {
         self.stops().await;
     }
 
-    /// Told to stop, it does, with status 0.
+    /// Stops the server, which must exit with status 0.
     pub async fn stops(mut self) {
         drop(self.channel);
         self.machine.stop();

@@ -1,4 +1,4 @@
-//! Floods and malformed frames. A connection may be lost by them, but only that connection.
+//! HTTP/2 floods and malformed frames. The server may close the offending connection, but no other.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::host::Host;
+use crate::support::events::EventId;
 use crate::support::wire::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, RST_STREAM, SETTINGS,
     WINDOW_UPDATE, Wire, block, call, call_headers, frame, message, stream,
@@ -16,7 +17,7 @@ use crate::support::wire::{
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_are_reset_at_once_cost_their_own_connection_at_most() {
@@ -30,10 +31,11 @@ async fn streams_that_are_reset_at_once_cost_their_own_connection_at_most() {
     })
     .await;
 
-    if wire.is_closed_within(PATIENCE).await {
+    if wire.is_closed_within(TIMEOUT).await {
         assert_eq!(wire.seen().count(GOAWAY), 1);
     } else {
-        // A server that keeps up with them has nothing to protect: the connection goes on.
+        // A server that keeps up with the resets has no reason to close the connection, which must
+        // then still work.
         wire.send(&frame(PING, 0, 0, &[7; 8])).await.unwrap();
         assert!(wire.has_seen(PING, 1).await, "neither closed nor served");
     }
@@ -41,8 +43,8 @@ async fn streams_that_are_reset_at_once_cost_their_own_connection_at_most() {
     host.stops().await;
 }
 
-/// Kubernetes gives up whatever a server has not answered in time. That must cost the requests, and
-/// not the watches beside them.
+/// Kubernetes cancels every request that times out. The cancellations must not cost it the watches
+/// on the same connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_that_gave_up_many_requests_on_a_frozen_server_keeps_its_watch() {
     const GIVEN_UP: u32 = 800;
@@ -73,24 +75,23 @@ async fn client_that_gave_up_many_requests_on_a_frozen_server_keeps_its_watch() 
     host.stops().await;
 }
 
-/// The library refuses them before our code is asked, so the journal has to tell why a K3s of that
-/// age does not start.
+/// The HTTP/2 library rejects such a request before our code sees it, so the log must explain why
+/// an old K3s does not start.
 #[tokio::test(flavor = "multi_thread")]
-async fn old_client_that_names_the_server_wrongly_is_told_of_with_the_version_that_helps() {
+async fn outdated_client_is_logged_with_the_version_that_works() {
     let mut host = Host::plain().await;
     let wire = {
         let mut wire = Wire::listening(host.endpoint()).await;
         let headers = call_headers(RANGE).map(|(name, value)| match name {
-            // What etcd's client 3.5.0 writes.
+            // etcd's client 3.5.0 sends this authority.
             ":authority" => (name, "#initially=[http://127.0.0.1:2379]"),
             _ => (name, value),
         });
         wire.send(&frame(HEADERS, END_HEADERS, 1, &block(headers))).await.unwrap();
         wire
     };
-    assert!(wire.is_answered_within(PATIENCE).await);
-    assert!(host.says("upgrade K3s to 1.23.2 or later").await, "it is not logged");
-    assert!(host.says("#initially=[http://127.0.0.1:2379]").await);
+    assert!(wire.is_answered_within(TIMEOUT).await);
+    host.wait_for(EventId::ClientOutdated, &["1.23.2", "#initially=[http://127.0.0.1:2379]"]);
     host.is_well().await;
     drop(wire);
     host.stops().await;
@@ -99,11 +100,11 @@ async fn old_client_that_names_the_server_wrongly_is_told_of_with_the_version_th
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_are_opened_and_left_cost_little() {
     let mut host = Host::plain().await;
-    let calm = host.rss_mib();
+    let idle_mib = host.rss_mib();
     let mut wire = Wire::listening(host.endpoint()).await;
 
     let taken = wire.flood(20_000, |number| call(stream(number), RANGE)).await;
-    println!("{taken} open calls: {} MiB more", host.rss_mib() - calm);
+    println!("{taken} open calls: {} MiB more", host.rss_mib() - idle_mib);
 
     host.is_well().await;
     drop(wire);
@@ -112,7 +113,7 @@ async fn streams_that_are_opened_and_left_cost_little() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn header_lists_without_measure_are_refused() {
+async fn oversized_header_lists_are_refused() {
     let mut host = Host::plain().await;
     let long = "x".repeat(8 << 10);
     let headers = call_headers(RANGE).into_iter().chain((0..64).map(|_| ("x-long", &*long)));
@@ -125,10 +126,10 @@ async fn header_lists_without_measure_are_refused() {
         let last = number + 1 == chunks.len();
         bytes.extend(frame(CONTINUATION, if last { END_HEADERS } else { 0 }, 1, chunk));
     }
-    // It need not be read to its end.
+    // The server may close the connection before it has read everything.
     drop(wire.send(&bytes).await);
 
-    assert!(wire.is_answered_within(PATIENCE).await, "half a MiB of headers was taken for a call");
+    assert!(wire.is_answered_within(TIMEOUT).await, "half a MiB of headers was taken for a call");
     assert_eq!(wire.seen().count(DATA), 0);
     host.is_well().await;
     host.stops().await;
@@ -148,7 +149,7 @@ async fn headers_without_end_close_the_connection() {
         let taken = wire.flood(200_000, |_| frame(CONTINUATION, 0, 1, piece)).await;
 
         assert!(
-            wire.is_closed_within(PATIENCE).await,
+            wire.is_closed_within(TIMEOUT).await,
             "{taken} frames of {filler} were put up with"
         );
     }
@@ -157,7 +158,7 @@ async fn headers_without_end_close_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_are_not_piled_up() {
+async fn unread_acknowledgements_do_not_accumulate() {
     let mut host = Host::plain().await;
     let frames = [
         frame(PING, 0, 0, &[7; 8]),
@@ -209,7 +210,7 @@ async fn frames_that_break_the_rules_close_only_their_connection() {
     for (what, bytes) in broken {
         let mut wire = Wire::listening(host.endpoint()).await;
         drop(wire.send(&bytes).await);
-        assert!(wire.is_closed_within(PATIENCE).await, "{what}: the connection stays");
+        assert!(wire.is_closed_within(TIMEOUT).await, "{what}: the connection stays");
     }
     host.is_well().await;
     host.stops().await;
@@ -260,14 +261,15 @@ async fn calls_that_break_the_rules_are_refused_alone() {
             wire.send(&bytes).await.unwrap();
             wire
         };
-        assert!(wire.is_answered_within(PATIENCE).await, "{what}: no answer");
+        assert!(wire.is_answered_within(TIMEOUT).await, "{what}: no answer");
         assert_eq!(wire.seen().count(GOAWAY), 0, "{what}: the connection was closed");
     }
     host.is_well().await;
     host.stops().await;
 }
 
-/// Only what goes out is bounded by the client's window; so what comes in must be, too.
+/// The client's window limits the responses, so the server must stop reading requests when it
+/// cannot send.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_sends_without_being_read_is_held_back() {
     let mut host = Host::plain().await;
@@ -279,7 +281,7 @@ async fn a_stream_that_sends_without_being_read_is_held_back() {
     let create = create.encode_to_vec();
     let mut wire = Wire::deaf(host.endpoint()).await;
     wire.send(&call(1, WATCH)).await.unwrap();
-    // More than a window of requests, each of which costs an answer.
+    // The requests exceed one window, and each needs a response.
     wire.flood(100_000, |_| message(1, 0, &create)).await;
     host.is_well().await;
     drop(wire);
@@ -287,10 +289,10 @@ async fn a_stream_that_sends_without_being_read_is_held_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_http2_gets_no_further() {
+async fn malformed_http1_requests_are_refused() {
     let mut host = Host::plain().await;
     let request = b"GET /health HTTP/1.1\r\nHost: x\r\n";
-    // Half a request each, for as long as the server puts up with it.
+    // Each connection sends half a request, and stays open until the server closes it.
     let mut half = Vec::new();
     for _ in 0..200 {
         let mut stream = TcpStream::connect(&host.endpoint().address).await.unwrap();
@@ -305,10 +307,10 @@ async fn what_is_not_http2_gets_no_further() {
         b"GET http://[ HTTP/9.9\r\n\r\n".to_vec(),
     ] {
         let mut stream = TcpStream::connect(&host.endpoint().address).await.unwrap();
-        drop(timeout(PATIENCE, stream.write_all(&bytes)).await.expect("read or refused"));
+        drop(timeout(TIMEOUT, stream.write_all(&bytes)).await.expect("read or refused"));
         let mut answer = Vec::new();
         drop(
-            timeout(PATIENCE, stream.read_to_end(&mut answer))
+            timeout(TIMEOUT, stream.read_to_end(&mut answer))
                 .await
                 .unwrap_or_else(|_| panic!("no end after {}", bytes[..20].escape_ascii())),
         );

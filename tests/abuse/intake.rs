@@ -1,4 +1,5 @@
-//! Requests as large as they may be, pushed in by the hundred. They cost the client nothing but bandwidth, and the server memory.
+//! Hundreds of requests of the maximum size at once. They cost the client only bandwidth, but would
+//! cost the server memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +20,16 @@ use crate::support::wire::{Wire, call, message, stream};
 const CONNECTIONS: usize = 4;
 const PUTS_PER_CONNECTION: usize = 100;
 const VALUE_BYTES: usize = 1_400_000;
-/// Few, so that what is there at one moment stays small.
+/// The number of keys is small, so that the live data stays small.
 const KEYS: usize = 16;
 
-/// Largest memory meanwhile. Without a bound it would be 560 MB of requests alone, each about three times.
+/// The memory limit. Without admission control, the server would hold about three copies of 560 MB
+/// of requests.
 const RSS_MIB_MAX: u64 = 256;
 
-/// A small request beside them is answered within this, on a busy machine. One that had to wait for their room would do so for up to
-/// 30 s.
-const PROMPT: Duration = Duration::from_secs(10);
+/// The time limit of a small request. A request that was queued behind the large ones would wait
+/// for up to 30 s.
+const LATENCY_MAX: Duration = Duration::from_secs(10);
 
 fn value(number: usize) -> Vec<u8> {
     let mut value = vec![u8::try_from(number % 251).unwrap(); VALUE_BYTES];
@@ -35,10 +37,10 @@ fn value(number: usize) -> Vec<u8> {
     value
 }
 
-/// Puts that were acknowledged, with their revisions; and what the others were told.
+/// The numbers and revisions of the acknowledged puts, and the errors of the others.
 type Pushed = (Vec<(usize, i64)>, Vec<String>);
 
-/// Puts so much at once through one connection; which were acknowledged, and what the others were told.
+/// Sends all puts of one connection at the same time.
 async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> Pushed {
     let channel = client::channel(host.endpoint()).await.unwrap();
     let mut puts = JoinSet::new();
@@ -47,7 +49,8 @@ async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> Pushed {
         let number = connection * PUTS_PER_CONNECTION + number;
         let mut kv = KvClient::new(channel.clone());
         puts.spawn(async move {
-            // Over a few keys, so that the store stays small; each value says which put it was.
+            // The puts share a few keys, so that the store stays small. Each value contains the
+            // number of its put.
             let key = format!("bulk/{}", number % KEYS);
             let put = pb::PutRequest {
                 key: key.into(),
@@ -55,7 +58,8 @@ async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> Pushed {
                 ..Default::default()
             };
             let mut request = tonic::Request::new(put);
-            // As clients with a deadline say it; others get the usual few seconds.
+            // Without a deadline from the client, the server would use its default of a few
+            // seconds.
             request.set_timeout(Duration::from_secs(60));
             (number, kv.put(request).await)
         });
@@ -70,7 +74,8 @@ async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> Pushed {
     (kept, refused)
 }
 
-/// What a well-behaved client sees meanwhile: renewals of a lease and small writes.
+/// Queries a lease and writes a small key in a loop. Returns the slowest iteration, the peak memory
+/// and the number of iterations.
 async fn meanwhile(host: &Host, until: Arc<tokio::sync::Notify>) -> (Duration, u64, usize) {
     let mut leases = LeaseClient::new(host.channel());
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 77 };
@@ -95,7 +100,7 @@ async fn meanwhile(host: &Host, until: Arc<tokio::sync::Notify>) -> (Duration, u
 async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_is_lost() {
     alone();
     let mut host = Host::plain().await;
-    let calm = host.rss_mib();
+    let idle_mib = host.rss_mib();
     let (ready, over) = (Arc::new(Barrier::new(CONNECTIONS)), Arc::new(tokio::sync::Notify::new()));
     let begun = Instant::now();
     let pushing = async {
@@ -115,12 +120,12 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
         refused.extend(told);
     }
     println!(
-        "400 puts of 1.4 MB: {} kept, {refusals} refused {refused:?}, in {took:?}; {calm} MiB before, {rss} MiB at most; \
+        "400 puts of 1.4 MB: {} kept, {refusals} refused {refused:?}, in {took:?}; {idle_mib} MiB before, {rss} MiB at most; \
          {rounds} small rounds, the slowest {slowest:?}",
         kept.len()
     );
     assert!(rss <= RSS_MIB_MAX, "{rss} MiB");
-    assert!(slowest <= PROMPT, "{slowest:?}");
+    assert!(slowest <= LATENCY_MAX, "{slowest:?}");
     assert!(100 <= kept.len(), "hardly anything got through: {}", kept.len());
     let known = ["etcdserver: too many requests", "etcdserver: request timed out"];
     assert!(
@@ -128,7 +133,7 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
         "{refused:?}"
     );
 
-    // Every acknowledged put is in the history of its key, at the revision that it was told.
+    // Every acknowledged put must be in the history of its key, at the revision of its response.
     for (number, revision) in kept {
         let key = format!("bulk/{}", number % KEYS).into();
         // Comparing every value would take longer than all the rest.
@@ -146,7 +151,8 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
     host.survives_a_kill().await;
 }
 
-/// A client says that it sends much, sends a little, and no more: its room is for others.
+/// A client announces a large request and sends only its beginning. The memory that it reserved
+/// must not block other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_never_arrive_do_not_keep_others_out() {
     const PUT: &str = "/etcdserverpb.KV/Put";
@@ -154,7 +160,8 @@ async fn requests_that_never_arrive_do_not_keep_others_out() {
     let mut host = Host::plain().await;
     let put = pb::PutRequest { key: "never".into(), value: value(0).into(), ..Default::default() };
     let framed = message(1, 0, &put.encode_to_vec());
-    // HTTP/2's frame of the first piece, and in it gRPC's header of the whole.
+    // This is the payload of the first DATA frame, whose gRPC header has the length of the whole
+    // message.
     let piece = &framed[9..9 + 200];
     let mut idle = Vec::new();
     for _ in 0..8 {
@@ -174,7 +181,7 @@ async fn requests_that_never_arrive_do_not_keep_others_out() {
         most = most.max(round.elapsed());
     }
     println!("64 requests that never arrive: small writes take {most:?} at most");
-    assert!(most <= PROMPT, "{most:?}");
+    assert!(most <= LATENCY_MAX, "{most:?}");
     host.is_well().await;
     drop(idle);
     host.write("large", value(1)).await;

@@ -1,4 +1,4 @@
-//! More of everything than a server on a small board has room for, by clients who break no rule.
+//! Valid clients that create more watches, leases and events than a small board is sized for.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::host::Host;
 use crate::support::wire::{Wire, call, message, stream};
 
-const PATIENCE: Duration = crate::support::HANGS;
+const TIMEOUT: Duration = crate::support::HANGS;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn create(create: pb::WatchCreateRequest) -> pb::WatchRequest {
@@ -37,7 +37,7 @@ fn put(key: String, value: Vec<u8>) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
-/// Puts many keys, many at a time.
+/// Writes `count` keys with many concurrent requests.
 async fn puts(host: &Host, prefix: &str, count: usize, value_bytes: usize) {
     const AT_ONCE: usize = 64;
     let mut running = JoinSet::new();
@@ -64,7 +64,7 @@ async fn watch(
                 return;
             }
         }
-        // The stream stays open until the watcher goes.
+        // The request stream stays open until the test drops the watch.
         sender.closed().await;
     });
     let mut client = WatchClient::new(host.channel()).max_decoding_message_size(usize::MAX);
@@ -75,7 +75,7 @@ async fn watch(
 async fn watchers_that_never_read_cost_others_nothing() {
     const PUTS: usize = 2_000;
     let mut host = Host::plain().await;
-    let calm = host.rss_mib();
+    let idle_mib = host.rss_mib();
     let mut deaf = Vec::new();
     for _ in 0..8 {
         let mut wire = Wire::deaf(host.endpoint()).await;
@@ -87,14 +87,14 @@ async fn watchers_that_never_read_cost_others_nothing() {
         deaf.push(wire);
     }
     let mut reader = watch(&host, vec![watch_everything()]).await;
-    let created = timeout(PATIENCE, reader.next()).await.unwrap().unwrap().unwrap();
+    let created = timeout(TIMEOUT, reader.next()).await.unwrap().unwrap().unwrap();
     assert!(created.created);
 
     let (seen, ()) = tokio::join!(
         async {
             let mut revisions = Vec::new();
             while revisions.len() < PUTS {
-                let response = timeout(PATIENCE, reader.next()).await.expect("events in time");
+                let response = timeout(TIMEOUT, reader.next()).await.expect("events in time");
                 let response = response.expect("an open stream").expect("no error");
                 revisions
                     .extend(response.events.iter().map(|e| e.kv.as_ref().unwrap().mod_revision));
@@ -105,7 +105,7 @@ async fn watchers_that_never_read_cost_others_nothing() {
     );
 
     assert!(seen.windows(2).all(|pair| pair[0] + 1 == pair[1]), "events out of order or missing");
-    println!("32 deaf watchers, 8 MB of events: {} MiB more", host.rss_mib() - calm);
+    println!("32 deaf watchers, 8 MB of events: {} MiB more", host.rss_mib() - idle_mib);
     host.is_well().await;
     drop(deaf);
     host.is_well().await;
@@ -113,27 +113,27 @@ async fn watchers_that_never_read_cost_others_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_watches_on_one_stream_all_hear() {
+async fn ten_thousand_watches_on_one_stream_each_get_the_event() {
     const WATCHES: usize = 10_000;
     let mut host = Host::plain().await;
-    let calm = host.rss_mib();
+    let idle_mib = host.rss_mib();
     let requests = (0..WATCHES).map(|_| {
         create(pb::WatchCreateRequest { key: Bytes::from_static(b"one"), ..Default::default() })
     });
     let mut responses = watch(&host, requests.collect()).await;
     let mut ids = Vec::new();
     while ids.len() < WATCHES {
-        let response = timeout(PATIENCE, responses.next()).await.unwrap().unwrap().unwrap();
+        let response = timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
         assert!(response.created && !response.canceled, "{response:?}");
         ids.push(response.watch_id);
     }
-    println!("{WATCHES} watches: {} MiB more", host.rss_mib() - calm);
+    println!("{WATCHES} watches: {} MiB more", host.rss_mib() - idle_mib);
 
     host.write("one", "event for all").await;
 
     let mut heard = Vec::new();
     while heard.len() < WATCHES {
-        let response = timeout(PATIENCE, responses.next()).await.unwrap().unwrap().unwrap();
+        let response = timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(response.events.len(), 1, "{response:?}");
         heard.push(response.watch_id);
     }
@@ -151,7 +151,7 @@ async fn ten_thousand_leases_are_kept() {
     const LEASES: i64 = 10_000;
     const AT_ONCE: usize = 256;
     let mut host = Host::plain().await;
-    let calm = host.rss_mib();
+    let idle_mib = host.rss_mib();
     let mut granting = JoinSet::new();
     for id in 1..=LEASES {
         if granting.len() == AT_ONCE {
@@ -164,7 +164,7 @@ async fn ten_thousand_leases_are_kept() {
         });
     }
     granting.join_all().await;
-    println!("{LEASES} leases: {} MiB more", host.rss_mib() - calm);
+    println!("{LEASES} leases: {} MiB more", host.rss_mib() - idle_mib);
 
     let mut leases = LeaseClient::new(host.channel());
     let listed = leases.lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
@@ -179,7 +179,7 @@ async fn ten_thousand_leases_are_kept() {
 async fn the_largest_request_is_taken_and_one_byte_more_is_not() {
     let mut host = Host::plain().await;
     let largest = usize::try_from(REQUEST_BYTES_MAX).unwrap();
-    // What is around key and value in a request of this size, and in etcd's envelope of it.
+    // Measure the encoding overhead of a request of this size. etcd's own envelope adds 17 bytes.
     let overhead = put("k".to_owned(), vec![0; largest - 100]).encoded_len() - (largest - 100) - 1;
     let fits = largest - 17 - overhead;
 

@@ -1,9 +1,10 @@
-//! Does to a running server what no client should: bad certificates, bad frames, bad requests, too
-//! much of everything, and bad disks.
+//! Hostile clients and broken disks against a running server: invalid certificates, frames and
+//! requests, floods, and damaged or full data directories.
 //!
-//! After each misdeed the server must still be there, answer a well-behaved client, hold a bounded amount of memory, have
-//! lost nothing, and have panicked nowhere ([`host::Host::is_well`]). Servers are real processes on loopback with their own
-//! temporary directories.
+//! After each abuse the server must still serve a well-behaved client, stay within a memory limit,
+//! have every acknowledged write, and not have panicked ([`host::Host::is_well`]). The servers are
+//! real processes on loopback. Tests whose subject is a time limit run alone
+//! ([`support::load::alone`]).
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
 #![allow(clippy::let_underscore_must_use, reason = "writing to a string, dropping what is gone")]

@@ -1,6 +1,7 @@
-//! Requests that are wrong, absurd or not requests: each has a definite answer, in etcd's words where etcd has words.
+//! Invalid, extreme and malformed requests. Each must get a definite response, with etcd's code and
+//! text where etcd has one.
 //!
-//! The table is held against a real etcd as well, where `.ci/setup` unpacked one: there the expected answers come from.
+//! The same table runs against a real etcd, which is the source of the expected responses.
 #![allow(clippy::too_many_lines, reason = "tables")]
 
 use bytes::Bytes;
@@ -14,18 +15,21 @@ use crate::host::Host;
 use crate::support::client;
 use crate::support::{Options, etcd};
 
-/// What the server is to say.
+/// The expected response.
 #[derive(Clone, Copy, Debug)]
-enum Says {
+enum Expected {
     /// The call succeeds.
     Ok,
-    /// This code and text, as etcd says them.
+    /// The call fails with this code and text, as in etcd.
     Exactly(Code, &'static str),
-    /// This code and the beginning of the text; how it goes on differs between libraries.
+    /// The call fails with this code and a text that begins like this. The rest differs between
+    /// libraries.
     Begins(Code, &'static str),
-    /// An answer of our own; why is written beside. A real etcd is not asked.
+    /// The response deliberately differs from etcd's, for the reason given at the case. The case
+    /// does not run against etcd.
     Ours(Code, &'static str),
-    /// Any definite answer. A real etcd is not asked: it differs between versions, or ends the process.
+    /// Any definite response is accepted. The case does not run against etcd, whose versions differ
+    /// or crash.
     Anything,
 }
 
@@ -33,7 +37,7 @@ struct Case {
     what: &'static str,
     path: &'static str,
     message: Vec<u8>,
-    says: Says,
+    says: Expected,
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -45,19 +49,23 @@ const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 
-const EMPTY_KEY: Says = Says::Exactly(Code::InvalidArgument, "etcdserver: key is not provided");
-const TOO_MANY_OPS: Says =
-    Says::Exactly(Code::InvalidArgument, "etcdserver: too many operations in txn request");
-const DUPLICATE: Says =
-    Says::Exactly(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
-const TOO_LARGE: Says = Says::Exactly(Code::InvalidArgument, "etcdserver: request is too large");
-const FUTURE: Says =
-    Says::Exactly(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
-const COMPACTED: Says =
-    Says::Exactly(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
-const NO_LEASE: Says = Says::Exactly(Code::NotFound, "etcdserver: requested lease not found");
-const NO_SORT: Says = Says::Ours(Code::InvalidArgument, "etcdserver: invalid sort option");
-const UNREADABLE: Says = Says::Begins(Code::Internal, "grpc: error unmarshalling request: ");
+const EMPTY_KEY: Expected =
+    Expected::Exactly(Code::InvalidArgument, "etcdserver: key is not provided");
+const TOO_MANY_OPS: Expected =
+    Expected::Exactly(Code::InvalidArgument, "etcdserver: too many operations in txn request");
+const DUPLICATE: Expected =
+    Expected::Exactly(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
+const TOO_LARGE: Expected =
+    Expected::Exactly(Code::InvalidArgument, "etcdserver: request is too large");
+const FUTURE: Expected =
+    Expected::Exactly(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
+const COMPACTED: Expected =
+    Expected::Exactly(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
+const NO_LEASE: Expected =
+    Expected::Exactly(Code::NotFound, "etcdserver: requested lease not found");
+const NO_SORT: Expected = Expected::Ours(Code::InvalidArgument, "etcdserver: invalid sort option");
+const UNREADABLE: Expected =
+    Expected::Begins(Code::Internal, "grpc: error unmarshalling request: ");
 
 fn key(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -95,11 +103,11 @@ fn compare(change: impl FnOnce(&mut pb::Compare)) -> Vec<u8> {
         .encode_to_vec()
 }
 
-/// A transaction in a transaction, so many times, written from the inside out without any library's limit.
+/// Encodes `depth` nested transactions by hand, because prost limits the depth.
 fn nested(depth: usize) -> Vec<u8> {
     const SUCCESS: u8 = 2 << 3 | 2;
     const REQUEST_TXN: u8 = 4 << 3 | 2;
-    // Both lengths in front of each level, outermost last; reversed at the end.
+    // Prepend the tags and lengths from the innermost level outwards, in a reversed buffer.
     let (mut reversed, mut length) = (Vec::new(), 0_u64);
     for _ in 0..depth {
         for tag in [REQUEST_TXN, SUCCESS] {
@@ -117,19 +125,19 @@ fn kv_cases() -> Vec<Case> {
     let case = |what, path, message, says| Case { what, path, message, says };
     vec![
         case("a range without a key", RANGE, range(|r| r.key = Bytes::new()), EMPTY_KEY),
-        case("a range backwards", RANGE, range(|r| r.range_end = key("A")), Says::Ok),
-        case("a negative limit", RANGE, range(|r| r.limit = -5), Says::Ok),
-        case("the largest limit", RANGE, range(|r| r.limit = i64::MAX), Says::Ok),
-        case("the smallest limit", RANGE, range(|r| r.limit = i64::MIN), Says::Ok),
-        case("a negative revision", RANGE, range(|r| r.revision = -1), Says::Ok),
+        case("a range backwards", RANGE, range(|r| r.range_end = key("A")), Expected::Ok),
+        case("a negative limit", RANGE, range(|r| r.limit = -5), Expected::Ok),
+        case("the largest limit", RANGE, range(|r| r.limit = i64::MAX), Expected::Ok),
+        case("the smallest limit", RANGE, range(|r| r.limit = i64::MIN), Expected::Ok),
+        case("a negative revision", RANGE, range(|r| r.revision = -1), Expected::Ok),
         case("the largest revision", RANGE, range(|r| r.revision = i64::MAX), FUTURE),
         case(
             "revisions upside down",
             RANGE,
             range(|r| (r.min_mod_revision, r.max_mod_revision) = (9, -9)),
-            Says::Ok,
+            Expected::Ok,
         ),
-        // As etcd 3.6. 3.5 takes any order, and an unknown target ends the process.
+        // This follows etcd 3.6. etcd 3.5 accepts any order, and crashes on an unknown target.
         case("an unknown order", RANGE, range(|r| r.sort_order = 99), NO_SORT),
         case("an unknown sort target", RANGE, range(|r| r.sort_target = -1), NO_SORT),
         case("a put without a key", PUT, put(|p| p.key = Bytes::new()), EMPTY_KEY),
@@ -138,26 +146,26 @@ fn kv_cases() -> Vec<Case> {
             "a put of two values",
             PUT,
             put(|p| p.ignore_value = true),
-            Says::Exactly(Code::InvalidArgument, "etcdserver: value is provided"),
+            Expected::Exactly(Code::InvalidArgument, "etcdserver: value is provided"),
         ),
         case(
             "a put on two leases",
             PUT,
             put(|p| (p.ignore_lease, p.lease) = (true, 1)),
-            Says::Exactly(Code::InvalidArgument, "etcdserver: lease is provided"),
+            Expected::Exactly(Code::InvalidArgument, "etcdserver: lease is provided"),
         ),
         case(
             "a put that keeps nothing",
             PUT,
             put(|p| (p.key, p.value, p.ignore_value) = (key("none"), Bytes::new(), true)),
-            Says::Exactly(Code::InvalidArgument, "etcdserver: key not found"),
+            Expected::Exactly(Code::InvalidArgument, "etcdserver: key not found"),
         ),
         case("a put of 1.5 MiB", PUT, put(|p| p.value = vec![0; 3 << 19].into()), TOO_LARGE),
         case(
             "a put of 3 MiB",
             PUT,
             put(|p| p.value = vec![0; 3 << 20].into()),
-            Says::Exactly(
+            Expected::Exactly(
                 Code::ResourceExhausted,
                 "grpc: received message larger than max (3145736 vs. 2097152)",
             ),
@@ -195,10 +203,10 @@ fn txn_cases() -> Vec<Case> {
     let case = |what, message, says| Case { what, path: TXN, message, says };
     let many = |count: usize| (0..count).map(|n| put_op(&format!("m{n}"))).collect::<Vec<_>>();
     let no_depth =
-        Says::Ours(Code::InvalidArgument, "etcdserver: too many operations in txn request");
+        Expected::Ours(Code::InvalidArgument, "etcdserver: too many operations in txn request");
     vec![
-        case("a txn of nothing", vec![], Says::Ok),
-        case("128 operations", txn(many(128)), Says::Ok),
+        case("a txn of nothing", vec![], Expected::Ok),
+        case("128 operations", txn(many(128)), Expected::Ok),
         case("129 operations", txn(many(129)), TOO_MANY_OPS),
         case("100,000 operations", txn(vec![put_op("x"); 100_000]), TOO_MANY_OPS),
         case(
@@ -211,13 +219,13 @@ fn txn_cases() -> Vec<Case> {
             TOO_MANY_OPS,
         ),
         case("a compare without a key", compare(|c| c.key = Bytes::new()), EMPTY_KEY),
-        case("a compare with an unknown result", compare(|c| c.result = 77), Says::Ok),
-        case("a compare with an unknown target", compare(|c| c.target = -77), Says::Ok),
+        case("a compare with an unknown result", compare(|c| c.result = 77), Expected::Ok),
+        case("a compare with an unknown target", compare(|c| c.target = -77), Expected::Ok),
         case("one key twice", txn(vec![put_op("a"), put_op("a")]), DUPLICATE),
         case(
             "an operation that is none",
             txn(vec![pb::RequestOp::default()]),
-            Says::Exactly(Code::InvalidArgument, "etcdserver: key not found"),
+            Expected::Exactly(Code::InvalidArgument, "etcdserver: key not found"),
         ),
         case(
             "a range of the future",
@@ -238,7 +246,7 @@ fn txn_cases() -> Vec<Case> {
             NO_LEASE,
         ),
         case(
-            // etcd 3.5.30 ends here.
+            // etcd 3.5.30 crashes on this request.
             "a put that keeps a value deleted before it",
             txn(vec![
                 put_op("kept"),
@@ -253,10 +261,10 @@ fn txn_cases() -> Vec<Case> {
                     ..Default::default()
                 })),
             ]),
-            Says::Ours(Code::InvalidArgument, "etcdserver: key not found"),
+            Expected::Ours(Code::InvalidArgument, "etcdserver: key not found"),
         ),
-        case("50 levels", nested(49), Says::Ok),
-        // etcd recurses for as long as operations are left, 129 levels; ours is what the decoder accepts.
+        case("50 levels", nested(49), Expected::Ok),
+        // etcd allows up to 129 levels. k3s-server allows as many as its decoder accepts.
         case("52 levels", nested(51), no_depth),
         case("129 levels", nested(128), no_depth),
         case("200 levels", nested(200), TOO_MANY_OPS),
@@ -273,16 +281,16 @@ fn lease_cases() -> Vec<Case> {
             "a lease for ever",
             GRANT,
             grant(i64::MAX, 1),
-            Says::Exactly(Code::OutOfRange, "etcdserver: too large lease TTL"),
+            Expected::Exactly(Code::OutOfRange, "etcdserver: too large lease TTL"),
         ),
-        case("a lease of no time", GRANT, grant(0, 91), Says::Ok),
-        case("a lease of less than no time", GRANT, grant(i64::MIN, 92), Says::Ok),
-        case("a negative lease", GRANT, grant(1_000, -5), Says::Ok),
+        case("a lease of no time", GRANT, grant(0, 91), Expected::Ok),
+        case("a lease of less than no time", GRANT, grant(i64::MIN, 92), Expected::Ok),
+        case("a negative lease", GRANT, grant(1_000, -5), Expected::Ok),
         case(
             "the same again",
             GRANT,
             grant(1_000, -5),
-            Says::Exactly(Code::FailedPrecondition, "etcdserver: lease already exists"),
+            Expected::Exactly(Code::FailedPrecondition, "etcdserver: lease already exists"),
         ),
         case("lease 0 revoked", REVOKE, vec![], NO_LEASE),
         case(
@@ -295,7 +303,7 @@ fn lease_cases() -> Vec<Case> {
             "how long no lease lives",
             TIME_TO_LIVE,
             pb::LeaseTimeToLiveRequest { id: 404, keys: true }.encode_to_vec(),
-            Says::Ok,
+            Expected::Ok,
         ),
     ]
 }
@@ -310,7 +318,7 @@ fn other_cases() -> Vec<Case> {
         .encode_to_vec()
     };
     let bad_urls =
-        Says::Exactly(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+        Expected::Exactly(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
     let alarm = |action, alarm| pb::AlarmRequest { action, member_id: 9, alarm }.encode_to_vec();
     vec![
         case("a member without a URL", "/etcdserverpb.Cluster/MemberAdd", cluster(&[]), bad_urls),
@@ -324,37 +332,37 @@ fn other_cases() -> Vec<Case> {
             "no member removed",
             "/etcdserverpb.Cluster/MemberRemove",
             vec![],
-            Says::Exactly(Code::NotFound, "etcdserver: member not found"),
+            Expected::Exactly(Code::NotFound, "etcdserver: member not found"),
         ),
         case(
             "no member promoted",
             "/etcdserverpb.Cluster/MemberPromote",
             pb::MemberPromoteRequest { id: u64::MAX }.encode_to_vec(),
-            Says::Exactly(Code::NotFound, "etcdserver: member not found"),
+            Expected::Exactly(Code::NotFound, "etcdserver: member not found"),
         ),
         case(
             "leadership to an unknown member",
             "/etcdserverpb.Maintenance/MoveLeader",
             pb::MoveLeaderRequest { target_id: 404 }.encode_to_vec(),
-            Says::Anything,
+            Expected::Anything,
         ),
         case(
             "an alarm of no kind",
             "/etcdserverpb.Maintenance/Alarm",
             alarm(0, 99),
-            Says::Anything,
+            Expected::Anything,
         ),
         case(
             "an alarm action of no kind",
             "/etcdserverpb.Maintenance/Alarm",
             alarm(-3, 1),
-            Says::Anything,
+            Expected::Anything,
         ),
         case(
             "an alarm cleared that is not raised",
             "/etcdserverpb.Maintenance/Alarm",
             alarm(2, 1),
-            Says::Ok,
+            Expected::Ok,
         ),
         case(
             "a hash of the future",
@@ -366,13 +374,13 @@ fn other_cases() -> Vec<Case> {
             "a hash before time",
             "/etcdserverpb.Maintenance/HashKV",
             pb::HashKvRequest { revision: i64::MIN }.encode_to_vec(),
-            Says::Anything,
+            Expected::Anything,
         ),
         case(
             "a downgrade to nowhere",
             "/etcdserverpb.Maintenance/Downgrade",
             pb::DowngradeRequest { action: 0, version: "\u{fffd}".to_owned() }.encode_to_vec(),
-            Says::Exactly(
+            Expected::Exactly(
                 Code::InvalidArgument,
                 "etcdserver: wrong downgrade target version format",
             ),
@@ -381,30 +389,30 @@ fn other_cases() -> Vec<Case> {
             "a user without a name",
             "/etcdserverpb.Auth/UserAdd",
             vec![],
-            Says::Exactly(Code::InvalidArgument, "etcdserver: user name is empty"),
+            Expected::Exactly(Code::InvalidArgument, "etcdserver: user name is empty"),
         ),
         case(
             "a lock of nothing",
             "/v3lockpb.Lock/Lock",
             lock::LockRequest { lease: 404, ..Default::default() }.encode_to_vec(),
-            Says::Begins(Code::Unknown, "etcdserver: requested lease not found"),
+            Expected::Begins(Code::Unknown, "etcdserver: requested lease not found"),
         ),
         case(
             "a campaign on no lease",
             "/v3electionpb.Election/Campaign",
             election::CampaignRequest { lease: -1, ..Default::default() }.encode_to_vec(),
-            Says::Begins(Code::Unknown, "etcdserver: requested lease not found"),
+            Expected::Begins(Code::Unknown, "etcdserver: requested lease not found"),
         ),
         case(
             "a resignation without a leader key",
             "/v3electionpb.Election/Resign",
             vec![],
-            Says::Exactly(Code::Unknown, "\"leader\" field must be provided"),
+            Expected::Exactly(Code::Unknown, "\"leader\" field must be provided"),
         ),
     ]
 }
 
-/// Bytes that are not the message that the path takes.
+/// Returns requests whose bytes are not a valid message for their path.
 fn unreadable_cases() -> Vec<Case> {
     let case = |what, path, message, says| Case { what, path, message, says };
     let whole = put(|_| ());
@@ -417,25 +425,33 @@ fn unreadable_cases() -> Vec<Case> {
         case("a wrong wire type", RANGE, vec![0x0d, 0, 0, 0, 0], UNREADABLE),
         case("field number 0", RANGE, vec![0x02, 0x00], UNREADABLE),
         case("noise", TXN, (0..3_000_u32).map(|n| (n * 167 % 251) as u8).collect(), UNREADABLE),
-        case("an unknown field", PUT, [&whole[..], &[0xfa, 0x07, 0x01, 0x00]].concat(), Says::Ok),
-        // etcd 3.5 takes any bytes for text.
+        case(
+            "an unknown field",
+            PUT,
+            [&whole[..], &[0xfa, 0x07, 0x01, 0x00]].concat(),
+            Expected::Ok,
+        ),
+        // etcd 3.5 accepts any bytes as a string.
         case(
             "text that is not UTF-8",
             "/etcdserverpb.Auth/UserAdd",
             vec![0x0a, 2, 0xff, 0xfe],
-            Says::Anything,
+            Expected::Anything,
         ),
         case(
             "an unknown method",
             "/etcdserverpb.KV/Steal",
             vec![],
-            Says::Exactly(Code::Unimplemented, "unknown method Steal for service etcdserverpb.KV"),
+            Expected::Exactly(
+                Code::Unimplemented,
+                "unknown method Steal for service etcdserverpb.KV",
+            ),
         ),
         case(
             "an unknown service",
             "/etcdserverpb.Nothing/Steal",
             vec![],
-            Says::Exactly(Code::Unimplemented, "unknown service etcdserverpb.Nothing"),
+            Expected::Exactly(Code::Unimplemented, "unknown service etcdserverpb.Nothing"),
         ),
     ]
 }
@@ -447,7 +463,7 @@ fn cases() -> Vec<Case> {
         .collect()
 }
 
-/// What is wrong with an answer, if something is.
+/// Sends a case, and describes the difference from the expected response, if there is one.
 async fn wrong(channel: &Channel, case: &Case, ours: bool) -> Option<String> {
     let answer = client::call(channel, case.path, Bytes::from(case.message.clone())).await;
     let (code, text) = match &answer {
@@ -455,13 +471,13 @@ async fn wrong(channel: &Channel, case: &Case, ours: bool) -> Option<String> {
         Err(status) => (status.code(), status.message()),
     };
     let right = match case.says {
-        Says::Ok => code == Code::Ok,
-        Says::Exactly(expected, words) => (code, text) == (expected, words),
-        Says::Begins(expected, words) => code == expected && text.starts_with(words),
-        Says::Ours(expected, words) => (code, text) == (expected, words),
-        Says::Anything => true,
+        Expected::Ok => code == Code::Ok,
+        Expected::Exactly(expected, words) => (code, text) == (expected, words),
+        Expected::Begins(expected, words) => code == expected && text.starts_with(words),
+        Expected::Ours(expected, words) => (code, text) == (expected, words),
+        Expected::Anything => true,
     };
-    // A client takes this for a lost connection and tries again.
+    // A client treats these two codes as a lost connection, and retries.
     let definite = code != Code::Unavailable && code != Code::DeadlineExceeded;
     let found = || format!("{}: {code:?} {text:?}, expected {:?}", case.what, case.says);
     (!right || (ours && !definite)).then(found)
@@ -470,7 +486,7 @@ async fn wrong(channel: &Channel, case: &Case, ours: bool) -> Option<String> {
 async fn all_wrong(channel: &Channel, ours: bool) -> Vec<String> {
     let mut all = Vec::new();
     for case in cases() {
-        if !ours && matches!(case.says, Says::Ours(..) | Says::Anything) {
+        if !ours && matches!(case.says, Expected::Ours(..) | Expected::Anything) {
             continue;
         }
         all.extend(wrong(channel, &case, ours).await);
@@ -479,7 +495,7 @@ async fn all_wrong(channel: &Channel, ours: bool) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_bad_request_has_a_definite_answer() {
+async fn every_bad_request_gets_a_definite_response() {
     let mut host = Host::plain().await;
     let wrong = all_wrong(&host.channel(), true).await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

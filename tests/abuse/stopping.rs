@@ -1,4 +1,4 @@
-//! Calls that never end by themselves must not hold up the end of the server.
+//! Calls that never end by themselves must not delay the server's shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -22,11 +22,12 @@ use crate::host::Host;
 use crate::support::client;
 use crate::support::load::alone;
 
-/// Less than the server's patience with calls under way, so that one which waits for that is seen.
+/// The limit is shorter than the server's grace period for running calls, so the test fails if any
+/// call uses that period.
 const STOP_MAX: Duration = Duration::from_millis(1_400);
 
 fn ended(status: &Status, what: &str) {
-    // What a client takes as a reason to go to another member.
+    // This status makes a client fail over to another member.
     assert_eq!(status.code(), Code::Unavailable, "{what}: {status}");
     assert_eq!(status.message(), "etcdserver: server stopped", "{what}");
 }
@@ -69,7 +70,7 @@ async fn open_streams_and_waiting_calls_end_when_the_server_begins_to_stop() {
     let lock = |lease| LockRequest { name: "l".into(), lease };
     locks.lock(lock(7)).await.unwrap();
     let waiting = tokio::spawn(async move { locks.lock(lock(0)).await });
-    // Both stand in their queues.
+    // Wait until the second campaign and the second lock are queued.
     let queued = |queue: &'static str| pb::RangeRequest {
         key: format!("{queue}/").into(),
         range_end: format!("{queue}0").into(),
@@ -94,17 +95,18 @@ async fn open_streams_and_waiting_calls_end_when_the_server_begins_to_stop() {
         (campaigning.await.unwrap().map(drop), "a campaign"),
         (waiting.await.unwrap().map(drop), "a lock"),
     ] {
-        // Through a client of its own, as in etcd, which keeps the text.
+        // As in etcd, these services use an internal client, which passes on the text but not the
+        // code.
         let status = answer.unwrap_err();
         assert_eq!(status.message(), "etcdserver: server stopped", "{what}: {status}");
     }
 }
 
-/// On a card it would keep the server away for minutes.
+/// On an SD card, finishing a backup would delay the shutdown by minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_under_way_is_given_up_and_leaves_nothing() {
     let mut host = Host::with_tls().await;
-    // Nothing that is packed quickly.
+    // Random data is slow to compress.
     let mut value = vec![0; 1 << 20];
     getrandom::fill(&mut value).unwrap();
     for key in 0..64 {
@@ -126,9 +128,9 @@ async fn backup_under_way_is_given_up_and_leaves_nothing() {
 
     host.stops().await;
 
-    // A server saves its state before it stops, and on a slow disk the backup may be quicker.
+    // The server saves its state before it stops, and on a slow disk the backup may finish first.
     match saving.await.unwrap() {
         Ok(_) => assert_eq!(files(), 1),
-        Err(status) => assert_eq!((status.message(), files()), ("the server is stopping", 0)),
+        Err(status) => assert_eq!(files(), 0, "{status}"),
     }
 }

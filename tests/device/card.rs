@@ -1,10 +1,10 @@
-//! A file system on a loop device, and what the kernel counts for that device.
+//! A file system on a loop device, and the kernel's I/O counters for that device.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A file system on a loop device. Dropping it takes everything away again.
+/// A file system on a loop device. Dropping it unmounts and detaches the device.
 pub struct Card {
     dir: tempfile::TempDir,
     device: Option<PathBuf>,
@@ -12,7 +12,7 @@ pub struct Card {
 }
 
 impl Card {
-    /// Makes one; fails where root, loop devices or mkfs.ext4 are missing.
+    /// Creates and mounts the file system. Fails without root, loop devices or mkfs.ext4.
     pub fn make() -> Result<Self, String> {
         let mut card = Self { dir: tempfile::tempdir().unwrap(), device: None, mounted: false };
         let image = card.dir.path().join("card.img");
@@ -31,19 +31,19 @@ impl Card {
         self.dir.path().join("mounted")
     }
 
-    /// Writes everything that is still due, so that it is not counted.
+    /// Writes back all dirty data, so that it is not counted later.
     pub fn settle(&self) {
         run("sync", &["-f", text(&self.mount_point())]).unwrap();
     }
 
-    /// Gives the mount the option that the board's package gives it.
+    /// Adds the mount option that the package k3s-server-board sets.
     pub fn remount_lazytime(&self) {
         run("mount", &["-o", "remount,lazytime", text(&self.mount_point())]).unwrap();
     }
 
-    /// Drops the files of `dir` and ext4's own blocks from memory, as a flood of other pages does.
+    /// Evicts the files of `dir` and ext4's metadata from the page cache, as memory pressure would.
     pub fn forget(&self, dir: &Path) {
-        // Empties the journal, which holds on to its blocks.
+        // Freezing empties the journal, which otherwise pins its blocks.
         for step in ["--freeze", "--unfreeze"] {
             run("fsfreeze", &[step, text(&self.mount_point())]).unwrap();
         }
@@ -54,7 +54,7 @@ impl Card {
         }
     }
 
-    /// What the device was given since it was made.
+    /// Returns the device's counters since its creation.
     pub fn counters(&self) -> Counters {
         let name = self.device.as_ref().unwrap().file_name().unwrap();
         let stat = Path::new("/sys/block").join(name).join("stat");
@@ -78,15 +78,15 @@ impl Drop for Card {
             Some(device) => run("losetup", &["--detach", text(device)]).map(drop),
             None => Ok(()),
         };
-        // What stays behind takes 256 MiB of /tmp and a loop device with every run. A test that
-        // fails anyway says enough.
+        // A leftover would occupy 256 MiB of /tmp and a loop device. A second panic would abort the
+        // process.
         if !std::thread::panicking() {
             unmounted.and(detached).expect("a card that is no longer in use");
         }
     }
 }
 
-/// Bytes written and flushes.
+/// The bytes written to a device, and the number of flushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counters {
     pub bytes: u64,

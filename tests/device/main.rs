@@ -1,12 +1,10 @@
-//! What writes cost the card, by the block device's own counters: exact numbers, so that a
-//! regression fails.
+//! The exact cost of writes, measured with the block device's own counters.
 //!
-//! Each test makes an ext4 file system on a loop device, mounts it as the product's image does, and
-//! reads
-//! `/sys/block/loopN/stat` around its writes. Needs root, loop devices and mkfs.ext4; where they
-//! are missing it says so and why. `bench/` measures times; nothing here does.
+//! Each test creates an ext4 file system on a loop device, mounts it as the product's image does,
+//! and reads `/sys/block/loopN/stat` before and after its writes. The tests need root, loop devices
+//! and mkfs.ext4. They measure no times; `bench/` does that.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
-#![allow(clippy::print_stderr, reason = "a test that is skipped must say so")]
+#![allow(clippy::print_stderr, reason = "the fixtures print the logs of a failed test")]
 #![allow(clippy::print_stdout, reason = "a seed is printed so that a failure can be repeated")]
 #![allow(clippy::let_underscore_must_use, reason = "a process that ended already cannot be killed")]
 
@@ -31,20 +29,21 @@ fn card() -> Card {
     Card::make().expect("a file system on a loop device")
 }
 
-/// A log on a card, with nothing going on but what the test does.
+/// A write-ahead log on a device that has no other activity.
 struct Log {
     wal: Wal,
     thread: std::thread::JoinHandle<()>,
     next: u64,
     random: Random,
-    /// The last to go: it cannot be unmounted while the log has files open on it.
+    /// The last field, because the device cannot be unmounted while the log has open files.
     card: Card,
 }
 
 impl Log {
     async fn open(card: Card, env: &Env, linger: Duration) -> Self {
         let identity = LogIdentity { cluster: ClusterId::new(1), node: NodeId::new(1) };
-        // Slots of ordinary size; the spare is filled before we count.
+        // The slots have their usual size. The spare slot is preallocated before the counting
+        // starts.
         let options = WalOptions {
             linger,
             slots_min: 2,
@@ -66,11 +65,11 @@ impl Log {
         log
     }
 
-    /// Appends entries of 256 bytes that do not compress; the receiver hears when they are durable.
+    /// Appends incompressible entries of 256 bytes. The receiver completes when they are durable.
     fn append(&mut self, count: u64, urgency: Urgency) -> oneshot::Receiver<()> {
         let records = (0..count).map(|_| self.entry()).collect();
         let (sender, receiver) = oneshot::channel();
-        // Without a success the sender is dropped, and the receiver hears that.
+        // After an error the sender is dropped, which fails the receiver.
         let done = move |result: Result<_, _>| {
             if result.is_ok() {
                 sender.send(()).ok();
@@ -110,13 +109,15 @@ async fn isolated_append_costs_one_block_and_one_flush() {
     assert_eq!(cost, Counters { bytes: WRITES * BLOCK, flushes: WRITES });
 }
 
-/// Without `lazytime` the first append reads the inode's block, to give the journal a new time.
+/// Without `lazytime`, the first append reads the inode's block to journal the new modification
+/// time.
 #[tokio::test]
 async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
     let card = card();
     card.remount_lazytime();
     let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
-    // The writer's thread calls back. The device's count would include ext4's own reading ahead.
+    // The callback runs on the writer's thread. The device's counter would also include ext4's
+    // read-ahead.
     let read_by_writer = async |log: &mut Log| {
         let (sender, counts) = oneshot::channel();
         let done = move |_| drop(sender.send(std::fs::read_to_string("/proc/thread-self/io")));
@@ -147,14 +148,14 @@ async fn a_batch_of_64_costs_its_bytes_in_whole_blocks_and_one_flush() {
     }
     let cost = log.card.counters() - before;
     log.close().await;
-    // 64 x 256 bytes are four blocks. What makes log entries of them may not need more than one.
+    // 64 payloads of 256 bytes fill four blocks. Their framing may need at most one more.
     assert_eq!(cost, Counters { bytes: BATCHES * 5 * BLOCK, flushes: BATCHES });
 }
 
 #[tokio::test]
-async fn renewals_that_a_majority_has_ride_along_on_the_leaders_card() {
+async fn replicated_renewals_share_the_leaders_next_flush() {
     let card = card();
-    // Time stands still, so nothing is written for having waited.
+    // The clock does not advance, so the linger never expires.
     let env = Env { clock: std::sync::Arc::new(ManualClock::new()), ..host::env() };
     let mut log = Log::open(card, &env, WalOptions::default().linger).await;
     log.wal.set_backed(true);
@@ -197,8 +198,8 @@ async fn a_piece_of_a_growing_file_is_written_out_without_the_journal_that_a_bar
     assert!(3 * BLOCK <= journal.bytes && 0 < journal.flushes, "{journal:?}");
 }
 
-/// When something is written in a minute of an idle cluster of three servers and five nodes, in ms,
-/// and how urgently.
+/// Returns the time in milliseconds and the urgency of each write in one minute of an idle cluster
+/// with three servers and five nodes.
 fn idle_minute() -> Vec<(u64, Urgency)> {
     let every = |period: u64, phase: u64, urgency| {
         (0..60_000 / period).map(move |round| (round * period + phase, urgency))
@@ -212,7 +213,8 @@ fn idle_minute() -> Vec<(u64, Urgency)> {
     }
     for server in 0..3 {
         writes.extend(every(10_000, 3_300 * server + 100, Urgency::Lease));
-        // The lease under which the key of the next line is written, and the end of the one before.
+        // Each server also grants a lease, writes its key under that lease, and lets the previous
+        // lease expire.
         writes.extend(every(10_000, 3_300 * server + 700, Urgency::Lease));
         writes.extend(every(10_000, 3_300 * server + 960, Urgency::Lease));
         writes.extend(every(10_000, (3_300 * server + 5_960) % 10_000, Urgency::Lease));
@@ -222,8 +224,7 @@ fn idle_minute() -> Vec<(u64, Urgency)> {
     writes
 }
 
-/// The writes of each period of `linger`, which begins with the first that has no earlier write to
-/// wait for.
+/// Groups the writes into windows of `linger` milliseconds. An urgent write closes its window.
 fn windows(writes: &[(u64, Urgency)], linger: u64) -> Vec<Vec<Urgency>> {
     let mut windows: Vec<(u64, Vec<Urgency>)> = Vec::new();
     for (at, urgency) in writes {
@@ -239,7 +240,7 @@ fn windows(writes: &[(u64, Urgency)], linger: u64) -> Vec<Vec<Urgency>> {
     windows.into_iter().map(|(_, window)| window).collect()
 }
 
-/// Plays the minute on a log whose clock the test moves; what it cost the card.
+/// Replays the idle minute on a log with a manual clock, and returns its cost.
 async fn cost_of_idle_minute(linger: Duration) -> Counters {
     let clock = ManualClock::new();
     let env = Env { clock: std::sync::Arc::new(clock.clone()), ..host::env() };
@@ -248,7 +249,8 @@ async fn cost_of_idle_minute(linger: Duration) -> Counters {
     for window in windows(&idle_minute(), u64::try_from(linger.as_millis()).unwrap()) {
         let pending: Vec<_> = window.iter().map(|urgency| log.append(1, *urgency)).collect();
         if window.last() != Some(&Urgency::Urgent) {
-            // No urgent write: the writer sleeps until the first has waited long enough.
+            // Without an urgent write, the writer sleeps until the linger of the first write
+            // expires.
             while !clock.advance_to_next() {
                 tokio::task::yield_now().await;
             }
@@ -272,7 +274,7 @@ async fn an_idle_minute_costs_one_block_and_one_flush_per_linger() {
     }
 }
 
-/// The whole daemon: from the gRPC call to the card.
+/// This test covers the whole daemon, from the gRPC call to the device.
 #[tokio::test]
 async fn an_isolated_put_costs_one_block_and_one_flush() {
     let card = card();
@@ -296,7 +298,7 @@ async fn an_isolated_put_costs_one_block_and_one_flush() {
     assert_eq!(cost, Counters { bytes: PUTS * BLOCK, flushes: PUTS });
 }
 
-/// The log fills segments ahead after a start; that is not what is counted.
+/// Waits until the log has preallocated its segments, which must not be counted.
 async fn wait_for_filled_slots(metrics: &str) {
     let wanted = format!("k3s_server_wal_segments_spare {}", WalOptions::default().slots_min - 1);
     let limit = std::time::Instant::now() + Duration::from_secs(120);

@@ -1,4 +1,5 @@
-//! The file on the boot partition: checked, taken over whole, or refused with its line numbers and the old one kept.
+//! The configuration file on the boot partition. A valid file is adopted whole. An invalid one is
+//! rejected with line numbers, and the previous configuration stays.
 
 use std::fs;
 use std::path::Path;
@@ -8,12 +9,12 @@ use crate::files::Board;
 use crate::support::require;
 
 impl Board {
-    /// Writes the file with a PC.
+    /// Writes the file on the boot partition, as an operator does on a PC.
     fn write(&self, text: &str) {
         self.put("boot/firmware/k3s-server.yaml", text);
     }
 
-    /// A start of the board. What the journal gets.
+    /// Runs the script as at a boot, and returns what it logs.
     fn start(&self) -> String {
         self.run("adopt", &[])
     }
@@ -28,7 +29,7 @@ impl Board {
 }
 
 #[test]
-fn right_file_is_adopted_with_its_name_and_said_so() {
+fn valid_file_is_adopted_with_its_host_name() {
     let board = Board::new();
     board.write("cluster-init: true\nnode-name: pi-1   # the first\n");
     let said = board.start();
@@ -43,8 +44,8 @@ fn right_file_is_adopted_with_its_name_and_said_so() {
     assert_eq!(mode & 0o777, 0o640, "it may hold the token");
 }
 
-/// The check asks whether the account that owns the data can read the file, and it is elsewhere
-/// while it is checked.
+/// The check verifies that the data's owner can read the configuration, although the file is still
+/// in a temporary location.
 #[test]
 fn as_root_changed_file_is_adopted_on_a_board_that_has_data() {
     require::root();
@@ -115,7 +116,7 @@ fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
             assert!(text.contains("NOT adopted") && text.contains(line), "{wrong:?}: {text}");
             assert!(text.contains("last good configuration stays"), "{text}");
         }
-        // The next start says it again.
+        // The next boot reports the error again.
         assert!(board.start().contains(line), "{wrong:?}");
     }
     board.write("cluster-init: true\nnode-name: pi-2\n");
@@ -141,7 +142,8 @@ fn warnings_of_an_adopted_file_are_on_the_boot_partition() {
     board.start();
     let status = board.status();
     assert!(status.starts_with("k3s-server.yaml was adopted.\n"), "{status}");
-    assert!(status.contains("k3s-server.yaml:3:1: warning: unknown key `disabel`"), "{status}");
+    assert!(status.contains("k3s-server.yaml:3:1: warning: "), "{status}");
+    assert!(status.contains("`disabel`"), "{status}");
     assert!(!status.contains("is valid"), "{status}");
 }
 
@@ -155,7 +157,7 @@ fn file_as_it_is_flashed_starts_nothing_and_asks_for_settings() {
     board.start();
     assert!(!board.path("etc/k3s/config.yaml").exists());
     assert!(board.status().contains("remove the #"), "{}", board.status());
-    // A name all the same, so that the board can be found.
+    // The board still gets a host name, so that it can be found on the network.
     let name = board.read("etc/hostname");
     assert!(name.starts_with("k3s-") && name.trim().len() == "k3s-123456".len(), "{name:?}");
     board.start();
@@ -285,7 +287,7 @@ fn node_name_wins_over_the_name_from_imager_and_only_then() {
     board.write("cluster-init: true\nnode-name: \"pi-1\"\n");
     board.start();
     assert!(board.read(cloud).contains("preserve_hostname: true\n"));
-    // As cloud-init does at every boot.
+    // cloud-init rewrites this file at every boot.
     board.put("etc/hosts", "127.0.1.1 typed typed\n");
     board.run("adopt", &["name"]);
     assert_eq!(board.read("etc/hosts"), "127.0.1.1 pi-1\n");

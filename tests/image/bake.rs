@@ -1,5 +1,5 @@
-//! Baking: what goes into the image, what stays the vendor's, which bases are refused, and what
-//! Imager is told.
+//! The image build: the files that it adds, the vendor's files that it keeps, the base images that
+//! it rejects, and the manifest for Raspberry Pi Imager.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::files::{attempt, must, project};
 use crate::support::require;
 
-/// A line for the shell in a directory, with the project as `$PROJECT`.
+/// Returns a command that runs a shell line in a directory, with the repository as `$PROJECT`.
 fn shell(dir: &Path, line: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-ec", line]).current_dir(dir);
@@ -30,7 +30,7 @@ fn small_base() -> TempDir {
     dir
 }
 
-/// Bakes `card`, a copy of the base that `change` has changed.
+/// Copies the base image to `card`, applies the shell line `change`, and bakes the result.
 fn bake(dir: &Path, change: &str, package: &str) -> (bool, String) {
     let line = format!(
         "cp --sparse=always base.img card; {change}

@@ -1,7 +1,7 @@
-//! The stand-in image on two emulated boards: edited as on a PC, booted before the router, joined
-//! by name with DNS dead, its power cut, booted again.
+//! The Debian test image on two emulated boards. They are configured as on a PC, boot before the
+//! router, join by name without DNS, lose their power, and boot again.
 //!
-//! One story, because each emulated boot costs minutes.
+//! This is one scenario, because each emulated boot takes minutes.
 
 use std::thread;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use crate::emulated::{Board, Home};
 use crate::files::project;
 use crate::support::require;
 
-/// The account that is typed into Imager.
+/// The account that the operator enters in Raspberry Pi Imager.
 const OWNER: &str = "owner";
 const TOKEN: &str = "token: a-long-random-text\r\n";
-/// Longer than the 45 s after which NetworkManager gives an attempt up by default.
+/// Longer than the 45 s after which NetworkManager gives up by default.
 const ROUTER_IS_LATE: Duration = Duration::from_secs(60);
 const ETCDCTL: &str = "etcdctl --endpoints=https://127.0.0.1:2379 --command-timeout=60s --dial-timeout=30s \
                        --cacert=/var/lib/k3s-server/tls/ca.crt --cert=/var/lib/k3s-server/tls/client.crt \
                        --key=/var/lib/k3s-server/tls/client.key";
 
-/// What Raspberry Pi Imager writes for a name, an account and a key.
+/// Writes the files that Raspberry Pi Imager writes for a host name, an account and an SSH key.
 fn customise(board: &Board, name: &str, key: &str) {
     let user_data = format!(
         "#cloud-config\nhostname: {name}\nmanage_etc_hosts: true\nusers:\n- name: {OWNER}\n  shell: /bin/bash\n  \
@@ -31,13 +31,13 @@ fn customise(board: &Board, name: &str, key: &str) {
     board.put_file("meta-data", "instance-id: from-imager\ndsmode: local\n");
 }
 
-/// A line for root's shell, and what its answer must be.
+/// A shell line for root, and a check of its output.
 type Promise = (&'static str, fn(&str) -> bool);
 
-/// What the image promises about the card and the board, at every boot.
+/// The properties that the image must have after every boot.
 const PROMISES: &[Promise] = &[
     ("findmnt -no OPTIONS /", |said| said.contains("noatime") && said.contains("commit=60")),
-    // A card of 4 GiB, in KiB.
+    // The root partition has grown to fill the card of 4 GiB. The size is in KiB.
     ("df --output=size / | tail -n 1", |said| said.parse().is_ok_and(|kib: u64| kib > 3_300_000)),
     ("cat /run/initramfs/fsck.log", |said| said.contains("rootfs: clean")),
     ("find /var/log/journal -type f 2>/dev/null; ls /run/log/journal/*/system.journal", |said| {
@@ -51,20 +51,20 @@ const PROMISES: &[Promise] = &[
         said == "enabled\ndisabled\ndisabled"
     }),
     ("systemctl show --value -p RuntimeWatchdogUSec", |said| said == "1min"),
-    // Without a router, waiting for the network fails, and nothing of ours depends on it. On a busy
-    // machine cloud-init has done its work but takes too long to end.
+    // Without a router, the wait for the network fails, and none of our units depends on it. On a
+    // busy machine, cloud-init finishes its work but times out while exiting.
     (
         "systemctl --failed --no-legend list-units | grep -v -e NetworkManager-wait-online -e cloud-init-main",
         str::is_empty,
     ),
     ("journalctl -b -q -o cat -g 'ordering cycle|ip-config-unavailable' -n 3", str::is_empty),
-    // The emulated board reaches no time server, and started all the same.
+    // The emulated board reaches no time server, and must start anyway.
     (
         "test -e /run/systemd/timesync/synchronized || echo no; systemctl is-active time-sync.target",
         |said| said == "no\nactive",
     ),
     ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |said| said == "1min"),
-    // cloud-init may have put the name from Imager behind the board's own.
+    // cloud-init may have appended the name from Imager to the board's own.
     ("hostname; cat /etc/hostname; grep ^127.0.1.1 /etc/hosts", |said| {
         said.split_whitespace().take(4).eq(["pi-1", "pi-1", "127.0.1.1", "pi-1"])
     }),
@@ -78,9 +78,9 @@ const PROMISES: &[Promise] = &[
     }),
 ];
 
-/// They fail the test at its end: a second run takes long.
+/// Returns the checks that fail. The test reports them at its end, because a second run takes long.
 fn broken_promises(board: &Board) -> Vec<String> {
-    // multi-user.target is reached: no wizard waits.
+    // Reaching multi-user.target shows that no setup wizard waits for input.
     board.until("root", "systemctl is-active multi-user.target");
     let said = PROMISES.iter().map(|(line, _)| board.ssh("root", line).1);
     let broken: Vec<_> = PROMISES
@@ -93,7 +93,7 @@ fn broken_promises(board: &Board) -> Vec<String> {
     broken
 }
 
-/// Two pods on a bridge, made as flannel makes them.
+/// Connects two network namespaces by a bridge, as flannel does for pods, and pings between them.
 fn carries_a_packet_between_pods(board: &Board) {
     let pods = "set -e; ip link add cni0 type bridge; ip address add 10.42.0.1/24 dev cni0; ip link set cni0 up
         for pod in 2 3; do
@@ -111,7 +111,7 @@ fn carries_a_packet_between_pods(board: &Board) {
     assert!(avahi.contains("eth0.IPv4") && !avahi.contains("cni0"), "{avahi}");
 }
 
-/// The main way, from where a stock card stands.
+/// Resets the board to the state of a stock card, and installs the package on the running system.
 fn takes_the_package_while_it_runs(board: &Board) {
     let read = "runuser -u pi -- cat /boot/firmware/k3s-server.yaml";
     board.run(
@@ -127,7 +127,7 @@ fn takes_the_package_while_it_runs(board: &Board) {
     board.run("root", "systemctl is-active k3s-server");
 }
 
-/// What tells this host from others.
+/// Returns the values that must differ between two hosts.
 fn identity(board: &Board, account: &str) -> [String; 4] {
     [
         "cat /etc/machine-id",
@@ -168,8 +168,8 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     can_be_reached_without_a_leader_and_hides_the_token(&second);
 
     first.plug();
-    first.shows("ready, serving etcd clients");
-    second.shows("ready, serving etcd clients");
+    first.shows("Started k3s-server.service");
+    second.shows("Started k3s-server.service");
     assert!(
         first.until("root", "cat /boot/firmware/k3s-server.status.txt").contains("was adopted")
     );
@@ -179,7 +179,7 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     for (one, two) in identities[0].iter().zip(&identities[1]) {
         assert!(!one.is_empty() && one != two, "two cards of one image share {one:?}");
     }
-    // The first boot's own files have reached the card; the last write has only its fsync.
+    // The files of the first boot are synced. The last write relies only on the server's own fsync.
     first.run("root", "sync");
     second.run(OWNER, "sync");
     first.until("root", &format!("{ETCDCTL} put greeting hello"));
@@ -187,13 +187,13 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     second.power_cut();
 
     assert!(!first.file("cmdline.txt").contains("resize"));
-    // With both kinds of files, node-name wins.
+    // If both Imager and the configuration file set a name, `node-name` wins.
     customise(&first, "typed-into-imager", &home.public_key());
     let package = format!("target/deb/k3s-server-board_{}-1_all.deb", env!("CARGO_PKG_VERSION"));
     first.put_file("board.deb", std::fs::read(project(&package)).unwrap());
     first.boot();
     second.boot();
-    second.shows("ready, serving etcd clients");
+    second.shows("Started k3s-server.service");
     assert_eq!(
         second.until(OWNER, &format!("sudo {ETCDCTL} get greeting --print-value-only")),
         "hello"
@@ -202,7 +202,7 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     assert_eq!(first.until(OWNER, "hostname"), "pi-1");
     broken.extend(broken_promises(&first));
     assert_eq!(identity(&second, OWNER), identities[1], "the same host");
-    // cloud-init makes new ssh keys for a card that Imager has customised again.
+    // cloud-init generates new SSH keys for a card that Imager has customised again.
     assert_eq!(identity(&first, "root")[..2], identities[0][..2], "the same host");
     takes_the_package_while_it_runs(&first);
     assert!(broken.is_empty(), "{broken:#?}");

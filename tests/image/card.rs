@@ -1,5 +1,5 @@
-//! The settings of the card that holds the datastore: which device gets them, and that they are
-//! taken back. `/sys` is a directory, and `findmnt` and `mount` are stand-ins.
+//! The I/O settings of the SD card that holds the datastore: which device gets them, and how they
+//! are reverted. `/sys` is an ordinary directory, and `findmnt` and `mount` are fakes.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -10,7 +10,8 @@ const CONFIG: &str = "etc/k3s/config.yaml";
 const STOCK: &str = "none 512 64 10000";
 const MADE: &str = "mq-deadline 128 512 600000";
 
-/// A board with these devices, each with one partition. `/` is on the first, `/usr` on the last.
+/// Creates a board with these devices, each with one partition. `/` is on the first device, and
+/// `/usr` on the last.
 fn board(devices: &[&str]) -> Board {
     let board = Board::new();
     board.put(CONFIG, "");
@@ -103,7 +104,7 @@ fn card_below_an_encryption_is_found() {
 }
 
 #[test]
-fn what_the_owner_had_set_stays_after_the_removal() {
+fn operator_settings_survive_the_removal() {
     let board = board(&["mmcblk0"]);
     board.put("sys/devices/mmcblk0/queue/max_sectors_kb", "64\n");
     board.put("mounts", "rw,lazytime /\n");

@@ -1,7 +1,7 @@
-//! Emulated boards on a switch, in a network namespace that has no way out.
+//! Emulated boards on a switch, in a network namespace that has no route to the outside.
 //!
-//! A board is qemu's generic one. In the firmware's place, each boot takes kernel, initramfs and
-//! command line from the card. What is asked on a board goes through ssh.
+//! A board is QEMU's generic machine. It has no firmware, so the fixture reads the kernel, the
+//! initramfs and the command line from the card before each boot. Commands run through SSH.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,19 +14,19 @@ use tempfile::TempDir;
 use crate::files::{PATH, attempt, must};
 use crate::support::process::Process;
 
-/// Emulated processors are slow, and a loaded machine emulates slowly.
+/// The timeout of every wait. Emulation is slow, especially on a busy machine.
 const LONG: Duration = Duration::from_secs(1500);
-/// A card larger than the image.
+/// The size of a card, which is larger than the image.
 const CARD_BYTES: u64 = 4 << 30;
 
-/// A program in the network namespace of a process.
+/// Returns a command that runs in the network namespace of a process.
 fn within(network: u32, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.env("PATH", PATH).arg(format!("--net=/proc/{network}/ns/net")).arg(program);
     command
 }
 
-/// The switch, the router behind it, and the owner's PC with its ssh key.
+/// A home network: the switch, the router, and the operator's PC with its SSH key.
 pub struct Home {
     image: PathBuf,
     network: Process,
@@ -35,7 +35,7 @@ pub struct Home {
 }
 
 impl Home {
-    /// The router is off.
+    /// Creates the network with the router switched off.
     pub fn new(image: &Path) -> Self {
         let dir = TempDir::with_prefix_in("home-", image.parent().unwrap()).unwrap();
         let line = "ip link add switch type bridge; ip address add 10.89.0.254/24 dev switch; \
@@ -53,7 +53,7 @@ impl Home {
         fs::read_to_string(self.dir.path().join("key.pub")).unwrap()
     }
 
-    /// Starts a DHCP server. The DNS server that it names does not exist.
+    /// Starts a DHCP server. The DNS server that it announces does not exist.
     pub fn start_router(&mut self) {
         let mut command = within(self.network.pid(), "dnsmasq");
         command.args(["--no-daemon", "--conf-file=/dev/null", "--port=0", "--leasefile-ro"]);
@@ -63,7 +63,8 @@ impl Home {
         self.dhcp = Some(Process::start(&mut command, &self.dir.path().join("router")));
     }
 
-    /// Flashes a card for board 1 or 2. Its link is up, and leads nowhere until [`Board::plug`].
+    /// Flashes a card for board 1 or 2. The board's link is up, but is not connected until
+    /// [`Board::plug`].
     pub fn flash(&self, number: u8) -> Board {
         let dir = self.dir.path().join(format!("board-{number}"));
         fs::create_dir(&dir).unwrap();
@@ -81,7 +82,7 @@ fn mac(number: u8) -> String {
     format!("52:54:00:00:00:0{number}")
 }
 
-/// A card in a board.
+/// An emulated board with its card.
 pub struct Board {
     number: u8,
     is_arm: bool,
@@ -104,7 +105,7 @@ impl Board {
         self.mcopy(name, "::/");
     }
 
-    /// Reads one.
+    /// Reads a file from the boot partition.
     pub fn file(&self, name: &str) -> String {
         self.mcopy(&format!("::{name}"), name);
         fs::read_to_string(self.dir.join(name)).unwrap()
@@ -115,7 +116,7 @@ impl Board {
         must(within(self.network, "ip").args(["link", "set", &tap, "master", "switch"]));
     }
 
-    /// What the serial line of this boot has shown.
+    /// Returns the path of the serial console log of the current boot.
     fn serial(&self) -> PathBuf {
         self.dir.join(format!("serial-{}", self.boots))
     }
@@ -125,7 +126,7 @@ impl Board {
         self.mcopy("::kernel8.img", "kernel");
         self.mcopy("::initramfs8", "initramfs");
         let (qemu, machine, console) = if self.is_arm {
-            // A Pi 5's processor: that of a Pi 4 has no pages of 16 KiB.
+            // This is the processor of a Pi 5. That of a Pi 4 does not support 16 KiB pages.
             ("qemu-system-aarch64", "-M virt -cpu cortex-a76", "ttyAMA0")
         } else {
             ("qemu-system-x86_64", "-M q35", "ttyS0")
@@ -133,7 +134,7 @@ impl Board {
         let cmdline = self.file("cmdline.txt");
         let own: Vec<_> =
             cmdline.split_whitespace().filter(|word| !word.starts_with("console=")).collect();
-        // `norandmaps`: qemu translates a program again for each address at which it is loaded.
+        // `norandmaps`: QEMU translates a program again for each address at which it is loaded.
         let cmdline = format!(
             "console={console} norandmaps mitigations=off cryptomgr.notests systemd.mask=ldconfig.service \
              systemd.mask=systemd-journal-catalog-update.service systemd.getty_auto=0 \
@@ -141,7 +142,8 @@ impl Board {
              systemd.default_device_timeout_sec=900 systemd.default_timeout_start_sec=900 {}",
             own.join(" ")
         );
-        // `romfile=`: nothing boots from the network, and Debian has that program in a package of its own.
+        // `romfile=`: nothing boots from the network, and Debian ships that ROM in a separate
+        // package.
         let devices = format!(
             "{machine} -accel tcg -m 1024 -nodefaults -display none -serial stdio -no-reboot -device virtio-rng-pci \
              -device virtio-blk-pci,drive=card -device virtio-net-pci,netdev=cable,romfile=,mac={} \
@@ -149,8 +151,8 @@ impl Board {
             mac(self.number),
             self.number
         );
-        // Linux shares the processors by session. Two boards in one starve each other on a busy
-        // machine, until their services time out.
+        // Linux shares the processors between sessions. On a busy machine, two boards in one
+        // session starve each other until their services time out.
         let mut command = within(self.network, "setsid");
         command.arg(qemu);
         command.args(devices.split_whitespace()).args(["-append", &cmdline]);
@@ -161,7 +163,7 @@ impl Board {
         self.running = Some(Process::start(&mut command, &self.serial()));
     }
 
-    /// Waits until the serial line shows something.
+    /// Waits until the serial console shows this text.
     pub fn shows(&mut self, text: &str) {
         let (began, serial) = (Instant::now(), self.serial());
         let shown = || {
@@ -173,12 +175,12 @@ impl Board {
         println!("board {}: {text:?} after {:.0?}", self.number, began.elapsed());
     }
 
-    /// A line for an account's shell: whether it succeeded, and what it printed.
+    /// Runs a shell line as an account, and returns whether it succeeded and its output.
     pub fn ssh(&self, account: &str, line: &str) -> (bool, String) {
         let options = "-q -F /dev/null -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
                        -o ConnectTimeout=120 -o BatchMode=yes -o ControlMaster=auto -o ControlPersist=60 -i ../key";
         let mut command = within(self.network, "ssh");
-        // One login for many lines: each costs an emulated board seconds.
+        // The lines share one login, because a login takes seconds on an emulated board.
         command.current_dir(&self.dir).args(options.split_whitespace());
         command.args(["-S", &format!("{account}-{}", self.boots)]);
         let (done, said) =
@@ -186,7 +188,7 @@ impl Board {
         (done, said.trim().to_owned())
     }
 
-    /// Waits until a line succeeds.
+    /// Repeats a shell line until it succeeds, and returns its output.
     pub fn until(&self, account: &str, line: &str) -> String {
         let began = Instant::now();
         loop {
@@ -200,14 +202,14 @@ impl Board {
         }
     }
 
-    /// A line that must succeed.
+    /// Runs a shell line that must succeed, and returns its output.
     pub fn run(&self, account: &str, line: &str) -> String {
         let (done, said) = self.ssh(account, line);
         assert!(done, "{line}: {said}");
         said
     }
 
-    /// The power goes: nothing is written any more.
+    /// Kills the emulator, so that nothing more is written.
     pub fn power_cut(&mut self) {
         self.running.take().expect("a board that is on").kill();
     }

@@ -1,4 +1,4 @@
-//! A directory that stands for a board, and the package's scripts run on it.
+//! A directory that represents a board's file system, for running the scripts of k3s-server-board.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,17 +8,17 @@ use tempfile::TempDir;
 
 pub const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A path in the project.
+/// Returns a path in the repository.
 pub fn project(below: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(below)
 }
 
-/// A script of the package.
+/// Returns the path of one of the package's scripts.
 pub fn script(name: &str) -> PathBuf {
     project(&format!("packaging/board/files/usr/libexec/k3s-server-{name}"))
 }
 
-/// Whether a command succeeded, and all that it printed.
+/// Runs a command, and returns whether it succeeded and all its output.
 pub fn attempt(command: &mut Command) -> (bool, String) {
     let output = command.env("PATH", PATH).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -26,14 +26,14 @@ pub fn attempt(command: &mut Command) -> (bool, String) {
     (output.status.success(), said.into_owned())
 }
 
-/// What a command printed that must succeed.
+/// Runs a command that must succeed, and returns its output.
 pub fn must(command: &mut Command) -> String {
     let (done, said) = attempt(command);
     assert!(done, "{command:?}: {said}");
     said
 }
 
-/// A board: its boot partition and its root file system.
+/// The boot partition and root file system of a board, in a temporary directory.
 pub struct Board {
     dir: TempDir,
 }
@@ -60,8 +60,8 @@ impl Board {
         fs::read_to_string(self.path(below)).unwrap_or_default()
     }
 
-    /// Runs a script of the package, which must succeed without a complaint. What it printed.
-    /// Programs in the board's `bin` stand in for those of this machine.
+    /// Runs one of the package's scripts, which must succeed without writing to standard error, and
+    /// returns its output. Programs in the board's `bin` take precedence over this machine's.
     pub fn run(&self, name: &str, arguments: &[&str]) -> String {
         let output = Command::new(script(name))
             .args(arguments)

@@ -1,12 +1,10 @@
-//! The board: what the package k3s-server-board does on it, how an image is baked, and that the
-//! image boots.
+//! Tests of the package k3s-server-board and of the image.
 //!
-//! # Shape
-//!
-//! [`adopt`], [`names`] and [`settings`] run the package's scripts on directories that stand for a
-//! board ([`files`]). [`bake`] bakes a small base. [`recipes`] reads what cannot be built
-//! everywhere. [`boot`] starts the image that `K3S_TEST_IMAGE` names on [`emulated`] boards;
-//! `make test-image` does that. tests/servers/system installs the package on a running host.
+//! [`adopt`], [`card`] and [`settings`] run the package's scripts on a directory that represents a
+//! board ([`files`]), and [`names`] runs one against fake system tools. [`bake`] builds a small
+//! image. [`recipes`] checks files that cannot be built everywhere. [`boot`] starts a whole image
+//! on [`emulated`] boards, and runs only in `make test-image`. tests/servers/system installs the
+//! package on a running host.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
 #![allow(clippy::let_underscore_must_use, reason = "dropping what is gone")]

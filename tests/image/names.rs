@@ -1,4 +1,5 @@
-//! The board's name on the network, when avahi or systemd-resolved takes the board for another host.
+//! The board's mDNS name, after avahi or systemd-resolved has detected a name conflict that may be
+//! false.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,15 +12,15 @@ use tempfile::TempDir;
 use crate::files::script;
 use crate::support::HANGS;
 
-/// The script, between programs that answer as the system's would.
+/// The running script `keep-name`, with fakes of the system tools that it calls.
 struct Watch {
     dir: TempDir,
     script: Child,
 }
 
 impl Watch {
-    /// `responder`: the one that runs. `shown`: the name that it announces for the board `pi-1`.
-    /// `answer`: what it gets when it asks for `pi-1.local`.
+    /// Starts the script. `responder` is the mDNS service that runs, `shown` is the name that it
+    /// announces for the board `pi-1`, and `answer` is the result of resolving `pi-1.local`.
     fn new(responder: &str, shown: &str, answer: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().display();
@@ -56,7 +57,7 @@ impl Watch {
         fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
     }
 
-    /// Waits until the script has looked several times.
+    /// Waits until the script has polled several more times.
     fn looked_again(&self) {
         self.until("asked", &"\n".repeat(self.read("asked").len() + 6));
     }
@@ -79,7 +80,7 @@ impl Drop for Watch {
 }
 
 #[test]
-fn board_that_was_renamed_for_nothing_takes_its_name_again() {
+fn board_takes_its_name_back_after_a_false_conflict() {
     for (responder, shown, unit) in
         [("resolve1", "pi-5", "systemd-resolved"), ("Avahi", "pi-2", "avahi-daemon")]
     {
@@ -90,7 +91,7 @@ fn board_that_was_renamed_for_nothing_takes_its_name_again() {
 }
 
 #[test]
-fn name_of_another_host_is_left_to_it_and_said_once() {
+fn real_name_conflict_is_logged_once() {
     for (responder, answer) in [
         ("resolve1", "pi-1.local: 10.0.0.7\n"),
         ("Avahi", "iisisu 2 0 \"pi-1.local\" 0 \"10.0.0.7\" 5\n"),
@@ -104,7 +105,7 @@ fn name_of_another_host_is_left_to_it_and_said_once() {
 }
 
 #[test]
-fn name_that_the_owner_gave_avahi_stays() {
+fn name_that_the_operator_gave_avahi_stays() {
     let watch = Watch::new("Avahi", "kitchen", "");
     watch.looked_again();
     assert_eq!(watch.read("restarts"), "");

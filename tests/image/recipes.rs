@@ -1,11 +1,10 @@
-//! What the image and its recipes say, where they cannot be built: parsed, and held against what
-//! the package and the design need.
+//! Static checks of the image's files, scripts and units.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What the layer puts into the image besides the package.
+/// The files that the rpi-image-gen layer adds besides the package.
 const OVERLAY: &str = "rpi-image-gen/layer/k3s-server.rootfs-overlay";
 
 fn image(below: &str) -> PathBuf {
@@ -33,7 +32,7 @@ fn data_and_configuration_are_declared_to_stay_across_slots() {
         read(&format!("{OVERLAY}/usr/lib/systemd/system/k3s-server.service.d/10-slots.conf"));
     for path in settings[1..].iter().filter_map(|line| line.strip_prefix("Path=")) {
         assert!(dropin.contains(&format!("AssertPathIsMountPoint={path}\n")), "{path}");
-        // An image must hold the mount point.
+        // The image must contain the mount point.
         assert!(
             read("rpi-image-gen/layer/k3s-server.yaml").contains(&format!("$1{path}\n")),
             "{path}"
@@ -41,9 +40,9 @@ fn data_and_configuration_are_declared_to_stay_across_slots() {
     }
 }
 
-/// The card may be edited on any system.
+/// These files are edited on any operating system, so they are ASCII with Unix line ends.
 #[test]
-fn files_for_the_boot_partition_have_no_marks_of_one_system() {
+fn files_for_the_boot_partition_are_plain_ascii() {
     for file in ["boot/k3s-server.yaml.head", "boot/README.txt"] {
         assert!(read(file).is_ascii() && !read(file).contains('\r'), "{file}");
     }

@@ -1,4 +1,4 @@
-//! What the package changes outside its own files: made once, and taken back to the byte.
+//! The package's changes to files that it does not own. Each is made once, and is reverted exactly.
 
 use std::fs;
 use std::process::Command;
@@ -33,7 +33,7 @@ fn command_line_gets_one_word_on_its_one_line_and_loses_it_again() {
             "cgroup_enable=memory cgroup_disable=memory\n",
             "cgroup_enable=memory cgroup_disable=memory cgroup_enable=memory\n",
         ),
-        // The owner's own word is not ours to remove.
+        // A parameter that the operator added must survive the removal.
         ("root=x cgroup_enable=memory quiet\n", "root=x cgroup_enable=memory quiet\n"),
     ] {
         let board = Board::new();
@@ -74,7 +74,7 @@ fn mounts_get_their_options_and_later_edits_survive_the_removal() {
         .replace("noatime", "noatime,commit=60");
     assert_eq!(board.read(FSTAB), wanted);
 
-    // The first boot draws a new disk id, and the owner adds an option.
+    // The first boot generates a new disk id, and the operator adds an option.
     board.put(FSTAB, &wanted.replace("=ab-", "=cd-").replace("commit=60", "commit=60,discard"));
     board.put("boot/firmware/k3s-server.yaml", "token: a-long-random-text\n");
     assert!(revert(&board).contains("every account can read /boot/firmware/k3s-server.yaml"));
@@ -86,7 +86,7 @@ fn mounts_get_their_options_and_later_edits_survive_the_removal() {
 }
 
 #[test]
-fn options_of_the_owner_and_other_file_systems_are_left_alone() {
+fn existing_options_and_other_file_systems_are_left_alone() {
     for fstab in [
         "LABEL=ROOT / ext4 rw,commit=60 0 1\nLABEL=BOOT /boot/firmware vfat rw,fmask=0177,dmask=0077,nofail 0 2\n",
         "/dev/nvme0n1p2 / ext4 commit=5 0 1\n",

@@ -1,4 +1,4 @@
-//! What a test asks of a [`Machine`]: our own commands, `etcdctl`, gRPC and the metrics port.
+//! Requests to a [`Machine`]: k3s-server's commands, `etcdctl`, gRPC and the metrics port.
 
 use std::process::Command;
 
@@ -16,30 +16,30 @@ use super::process::Ran;
 use super::status::Status;
 
 impl Machine {
-    /// Runs a command of ours with this machine's configuration.
+    /// Runs a k3s-server command with this machine's configuration.
     pub fn cli(&self, arguments: &[&str]) -> Ran {
         Ran::of(&mut self.program(arguments))
     }
 
-    /// The same as its status and all that it printed.
+    /// Runs a k3s-server command, and returns its exit status and all its output.
     pub fn command(&self, arguments: &[&str]) -> (i32, String) {
         let ran = self.cli(arguments);
         (ran.status, ran.said())
     }
 
-    /// A command of ours that must succeed.
+    /// Runs a k3s-server command that must succeed, and returns all its output.
     pub fn run(&self, arguments: &[&str]) -> String {
         let (status, said) = self.command(arguments);
         assert_eq!(status, 0, "{arguments:?}: {said}");
         said
     }
 
-    /// `etcdctl`, asking this machine only.
+    /// Runs `etcdctl` with this machine as its only endpoint.
     pub fn etcdctl(&self, arguments: &[&str]) -> (i32, String) {
         self.etcdctl_at(&self.client_url(), arguments)
     }
 
-    /// `etcdctl` (Debian: etcd-client) with this machine's certificates, asking these endpoints.
+    /// Runs `etcdctl` (Debian: etcd-client) with these endpoints and this machine's certificates.
     pub fn etcdctl_at(&self, endpoints: &str, arguments: &[&str]) -> (i32, String) {
         let mut command = Command::new("etcdctl");
         command.env_clear().env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));
@@ -52,14 +52,14 @@ impl Machine {
         (ran.status, ran.said())
     }
 
-    /// An `etcdctl` that must succeed.
+    /// Runs an `etcdctl` command that must succeed, and returns its output.
     pub fn ctl(&self, arguments: &[&str]) -> String {
         let (status, said) = self.etcdctl(arguments);
         assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name);
         said
     }
 
-    /// An `etcdctl` that must succeed, as JSON.
+    /// Runs an `etcdctl` command that must succeed, and parses its JSON output.
     pub fn json(&self, arguments: &[&str]) -> Value {
         let text = self.ctl(&[arguments, &["-w", "json"]].concat());
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -90,12 +90,13 @@ impl Machine {
         }
     }
 
-    /// A page of the metrics port, status line and headers included; empty without an answer.
+    /// Returns a page of the metrics port with its status line and headers, or an empty string if
+    /// the server does not respond.
     pub fn get(&self, path: &str) -> String {
         http_get(&self.at(2381), path).unwrap_or_default()
     }
 
-    /// Whether it says that it leads.
+    /// Returns whether the server reports itself as the leader.
     pub fn leads(&self) -> bool {
         if self.place.is_none() {
             let metrics = self.get("/metrics");
@@ -110,12 +111,12 @@ impl Machine {
         (list["voters"].as_u64().unwrap(), list["answering"].as_u64().unwrap())
     }
 
-    /// The term in which it is.
+    /// Returns the server's current Raft term.
     pub fn term(&self) -> u64 {
         self.kv().status().unwrap().raft_term
     }
 
-    /// A gRPC channel to its client port.
+    /// Opens a gRPC channel to the client port.
     pub async fn channel(&self) -> Channel {
         client::channel(&self.endpoint()).await.unwrap()
     }

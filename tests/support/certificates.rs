@@ -1,5 +1,5 @@
-//! Makes certificates: a throw-away CA with a server and a client certificate, for real etcds in
-//! TLS tests, and for our server whatever a caller may show to it.
+//! Generates certificates: a temporary CA for real etcds in TLS tests, and valid and invalid client
+//! certificates for k3s-server.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::TlsFiles;
 
-/// What a server needs.
+/// The TLS files of a server.
 #[derive(Clone, Debug)]
 pub struct ServerFiles {
     pub ca: PathBuf,
@@ -34,7 +34,7 @@ pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).expect("valid names");
-        // etcd's gateway is a client of its own server, with the server's certificate.
+        // etcd's gateway connects to its own server with the server certificate.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &issuer).expect("a signed certificate");
@@ -50,17 +50,17 @@ pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
     )
 }
 
-/// What a caller shows in a handshake, if anything.
+/// The certificate chain and key that a client presents, if any.
 pub type Shown = Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>;
 
-/// A certificate and its key, as they are stored in a directory.
+/// Reads `NAME.crt` and `NAME.key` from a directory.
 pub fn from_files(dir: &Path, name: &str) -> Shown {
     let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt")));
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key")));
     Some((vec![certificate.expect("a certificate")], key.expect("a key")))
 }
 
-/// The name in one of our server's certificates.
+/// Returns the identity URI in a certificate that k3s-server issued.
 pub fn uri(dir: &Path, name: &str) -> String {
     let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt")));
     k3s_server::pki::CertificateIdentity::of(&certificate.expect("a certificate"))
@@ -68,7 +68,8 @@ pub fn uri(dir: &Path, name: &str) -> String {
         .to_string()
 }
 
-/// The CA in a server's directory: the worst case is a certificate that it really signed.
+/// Loads the CA from a server's directory, so that a test can present invalid certificates with a
+/// valid signature.
 pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
     let key = fs::read_to_string(dir.join("ca.key")).expect("the authority's key");
     let key = KeyPair::from_pem(&key).expect("a key");
@@ -76,17 +77,17 @@ pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
     Issuer::from_ca_cert_pem(&certificate, key).expect("an authority")
 }
 
-/// A CA that no server trusts.
+/// Creates a CA that no server trusts.
 pub fn stranger() -> Issuer<'static, KeyPair> {
     let params = CertificateParams::new(Vec::new()).expect("no names to refuse");
     Issuer::new(params, KeyPair::generate().expect("a key"))
 }
 
-/// What a certificate is made from.
+/// The contents of a certificate to be issued.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub uri: Option<String>,
-    /// Further URIs.
+    /// Additional URIs.
     pub more: Vec<String>,
     pub from: OffsetDateTime,
     pub until: OffsetDateTime,
@@ -94,7 +95,7 @@ pub struct Wish {
 }
 
 impl Wish {
-    /// A good client's.
+    /// Returns the contents of a valid client certificate.
     pub fn of(uri: &str) -> Self {
         Self {
             uri: Some(uri.to_owned()),
@@ -105,12 +106,12 @@ impl Wish {
         }
     }
 
-    /// In 2019.
+    /// Returns a date in 2019.
     pub fn long_ago() -> OffsetDateTime {
         Self::day(18_100)
     }
 
-    /// In 2079.
+    /// Returns a date in 2079.
     pub fn far_ahead() -> OffsetDateTime {
         Self::day(40_000)
     }
@@ -119,7 +120,7 @@ impl Wish {
         OffsetDateTime::UNIX_EPOCH + Duration::days(number)
     }
 
-    /// With a new key.
+    /// Issues the certificate for a new key.
     pub fn issue(&self, issuer: &Issuer<'_, KeyPair>) -> Shown {
         let key = KeyPair::generate().expect("a key");
         let pem = self.issue_for(&key, issuer);
@@ -127,7 +128,7 @@ impl Wish {
         Some((vec![certificate], PrivateKeyDer::try_from(key.serialize_der()).expect("a key")))
     }
 
-    /// For a key, in PEM.
+    /// Issues the certificate for the given key, and returns it as PEM.
     pub fn issue_for(&self, key: &KeyPair, issuer: &Issuer<'_, KeyPair>) -> String {
         let mut params = CertificateParams::new(Vec::new()).expect("no names to refuse");
         params.not_before = self.from;

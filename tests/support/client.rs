@@ -1,4 +1,4 @@
-//! A client that can be as rude as a test wants: any TLS settings, any bytes as a message, any path.
+//! A low-level gRPC client that allows any TLS settings, any path, and any bytes as a message.
 
 use std::error::Error;
 use std::future::Future;
@@ -30,12 +30,12 @@ use tonic::{Request, Status};
 use super::certificates::Shown;
 use super::{Endpoint, TlsFiles};
 
-/// A connection of either kind.
+/// A connection, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// What a well-behaved client shows.
+/// Returns the TLS settings of a valid client.
 pub fn tls(files: &TlsFiles) -> ClientConfig {
     try_tls(files).unwrap()
 }
@@ -73,7 +73,7 @@ pub async fn dial(address: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<B
     Dialer { address: address.to_owned(), name: LOOPBACK.to_owned(), tls }.dial().await
 }
 
-/// The way a well-behaved client connects.
+/// Connects to an endpoint as a valid client.
 pub async fn dial_endpoint(endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
     let config = endpoint.tls.as_ref().map(|files| Arc::new(tls(files)));
     dial(&endpoint.address, config).await
@@ -120,13 +120,13 @@ impl Service<Uri> for Dialer {
     }
 }
 
-/// A gRPC channel.
+/// Opens a gRPC channel as a valid client.
 pub async fn channel(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
     let config = endpoint.tls.as_ref().map(tls);
     channel_with(&endpoint.address, config).await
 }
 
-/// A gRPC channel with any TLS settings.
+/// Opens a gRPC channel with the given TLS settings.
 pub async fn channel_with(
     address: &str,
     tls: Option<ClientConfig>,
@@ -144,7 +144,7 @@ pub async fn verified_channel(endpoint: &Endpoint) -> Result<Channel, Box<dyn Er
     Ok(Dialer { address, name, tls }.channel().await?)
 }
 
-/// Calls any path with any bytes as the message; the answer's bytes.
+/// Calls a path with the given bytes as the request, and returns the bytes of the response.
 pub async fn call(channel: &Channel, path: &str, message: Bytes) -> Result<Bytes, Status> {
     let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -162,7 +162,7 @@ pub async fn serves(channel: Channel, value: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Messages are their bytes.
+/// A codec that passes the bytes of messages through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Raw;
 

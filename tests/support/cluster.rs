@@ -1,4 +1,4 @@
-//! Several machines of one cluster, with everything they leave behind in one temporary directory.
+//! The servers of one cluster, with all their files in one temporary directory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,40 +16,41 @@ use super::street::Street;
 pub struct Cluster {
     pub machines: Vec<Machine>,
     street: Street,
-    // Dropped last: the processes above write into it.
+    // The last field, so that it is dropped after the processes that write into it.
     dir: TempDir,
 }
 
 impl Cluster {
-    /// No machine yet.
+    /// Creates a cluster without machines.
     pub fn empty() -> Self {
         load::reserve(3);
         let dir = tempfile::tempdir().unwrap();
         Self { machines: Vec::new(), street: Street::new(), dir }
     }
 
-    /// One that runs with this many servers; all but the first joined at once. `lines` are in every
-    /// server's configuration.
+    /// Starts a cluster of `count` servers, of which all but the first join at the same time.
+    /// `lines` are added to every server's configuration.
     pub fn of(count: usize, lines: &str) -> Self {
         Self::with(count, lines, |_| ())
     }
 
-    /// The same, with something done to each machine before its first start.
+    /// Starts a cluster like [`Self::of`], and calls `prepare` on each machine before its first
+    /// start.
     pub fn with(count: usize, lines: &str, prepare: impl Fn(&mut Machine)) -> Self {
         let mut cluster = Self::empty();
         for _ in 0..count {
             prepare(cluster.add());
         }
-        cluster.found(lines);
+        cluster.bootstrap(lines);
         cluster
     }
 
-    /// One that runs, with a server on each place of a network.
+    /// Starts a cluster with one server in each network namespace of `lan`.
     pub fn of_places(lan: &Lan, count: usize) -> Self {
         Self::in_places(lan, count, false)
     }
 
-    /// The same, with servers that find their addresses on their hosts.
+    /// Starts a cluster like [`Self::of_places`], whose servers detect their own addresses.
     pub fn that_finds_addresses(lan: &Lan, count: usize) -> Self {
         Self::in_places(lan, count, true)
     }
@@ -62,15 +63,15 @@ impl Cluster {
             machine.place = Some(lan.place(at));
             machine.finds_address = finds_address;
         }
-        cluster.found("");
+        cluster.bootstrap("");
         cluster
     }
 
-    fn found(&mut self, lines: &str) {
+    fn bootstrap(&mut self, lines: &str) {
         let cluster = self;
         let count = cluster.machines.len();
         cluster.machines[0].configure(&format!("cluster-init: true\n{lines}"));
-        let founded = cluster.machines[0].up();
+        let bootstrapped = cluster.machines[0].up();
         for number in 1..count {
             let joining = cluster.machines[number].joining(&cluster.machines[0]);
             cluster.machines[number].configure(&format!("{joining}{lines}"));
@@ -78,7 +79,7 @@ impl Cluster {
         }
         let joined: Vec<Duration> =
             cluster.machines.iter_mut().skip(1).map(Machine::ready).collect();
-        println!("founded in {founded:?}, joined in {joined:?}");
+        println!("bootstrapped in {bootstrapped:?}, joined in {joined:?}");
         cluster.settled(count);
     }
 
@@ -90,7 +91,7 @@ impl Cluster {
         self.street
     }
 
-    /// One more machine, without a configuration.
+    /// Adds a machine that has no configuration yet.
     pub fn add(&mut self) -> &mut Machine {
         load::reserve(self.machines.len() + 1);
         let number = u8::try_from(self.machines.len() + 1).unwrap();
@@ -100,46 +101,46 @@ impl Cluster {
         self.machines.last_mut().unwrap()
     }
 
-    /// Every server that runs must stop cleanly.
+    /// Stops every running server, each of which must exit cleanly.
     pub fn stop(mut self) {
         self.machines.iter_mut().filter(|machine| machine.runs()).for_each(Machine::stop);
     }
 
-    /// Any machine that runs.
+    /// Returns a machine that is running.
     pub fn any(&self) -> &Machine {
         self.machines.iter().find(|machine| machine.runs()).expect("a machine that runs")
     }
 
-    /// The position of the leader among the machines, as it says itself; waits for one.
+    /// Waits until a server reports itself as the leader, and returns its position.
     pub fn leader(&self) -> usize {
         until("a leader", || {
             self.machines.iter().position(|machine| machine.runs() && machine.leads())
         })
     }
 
-    /// The positions of all others that run.
+    /// Returns the positions of the running servers other than the leader.
     pub fn followers(&self) -> Vec<usize> {
         let leader = self.leader();
         let all = 0..self.machines.len();
         all.filter(|at| *at != leader && self.machines[*at].runs()).collect()
     }
 
-    /// The positions of all but one.
+    /// Returns all positions except `leader`, whether those servers run or not.
     pub fn followers_without(&self, leader: usize) -> Vec<usize> {
         (0..self.machines.len()).filter(|at| *at != leader).collect()
     }
 
-    /// Waits until so many vote, and no node is on the way in or out.
+    /// Waits until the cluster has this many voters and no learner.
     pub fn settled(&self, voters: usize) {
         until(&format!("{voters} voters"), || {
-            // A server that is being resynchronised refuses to list them.
+            // A server that is being resynced refuses to list the members.
             let members = self.any().kv().members()?;
             let is_settled = members.len() == voters && members.iter().all(|it| !it.is_learner);
             if is_settled { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
 
-    /// Every machine that runs has this value for a key, read linearizably through itself.
+    /// Asserts that a linearizable read through each running server returns this value.
     pub fn all_have(&self, key: &str, value: &str) {
         for machine in self.machines.iter().filter(|machine| machine.runs()) {
             assert_eq!(machine.value(key), value, "{key} on {}", machine.name);
@@ -157,7 +158,7 @@ impl Cluster {
     }
 }
 
-/// The members, as a machine lists them.
+/// Returns the members as `etcdctl member list` prints them.
 pub fn members(machine: &Machine) -> Vec<Value> {
     machine.json(&["member", "list"])["members"].as_array().cloned().unwrap_or_default()
 }

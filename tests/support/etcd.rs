@@ -1,4 +1,4 @@
-//! Real etcds of several versions, as `.ci/setup` unpacked them below target/etcd/.
+//! Real etcd servers of several versions, which `.ci/setup` unpacks under target/etcd/.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,10 +11,10 @@ use super::{Endpoint, Options, load, wait};
 
 const MISSING: &str = "this test needs a real etcd under target/etcd: run .ci/setup";
 
-/// One unpacked version: the programs etcd, etcdctl and (from 3.5 on) etcdutl.
+/// One unpacked version, with the binaries etcd, etcdctl and, from 3.5 on, etcdutl.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release {
-    /// 3.5.16 as [3, 5, 16], so that the newest is the largest.
+    /// The version as numbers, such as [3, 5, 16], so that the newest version is the largest.
     numbers: Vec<u32>,
     dir: PathBuf,
 }
@@ -56,15 +56,15 @@ impl Release {
         }
     }
 
-    /// What a foreign etcd program says it is. Its etcdctl and etcdutl are beside it, if a test
-    /// needs them.
+    /// Queries an etcd binary for its version. Tests that need etcdctl or etcdutl expect them in
+    /// the same directory.
     fn of(program: &Path) -> Self {
         let output = Command::new(program).arg("--version").output();
         let output = output.unwrap_or_else(|error| panic!("{}: {error}", program.display()));
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         let version = said.lines().find_map(|line| line.strip_prefix("etcd Version: "));
         let numbers = version.and_then(|version| {
-            // Of 3.8.0-rc.1 what comes before the hyphen.
+            // Ignores a suffix such as the `-rc.1` of 3.8.0-rc.1.
             let release = version.trim().split('-').next()?;
             release.split('.').map(|number| number.parse().ok()).collect()
         });
@@ -73,7 +73,8 @@ impl Release {
         Self { numbers, dir }
     }
 
-    /// The one with this version. Panics with what there is if there is none.
+    /// Returns the release with this version. Fails with the list of available versions if there is
+    /// none.
     pub fn named(version: &str) -> Self {
         let all = Self::all();
         let known: Vec<_> = all.iter().map(Self::version).collect();
@@ -81,31 +82,31 @@ impl Release {
         found.unwrap_or_else(|| panic!("no etcd {version} here, only {known:?}")).clone()
     }
 
-    /// Such as `3.5.30`.
+    /// Returns the version as text, such as `3.5.30`.
     pub fn version(&self) -> String {
         let numbers: Vec<_> = self.numbers.iter().map(u32::to_string).collect();
         numbers.join(".")
     }
 
-    /// Whether it is this version or a later one.
+    /// Returns whether this release has the given version or a later one.
     pub fn is_at_least(&self, major: u32, minor: u32) -> bool {
         [major, minor].as_slice() <= self.numbers.as_slice()
     }
 
-    /// The server.
+    /// Returns the path of the server binary.
     pub fn program(&self) -> PathBuf {
         self.dir.join("etcd")
     }
 
-    /// `etcdctl` for this endpoint.
+    /// Returns an `etcdctl` command for this endpoint.
     pub fn etcdctl(&self, endpoint: &Endpoint) -> Command {
         let mut command = Command::new(self.dir.join("etcdctl"));
-        // Only what the test says, whatever the developer has set.
+        // The developer's own `ETCDCTL_*` variables must not affect the test.
         command.env_clear().env("ETCDCTL_API", "3").args(endpoint.etcdctl_flags());
         command
     }
 
-    /// The program that works on files: `etcdutl`, before 3.5 still part of `etcdctl`.
+    /// Returns the command for offline operations: `etcdutl`, or `etcdctl` before 3.5.
     pub fn etcdutl(&self) -> Command {
         let program = if self.is_at_least(3, 5) { "etcdutl" } else { "etcdctl" };
         let mut command = Command::new(self.dir.join(program));
@@ -125,14 +126,14 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts one on new data.
+    /// Starts an etcd with an empty data directory.
     pub fn start(release: &Release, options: &Options) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");
         Self::start_in(release, options, dir, &data, "default")
     }
 
-    /// Starts one on a data directory below `dir` that something else made, for instance a restore.
+    /// Starts an etcd on an existing data directory under `dir`, such as the result of a restore.
     pub fn start_in(
         release: &Release,
         options: &Options,
@@ -199,7 +200,7 @@ fn launch(release: &Release, arguments: &[String], endpoint: &Endpoint, dir: &Pa
     command.env_clear().args(arguments);
     let mut process = Process::start(&mut command, &dir.join("etcd.log"));
     process.wait_for_port(&endpoint.address);
-    // The port opens before there is a leader; /health answers 200 only after.
+    // The port opens before there is a leader, but /health returns 200 only afterwards.
     process.wait_until("is healthy", || is_healthy(endpoint));
     process
 }
@@ -213,13 +214,13 @@ fn tls_arguments(files: &ServerFiles) -> [String; 4] {
     ]
 }
 
-/// Whether `/health` answers 200.
+/// Returns whether `/health` responds with 200.
 pub fn is_healthy(endpoint: &Endpoint) -> bool {
     http_get(&endpoint.metrics_address, "/health")
         .is_some_and(|answer| answer.starts_with("HTTP/1.1 200"))
 }
 
-/// A plain HTTP GET, status line and headers included.
+/// Sends a plain HTTP GET, and returns the response with its status line and headers.
 pub fn http_get(address: &str, path: &str) -> Option<String> {
     use std::io::{Read, Write};
     let mut stream = std::net::TcpStream::connect(address).ok()?;

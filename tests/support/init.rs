@@ -1,4 +1,4 @@
-//! What systemd gives a service: a socket for notifications, and a runtime directory.
+//! A fake systemd for one service: a notification socket and a runtime directory.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
@@ -8,14 +8,14 @@ use std::time::Instant;
 use super::HANGS;
 use super::machine::Machine;
 
-/// Stands in systemd's place for one start of a server.
+/// The fake systemd of one run of a server.
 pub struct Init {
     pub runtime_dir: PathBuf,
     messages: Receiver<String>,
 }
 
 impl Init {
-    /// Starts the machine's server with these variables beside systemd's.
+    /// Starts the machine's server with systemd's variables and the given ones.
     pub fn start(machine: &mut Machine, variables: &[(&str, &str)]) -> Self {
         let (socket, runtime_dir) = (machine.dir.join("notify"), machine.dir.join("run"));
         std::fs::create_dir_all(&runtime_dir).unwrap();
@@ -27,7 +27,8 @@ impl Init {
         Self { runtime_dir, messages }
     }
 
-    /// The next notifications, up to one that begins like this.
+    /// Waits for a notification that begins with `start`, and returns all notifications up to that
+    /// one.
     pub fn notified(&self, start: &str) -> Vec<String> {
         let deadline = Instant::now() + HANGS;
         let mut seen = Vec::new();
@@ -42,19 +43,20 @@ impl Init {
         }
     }
 
-    /// The next notification that comes before `end`.
+    /// Returns the next notification, if one arrives before `end`.
     pub fn next_within(&self, end: Instant) -> Option<String> {
         self.messages.recv_timeout(end.saturating_duration_since(Instant::now())).ok()
     }
 
-    /// How far the start has come; null before the server has written that.
+    /// Returns the startup phase that the server has written, or null if it has written none yet.
     pub fn phase(&self) -> serde_json::Value {
         let text = std::fs::read(self.runtime_dir.join("phase.json")).ok();
         text.map(|text| serde_json::from_slice(&text).unwrap()).unwrap_or_default()
     }
 }
 
-/// Takes messages as they come, as systemd does: a full socket would make the server wait.
+/// Receives notifications continuously, as systemd does, because a full socket would block the
+/// server.
 fn listen(notify: UnixDatagram) -> Receiver<String> {
     let (heard, messages) = mpsc::channel();
     std::thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! Port 6443 of a K3s that serves, for a server that runs without systemd.
+//! A fake of K3s' port 6443, for servers that run without systemd.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -10,11 +10,11 @@ use std::time::Duration;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, Stream};
 
-/// What K3s' API server says to a caller without credentials.
+/// The response of K3s' API server to a request without credentials.
 const ANSWER: &[u8] =
     b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
-/// Answers until it is dropped.
+/// A listener that responds until it is dropped.
 #[derive(Debug)]
 pub struct K3sPort {
     address: SocketAddr,
@@ -23,7 +23,7 @@ pub struct K3sPort {
 }
 
 impl K3sPort {
-    /// At a machine's loopback address.
+    /// Listens on a machine's loopback address.
     pub fn open(address: Ipv4Addr) -> Self {
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());

@@ -1,8 +1,8 @@
-//! A network whose links can be cut, in each direction by itself: a namespace for every machine,
-//! and one that routes between them.
+//! A network whose links can be cut in each direction separately. Every machine has a network
+//! namespace, and one more namespace routes between them.
 //!
-//! What is cut is lost without a word, as by a broken switch: neither end gets an error. Needs root
-//! and `ip`; the namespaces end with the processes that hold them.
+//! A cut link drops packets silently, as a broken switch does. The network needs root and `ip`. Its
+//! namespaces end with the processes that hold them.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -14,19 +14,19 @@ use tempfile::TempDir;
 use super::process::{Process, Ran, behind};
 use super::{load, require};
 
-/// Where a machine lives: the processes that hold its namespace and the router's.
+/// The processes that hold a machine's network namespace and the router's.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     pub own: u32,
     pub router: u32,
 }
 
-/// A network of hosts in namespaces of their own.
+/// A routed network with one namespace for each machine.
 pub struct Lan {
     router: Process,
     nodes: Vec<Process>,
     cuts: Vec<(usize, usize)>,
-    /// The last number of each machine's address.
+    /// The last octet of each machine's address.
     hosts: Vec<u8>,
     _dir: TempDir,
 }
@@ -44,7 +44,7 @@ pub fn hold_network(log: &Path) -> Process {
     process
 }
 
-/// This command in the namespace that a process holds.
+/// Wraps a command so that it runs in the network namespace that a process holds.
 pub fn inside(pid: u32, command: &Command) -> Command {
     behind(&["nsenter", &format!("--net=/proc/{pid}/ns/net"), "--"], command)
 }
@@ -95,12 +95,12 @@ impl Lan {
         }
     }
 
-    /// The address of a machine.
+    /// Returns the IPv4 address of a machine.
     pub fn address(&self, at: usize) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, u8::try_from(at + 1).unwrap(), self.hosts[at])
     }
 
-    /// Gives every machine an IPv6 address beside the one it has.
+    /// Gives every machine an IPv6 address in addition to its IPv4 address.
     pub fn add_ipv6(&self) {
         let router = self.router.pid();
         run(router, "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
@@ -117,13 +117,12 @@ impl Lan {
         }
     }
 
-    /// What [`Self::add_ipv6`] gives a machine.
+    /// Returns the address that [`Self::add_ipv6`] gives a machine.
     pub fn ipv6(at: usize) -> Ipv6Addr {
         Ipv6Addr::new(0xfd77, u16::try_from(at + 1).unwrap(), 0, 0, 0, 0, 0, 1)
     }
 
-    /// Takes a machine's address away and gives it another one, as a router does that has forgotten
-    /// its leases.
+    /// Replaces a machine's address, as a DHCP server does after it has lost its leases.
     pub fn readdress(&mut self, at: usize, host: u8) {
         self.hosts[at] = host;
         let (address, network) = (self.address(at), at + 1);
@@ -134,13 +133,13 @@ impl Lan {
         run(self.nodes[at].pid(), &line);
     }
 
-    /// Takes a machine's address away, as before a router has booted. [`Self::readdress`] gives it
-    /// one.
+    /// Removes a machine's address, as if the router had not booted yet. [`Self::readdress`]
+    /// assigns a new one.
     pub fn take_address(&self, at: usize) {
         run(self.nodes[at].pid(), "ip -4 addr flush dev eth0");
     }
 
-    /// Where a machine lives.
+    /// Returns the namespaces of a machine.
     pub fn place(&self, at: usize) -> Place {
         Place { own: self.nodes[at].pid(), router: self.router.pid() }
     }
@@ -150,19 +149,19 @@ impl Lan {
         run(self.router.pid(), &line);
     }
 
-    /// Nothing gets from one machine to the other any more.
+    /// Drops all packets from one machine to another.
     pub fn cut_one_way(&mut self, from: usize, to: usize) {
         self.rule("add", from, to);
         self.cuts.push((from, to));
     }
 
-    /// Nothing gets from either to the other.
+    /// Drops all packets between two machines.
     pub fn cut(&mut self, one: usize, other: usize) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
-    /// Nothing gets to or from a machine.
+    /// Drops all packets to and from a machine.
     pub fn isolate(&mut self, at: usize) {
         for other in 0..self.nodes.len() {
             if other != at {
@@ -171,7 +170,7 @@ impl Lan {
         }
     }
 
-    /// Everything gets through again.
+    /// Restores all links.
     pub fn heal(&mut self) {
         for (from, to) in std::mem::take(&mut self.cuts) {
             self.rule("del", from, to);

@@ -1,5 +1,5 @@
-//! One server: a loopback address, a directory with configuration, data and output, and a process
-//! that may run. [`super::ask`] has the commands and clients that talk to it.
+//! One k3s-server: a loopback address, a directory with its configuration, data and logs, and
+//! possibly a running process. [`super::ask`] has the commands and clients for it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,19 +22,19 @@ use super::street::Street;
 pub use super::wait::until;
 use super::{Endpoint, Options, TlsFiles, evidence, load, wait};
 
-/// Exit status: the configuration has to be changed before another start makes sense.
+/// The exit status which means that another start is useless until the configuration changes.
 pub const CONFIGURATION: i32 = 78;
 
-/// Longest wait for anything.
+/// The timeout of every wait.
 pub const LONG: Duration = super::HANGS;
 
-/// Printed once by every start that succeeds.
+/// The text that every successful start logs once.
 const READY: &str = " event=Ready";
 
-/// The program under test.
+/// Returns a command that runs the binary under test.
 pub fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_k3s-server"));
-    // The developer's own K3S_* variables and journal must not reach the test.
+    // The developer's own `K3S_*` and journal variables must not affect the test.
     command.env_clear();
     command
 }
@@ -46,43 +46,46 @@ pub fn program() -> Command {
 pub struct Machine {
     pub name: String,
     pub address: Ipv4Addr,
-    /// Where it serves clients and other servers, if not at `address`.
+    /// The address for clients and peers, if they do not use `address`.
     pub ipv6: Option<Ipv6Addr>,
     pub dir: PathBuf,
-    /// Data, if not in `dir`: a card that was put into another machine.
+    /// The data directory. It is outside `dir` after a test has moved an SD card between machines.
     db_dir: PathBuf,
     process: Option<Process>,
     runs: u32,
     tls: bool,
-    /// The release that its process pretends to be: see `k3s_server::versions`.
+    /// The release that the process reports instead of its own: see `k3s_server::versions`.
     pub release: Option<&'static str>,
-    /// On a network of its own.
+    /// The network namespace of the process, if it does not run on loopback.
     pub place: Option<Place>,
-    /// Its configuration says nothing of addresses.
+    /// Whether the configuration omits all addresses, so that the server must detect them.
     pub finds_address: bool,
-    /// More variables for its process.
+    /// Additional environment variables of the process.
     pub environment: Vec<(&'static str, &'static str)>,
-    /// A line of shell before each start, such as `umask 0`.
+    /// A shell line that runs before each start, such as `umask 0`.
     pub shell: Option<&'static str>,
-    /// It has the pauses and sizes of a release, not the small ones of `k3s_server::timings`.
+    /// Whether the server uses the intervals and sizes of a release instead of the small ones of
+    /// `k3s_server::timings`.
     pub real_timings: bool,
-    /// `dir`, unless a cluster owns it. Dropped after the process, which writes into it.
+    /// The owner of `dir`, unless a cluster owns it. It is dropped after the process, which writes
+    /// into it.
     home: Option<TempDir>,
 }
 
-/// Making and configuring one.
+/// Creation and configuration.
 impl Machine {
-    /// Where the lines given to [`Self::configure`] begin in the file.
+    /// The line number at which the lines given to [`Self::configure`] begin.
     pub const FIRST_LINE: usize = 7;
 
-    /// A machine that has never run, with its files in a new directory below `dir`.
+    /// Creates a machine without a configuration, in a new directory under `dir`.
     pub fn new(dir: &Path, name: &str, address: Ipv4Addr) -> Self {
         let dir = dir.join(name);
         fs::create_dir_all(&dir).unwrap();
         Self::in_dir(dir, name, address)
     }
 
-    /// A configured machine outside any [`super::cluster::Cluster`]; it has never run.
+    /// Creates a configured machine that belongs to no [`super::cluster::Cluster`], and does not
+    /// start it.
     pub fn configured(name: &str, lines: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut machine = Self::in_dir(home.path().to_owned(), name, Street::new().address(1));
@@ -91,7 +94,8 @@ impl Machine {
         machine
     }
 
-    /// A configured machine with the settings that a real etcd would get in its place.
+    /// Creates a configured machine with the same settings that a real etcd would get for
+    /// `options`.
     pub fn like_etcd(options: &Options) -> Self {
         let mut machine = Self::configured("pi-1", "");
         machine.tls = options.tls;
@@ -140,7 +144,7 @@ impl Machine {
         fs::set_permissions(self.config(), PermissionsExt::from_mode(0o600)).unwrap();
     }
 
-    /// Puts lines into the configuration, in the place of those with the same keys.
+    /// Adds lines to the configuration, and removes existing lines with the same keys.
     pub fn set(&self, lines: &str) {
         lines.lines().filter_map(|line| line.split(':').next()).for_each(|key| self.unset(key));
         let text = fs::read_to_string(self.config()).unwrap();
@@ -155,18 +159,18 @@ impl Machine {
         fs::write(self.config(), kept).unwrap();
     }
 
-    /// Lines of a configuration that joins through another machine.
+    /// Returns the configuration lines for a join through another machine.
     pub fn joining(&self, through: &Self) -> String {
         format!("server: {}\ntoken-file: {}\n", through.url(), through.token_file().display())
     }
 
-    /// Moves to another address; to be configured again.
+    /// Changes the address of a stopped machine. The caller must configure the machine again.
     pub fn move_to(&mut self, address: Ipv4Addr) {
         assert!(self.process.is_none(), "{} runs", self.name);
         self.address = address;
     }
 
-    /// Puts a card in, and names it in the configuration if there is one.
+    /// Uses another data directory, and updates the configuration if there is one.
     pub fn insert(&mut self, card: PathBuf) {
         if self.config().exists() {
             self.set(&format!("db-dir: {}\n", card.display()));
@@ -175,7 +179,7 @@ impl Machine {
     }
 }
 
-/// Its files and addresses.
+/// Files and addresses.
 impl Machine {
     pub fn config(&self) -> PathBuf {
         self.dir.join("config.yaml")
@@ -193,41 +197,41 @@ impl Machine {
         self.db_dir.join("token")
     }
 
-    /// The token that other servers join with.
+    /// Returns the token with which other servers join.
     pub fn token(&self) -> String {
         fs::read_to_string(self.token_file()).unwrap().trim().to_owned()
     }
 
-    /// Its member id, as it is written in its identity.
+    /// Returns the member id from the server's identity file.
     pub fn id(&self) -> u64 {
         let text = fs::read_to_string(self.db_dir.join("node.json")).unwrap();
         let json: Value = serde_json::from_str(&text).unwrap();
         u64::from_str_radix(json["node"].as_str().unwrap(), 16).unwrap()
     }
 
-    /// Copies the card as it is now.
+    /// Copies the data directory in its current state.
     pub fn image(&self, to: &Path) {
         copy_dir(&self.db_dir, to);
     }
 
-    /// Every file below the data directory with its content.
+    /// Returns the content of every file under the data directory.
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut found = BTreeMap::new();
         collect(&self.db_dir, &mut found);
         found
     }
 
-    /// Where it serves, as it stands before a port.
+    /// Returns the host part of the server's URLs.
     fn host(&self) -> String {
         self.ipv6.map_or_else(|| self.address.to_string(), |address| format!("[{address}]"))
     }
 
-    /// Its IPv4 address with this port.
+    /// Returns the machine's IPv4 address with this port.
     pub fn at(&self, port: u16) -> String {
         format!("{}:{port}", self.address)
     }
 
-    /// As K3s names a server to one that joins.
+    /// Returns the URL that a joining server has as its `server` setting.
     pub fn url(&self) -> String {
         format!("https://{}:6443", self.host())
     }
@@ -240,7 +244,7 @@ impl Machine {
         format!("https://{}:2380", self.host())
     }
 
-    /// For a client with this server's own client certificate.
+    /// Returns the client endpoint, with this server's own client certificate.
     pub fn endpoint(&self) -> Endpoint {
         let file = |name| self.tls_dir().join(name);
         Endpoint {
@@ -255,21 +259,21 @@ impl Machine {
     }
 }
 
-/// Its process.
+/// Process control.
 impl Machine {
-    /// The program with these arguments and this machine's configuration.
+    /// Returns a k3s-server command with these arguments and this machine's configuration.
     pub fn program(&self, arguments: &[&str]) -> Command {
         let mut command = program();
         command.args(arguments).arg("--config").arg(self.config());
         command
     }
 
-    /// Starts the process and does not wait for anything.
+    /// Starts the server without waiting for it.
     pub fn start(&mut self) {
         self.start_with(&[]);
     }
 
-    /// Starts the process with more arguments.
+    /// Starts the server with additional arguments.
     pub fn start_with(&mut self, arguments: &[&str]) {
         self.spawn(self.program(&["server"]).args(arguments));
     }
@@ -296,7 +300,7 @@ impl Machine {
         }
     }
 
-    /// Waits for READY, and says how long it took.
+    /// Waits until the server is ready, and returns how long that took.
     pub fn ready(&mut self) -> Duration {
         let began = Instant::now();
         self.says(READY);
@@ -308,20 +312,19 @@ impl Machine {
         began.elapsed()
     }
 
-    /// Starts and waits for READY.
+    /// Starts the server, waits until it is ready, and returns how long that took.
     pub fn up(&mut self) -> Duration {
         self.start();
         self.ready()
     }
 
-    /// The same machine, ready.
+    /// Starts the server, and returns the machine when it is ready.
     pub fn started(mut self) -> Self {
         self.up();
         self
     }
 
-    /// A start that must end by itself without having served. What it prints is not part of
-    /// [`Self::log`].
+    /// Runs a start that must exit without having served. Its output is not part of [`Self::log`].
     pub fn try_start(&self, arguments: &[&str]) -> Ran {
         let log = self.dir.join("log-attempt");
         let mut process = self.launch(self.program(&["server"]).args(arguments), &log);
@@ -334,7 +337,7 @@ impl Machine {
         Ran { status, out: process.printed(), err: String::new() }
     }
 
-    /// Starts, and expects a refusal that no repetition changes. What it printed.
+    /// Starts the server, expects the exit status [`CONFIGURATION`], and returns the output.
     pub fn refused(&mut self) -> String {
         self.start();
         let (status, printed) = self.ended();
@@ -342,12 +345,12 @@ impl Machine {
         printed
     }
 
-    /// Waits until this start has printed something.
+    /// Waits until the current run has logged this text.
     pub fn says(&mut self, text: &str) {
         self.process_mut().wait_until_printed(text);
     }
 
-    /// Waits until something is true of it. Fails at once if its process ends.
+    /// Waits until a condition holds. Fails at once if the process exits.
     pub fn wait_until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         until(&format!("{} {what}", self.name), || {
             let holds = holds(self);
@@ -357,14 +360,14 @@ impl Machine {
         });
     }
 
-    /// What this start has printed so far.
+    /// Returns the log of the current or last run.
     pub fn printed(&self) -> String {
         let printed = fs::read_to_string(self.log_file(self.runs)).unwrap_or_default();
         wait::observed(&self.name, &printed);
         printed
     }
 
-    /// What all starts have printed.
+    /// Returns the logs of all runs.
     pub fn log(&self) -> String {
         (1..=self.runs).filter_map(|run| fs::read_to_string(self.log_file(run)).ok()).collect()
     }
@@ -390,12 +393,12 @@ impl Machine {
         self.process().pid()
     }
 
-    /// Memory and processor time so far.
+    /// Returns the memory and processor time of the process.
     pub fn usage(&self) -> super::process::Usage {
         self.process().usage()
     }
 
-    /// Whether its process has ended by itself; then it may be started again, as systemd does.
+    /// Returns whether the process has exited by itself. If so, the machine can be started again.
     pub fn has_ended(&mut self) -> bool {
         let ended = self.process_mut().has_ended();
         if ended {
@@ -404,14 +407,15 @@ impl Machine {
         ended
     }
 
-    /// Waits for the process to end by itself. Its status (-1 after a signal), and what it printed.
+    /// Waits until the process exits, and returns its status (-1 after a signal) and its log.
     pub fn ended(&mut self) -> (i32, String) {
         let status = self.process_mut().ended();
         self.process = None;
         (status.code().unwrap_or(-1), self.printed())
     }
 
-    /// SIGTERM must end in status 0, and no thread may have panicked.
+    /// Sends SIGTERM, and asserts that the process exits with status 0 and that no thread has
+    /// panicked.
     pub fn stop(&mut self) {
         self.signal(Signal::SIGTERM);
         let (status, printed) = self.ended();
@@ -419,18 +423,18 @@ impl Machine {
         assert!(is_clean, "{} ended with {status}:\n{printed}", self.name);
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL.
     pub fn kill(&mut self) {
         self.process_mut().kill();
         self.process = None;
     }
 
-    /// SIGSTOP: it hangs, and its connections stay open.
+    /// Sends SIGSTOP. The server hangs, and its connections stay open.
     pub fn pause(&self) {
         self.signal(Signal::SIGSTOP);
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.signal(Signal::SIGCONT);
     }
@@ -449,7 +453,7 @@ impl Drop for Machine {
     }
 }
 
-/// Everything below `from`, with the modes of the files.
+/// Copies a directory recursively, with its file modes.
 pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     fs::set_permissions(to, fs::metadata(from).unwrap().permissions()).unwrap();

@@ -1,14 +1,13 @@
-//! Starts real processes for tests: our server, and real etcds that `.ci/setup` unpacked. Shared by
-//! `#[path]`.
+//! Fixtures that start real processes: k3s-server, and the etcd servers that `.ci/setup` unpacked.
+//! The test binaries include this module with `#[path]`.
 //!
 //! Every process listens on loopback or in a network namespace, keeps its data in its own temporary
-//! directory, and is killed by its pid when its value is dropped.
+//! directory, and is killed when its value is dropped.
 //!
-//! # Shape
-//!
-//! A [`machine::Machine`] is our server, a [`cluster::Cluster`] several of them, an [`etcd::Etcd`]
-//! the real thing. A test that takes a [`Subject`] runs against our server, or against the etcd
-//! named by `HARNESS_SUBJECT`: a test that a real etcd fails is a wrong test.
+//! A [`machine::Machine`] is one k3s-server, a [`cluster::Cluster`] is several, and an
+//! [`etcd::Etcd`] is a real etcd. A test that uses a [`Subject`] runs against k3s-server, or
+//! against the etcd that `HARNESS_SUBJECT` names. If a real etcd fails such a test, the test is
+//! wrong.
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
 pub mod ask;
@@ -37,18 +36,18 @@ pub mod wire;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A process that has not answered after this long hangs, however busy the machine is. What a test
-/// promises about time it measures itself.
+/// The time after which a process counts as hung, however busy the machine is. It is not a limit on
+/// performance.
 pub const HANGS: Duration = Duration::from_secs(300);
 
-/// Where a server answers, and what a client must show.
+/// The addresses of a server, and the credentials of its clients.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// Host and port of the client API.
     pub address: String,
     /// Host and port of the plain HTTP endpoint with /health and /metrics.
     pub metrics_address: String,
-    /// Present if the client API speaks TLS.
+    /// The client's files, if the client API uses TLS.
     pub tls: Option<TlsFiles>,
 }
 
@@ -68,13 +67,13 @@ impl TlsFiles {
 }
 
 impl Endpoint {
-    /// The URL of the client API.
+    /// Returns the URL of the client API.
     pub fn url(&self) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!("{scheme}://{}", self.address)
     }
 
-    /// What `etcdctl` needs to reach the server.
+    /// Returns the flags with which `etcdctl` reaches the server.
     pub fn etcdctl_flags(&self) -> Vec<String> {
         let mut flags = vec![format!("--endpoints={}", self.url())];
         flags.extend(self.tls.iter().flat_map(TlsFiles::etcdctl_flags));
@@ -82,12 +81,12 @@ impl Endpoint {
     }
 }
 
-/// How a test wants its server.
+/// The settings of the server under test.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// TLS with client certificates; otherwise plain HTTP.
+    /// Whether the server uses TLS with client certificates instead of plain HTTP.
     pub tls: bool,
-    /// etcd's own settings, `name=value`.
+    /// etcd's own settings, each as `name=value`.
     pub etcd_settings: Vec<String>,
 }
 
@@ -98,7 +97,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// Starts our server, or the etcd that `HARNESS_SUBJECT` names by version.
+    /// Starts k3s-server, or the etcd whose version `HARNESS_SUBJECT` names.
     pub fn start(options: &Options) -> Self {
         match std::env::var("HARNESS_SUBJECT") {
             Ok(version) => {
@@ -119,7 +118,7 @@ impl Subject {
         }
     }
 
-    /// SIGKILL, as the kernel's out-of-memory killer does it.
+    /// Sends SIGKILL, as the kernel's out-of-memory killer does.
     pub fn kill(&mut self) {
         match self {
             Self::Ours(machine, _) => machine.kill(),
@@ -127,7 +126,7 @@ impl Subject {
         }
     }
 
-    /// SIGTERM must end it cleanly.
+    /// Sends SIGTERM, and asserts a clean exit.
     pub fn stop(&mut self) {
         match self {
             Self::Ours(machine, _) => machine.stop(),
@@ -135,7 +134,7 @@ impl Subject {
         }
     }
 
-    /// Starts it again on the same data and ports.
+    /// Starts the server again with the same data and ports.
     pub fn restart(&mut self) {
         match self {
             Self::Ours(machine, _) => {

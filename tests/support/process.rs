@@ -1,5 +1,5 @@
-//! One child process: started with nothing but its own environment and its output in a file, killed
-//! by pid when dropped.
+//! A child process with a clean environment and its output in a file. It is killed when it is
+//! dropped.
 
 use std::fs::{File, OpenOptions};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use super::{HANGS, evidence, wait};
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// A running program.
+/// A running child process.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -24,12 +24,12 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program. What it prints is appended to `log`.
+    /// Starts a command, and appends its output to `log`.
     pub fn start(command: &mut Command, log: &Path) -> Self {
         let open = || -> File {
             OpenOptions::new().create(true).append(true).open(log).expect("log of the child")
         };
-        // The kernel kills it should this test end without cleaning up.
+        // With `--pdeathsig`, the kernel kills the child if the test ends without cleaning up.
         let child = behind(&["setpriv", "--pdeathsig", "KILL", "--"], command)
             .stdin(Stdio::null())
             .stdout(open())
@@ -39,18 +39,17 @@ impl Process {
         Self { child, log: log.to_owned() }
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it printed so far.
+    /// Returns the output so far.
     pub fn printed(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until something accepts connections. Panics with the program's output if it ends
-    /// instead.
+    /// Waits until the address accepts connections. Fails with the output if the process exits
+    /// first.
     pub fn wait_for_port(&mut self, address: &str) {
         let address: SocketAddr = address.parse().expect("an address");
         self.wait_until("accepts connections", || {
@@ -63,19 +62,23 @@ impl Process {
         self.wait_within(HANGS, what, holds);
     }
 
-    /// Waits so long, for what takes its time.
+    /// Waits until a condition holds, with the given timeout.
     pub fn wait_within(&mut self, most: Duration, what: &str, mut holds: impl FnMut() -> bool) {
         let deadline = Instant::now() + most;
         while !holds() {
             if let Some(status) = self.child.try_wait().expect("waiting for the child") {
                 panic!("ended with {status} before it {what}; it printed:\n{}", self.printed());
             }
-            assert!(Instant::now() < deadline, "never {what}; it printed:\n{}", self.printed());
+            assert!(
+                Instant::now() < deadline,
+                "timed out before it {what}; it printed:\n{}",
+                self.printed()
+            );
             thread::sleep(POLL);
         }
     }
 
-    /// Waits until it has printed something.
+    /// Waits until the output contains this text.
     pub fn wait_until_printed(&mut self, text: &str) {
         let log = self.log.clone();
         let printed = || std::fs::read_to_string(&log).unwrap_or_default();
@@ -92,14 +95,14 @@ impl Process {
         let (status, stat) = (read("status"), read("stat"));
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         let rss_kib = line.trim().strip_suffix(" kB").unwrap().trim().parse().unwrap();
-        // The name in parentheses may hold anything; fields are counted after it.
+        // The command name in parentheses may contain anything, so the fields are counted after it.
         let fields: Vec<_> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
         let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
         // The kernel's USER_HZ is 100 everywhere.
         Usage { rss_kib, processor: Duration::from_millis(ticks * 10) }
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the process exits by itself.
     pub fn ended(&mut self) -> ExitStatus {
         let deadline = Instant::now() + HANGS;
         loop {
@@ -111,18 +114,18 @@ impl Process {
         }
     }
 
-    /// Whether it has ended by itself.
+    /// Returns whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         self.child.try_wait().expect("waiting for the child").is_some()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL, and waits for the exit.
     pub fn kill(&mut self) {
         self.child.kill().expect("killing a child that was not waited for");
         self.child.wait().expect("waiting for the child");
     }
 
-    /// SIGTERM, then waits.
+    /// Sends SIGTERM, and waits for the exit.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::SIGTERM);
         self.ended()
@@ -131,7 +134,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {
@@ -151,10 +154,10 @@ pub struct Usage {
     pub processor: Duration,
 }
 
-/// What a command did.
+/// The exit status and output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
-    /// -1 after a signal.
+    /// The exit status, or -1 after a signal.
     pub status: i32,
     pub out: String,
     pub err: String,
@@ -171,12 +174,13 @@ impl Ran {
         ran
     }
 
-    /// Everything it printed.
+    /// Returns the standard output followed by the standard error.
     pub fn said(&self) -> String {
         format!("{}{}", self.out, self.err)
     }
 
-    /// The output of a command that must have worked.
+    /// Asserts that the command succeeded without writing to standard error, and returns its
+    /// output.
     pub fn done(self) -> String {
         assert_eq!((self.status, self.err.as_str()), (0, ""), "{}", self.out);
         self.out
@@ -187,7 +191,8 @@ impl Ran {
     }
 }
 
-/// A command as the last arguments of another one, with no variables but its own.
+/// Wraps `command` in another one, such as `nsenter`. The result has only the variables that
+/// `command` sets.
 pub fn behind(first: &[&str], command: &Command) -> Command {
     let mut wrapped = Command::new(first[0]);
     wrapped.args(&first[1..]).arg(command.get_program()).args(command.get_args()).env_clear();
@@ -195,12 +200,12 @@ pub fn behind(first: &[&str], command: &Command) -> Command {
     wrapped
 }
 
-/// Below the ports that the kernel gives to outgoing connections, which would otherwise take one
-/// between the moment it was found free and the moment the server binds it.
+/// These ports are below the kernel's ephemeral range. An outgoing connection could take an
+/// ephemeral port after the check that it is free, and before the server binds it.
 const PORTS: std::ops::Range<u32> = 20_000..32_000;
 
-/// Ports that are free now. None is handed out twice within one test process, and two processes
-/// start apart.
+/// Returns ports that are free now. One test process never gets a port twice, and different
+/// processes start at different points of the range.
 pub fn free_ports<const N: usize>() -> [u16; N] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let count = PORTS.end - PORTS.start;

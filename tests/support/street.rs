@@ -1,13 +1,13 @@
-//! Loopback addresses for one test, so that all its servers listen on the usual ports.
+//! A loopback subnet for each test, so that all servers can listen on the standard ports.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Streets are 127.10.0 to 127.249.255: 127.0 is left to fixed addresses and to real etcds.
+/// The subnets are 127.10.0 to 127.249.255. Lower ones are left to fixed addresses and real etcds.
 const FIRST: u32 = 10 << 8;
 const COUNT: u32 = 240 << 8;
 
-/// The addresses 127.x.y.*. No street is handed out twice in one process.
+/// The addresses 127.x.y.*. One process never gets the same subnet twice.
 #[derive(Clone, Copy, Debug)]
 pub struct Street {
     high: u8,
@@ -17,7 +17,7 @@ pub struct Street {
 impl Street {
     pub fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        // Processes with neighbouring ids start far apart.
+        // The multiplication spreads processes with neighbouring ids over the range.
         let start = std::process::id().wrapping_mul(7_919) % COUNT;
         loop {
             let step = NEXT.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! HTTP/2 frame by frame, for what no library lets one send.
+//! A frame-level HTTP/2 client, for frames that no library would send.
 
 use std::io;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ pub const CONTINUATION: u8 = 9;
 pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 
-/// A write that takes longer is one that the other side does not want to read.
+/// The time after which a blocked write means that the server has stopped reading.
 const WRITE_MAX: Duration = Duration::from_secs(1);
 
-/// One side of a connection whose client ignores every rule.
+/// The client side of a connection that enforces no protocol rules.
 pub struct Wire {
     write: WriteHalf<Box<dyn Stream>>,
     reading: Reading,
 }
 
 enum Reading {
-    /// A client that does not read: kept open, never looked at.
+    /// The read half is kept open and never read.
     Not {
         _half: ReadHalf<Box<dyn Stream>>,
     },
@@ -44,7 +44,8 @@ enum Reading {
     },
 }
 
-/// Frames from the server, counted by kind; the last place is for the end of the connection.
+/// The number of frames of each type that the server sent. The last element counts the end of the
+/// connection.
 #[derive(Default)]
 pub struct Seen([AtomicU64; 11]);
 
@@ -61,12 +62,13 @@ impl Seen {
 }
 
 impl Wire {
-    /// Reads and counts what the server says.
+    /// Connects, and counts the server's frames in the background.
     pub async fn listening(endpoint: &Endpoint) -> Self {
         Self::over(client::dial_endpoint(endpoint).await.unwrap()).await.unwrap()
     }
 
-    /// The same over any connection. An error: the server does not want it.
+    /// Starts HTTP/2 on an existing connection, and counts the server's frames. Fails if the server
+    /// refuses the preface.
     pub async fn over(stream: Box<dyn Stream>) -> io::Result<Self> {
         let (read, write) = tokio::io::split(stream);
         let seen = Arc::new(Seen::default());
@@ -74,7 +76,7 @@ impl Wire {
         Self { write, reading: Reading::Counting { seen, task } }.begin().await
     }
 
-    /// Never reads a byte.
+    /// Connects, and never reads from the connection.
     pub async fn deaf(endpoint: &Endpoint) -> Self {
         let (read, write) = tokio::io::split(client::dial_endpoint(endpoint).await.unwrap());
         Self { write, reading: Reading::Not { _half: read } }.begin().await.unwrap()
@@ -86,15 +88,14 @@ impl Wire {
         Ok(self)
     }
 
-    /// Sends bytes. An error means that the server has had enough: it closed the connection or does
-    /// not read on.
+    /// Sends bytes. An error means that the server has closed the connection or stopped reading.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         timeout(WRITE_MAX, self.write.write_all(bytes))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Sends the same again and again; how often it was taken.
+    /// Sends up to `times` pieces, and returns how many the server accepted.
     pub async fn flood(&mut self, times: u32, mut bytes: impl FnMut(u32) -> Vec<u8>) -> u32 {
         let mut batch = Vec::new();
         for number in 0..times {
@@ -116,7 +117,7 @@ impl Wire {
         }
     }
 
-    /// Waits until the server closes the connection; whether it does.
+    /// Returns whether the server closes the connection within the timeout.
     pub async fn is_closed_within(&mut self, longest: Duration) -> bool {
         match &mut self.reading {
             Reading::Counting { task, .. } => timeout(longest, task).await.is_ok(),
@@ -124,8 +125,7 @@ impl Wire {
         }
     }
 
-    /// Waits until the server has sent so many frames of a kind; whether it does before the
-    /// connection ends.
+    /// Returns whether the server sends `count` frames of this type before the connection ends.
     pub async fn has_seen(&self, kind: u8, count: u64) -> bool {
         while self.seen().count(kind) < count && self.seen().count(END) == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -133,7 +133,8 @@ impl Wire {
         count <= self.seen().count(kind)
     }
 
-    /// Waits until the server answers a call, resets it or closes the connection; whether it does.
+    /// Returns whether the server responds to a call, resets it or closes the connection within the
+    /// timeout.
     pub async fn is_answered_within(&self, longest: Duration) -> bool {
         let answered = async {
             while [HEADERS, RST_STREAM, GOAWAY, END]
@@ -148,7 +149,7 @@ impl Wire {
 }
 
 impl Drop for Wire {
-    /// Both halves must go for the connection to be closed.
+    /// The connection closes only when both halves are dropped.
     fn drop(&mut self) {
         if let Reading::Counting { task, .. } = &self.reading {
             task.abort();
@@ -170,7 +171,7 @@ async fn count(mut read: ReadHalf<Box<dyn Stream>>, seen: Arc<Seen>) {
     seen.saw(END);
 }
 
-/// One frame.
+/// Encodes one frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let mut out = length[1..].to_vec();
@@ -180,7 +181,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A header block that says everything in full.
+/// Encodes a header block without compression.
 pub fn block<'a>(headers: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, value) in headers {
@@ -208,7 +209,7 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
     out.push(rest as u8);
 }
 
-/// What a gRPC call begins with.
+/// Returns the headers of a gRPC call.
 pub fn call_headers(path: &str) -> [(&'static str, &str); 6] {
     [
         (":method", "POST"),
@@ -220,12 +221,12 @@ pub fn call_headers(path: &str) -> [(&'static str, &str); 6] {
     ]
 }
 
-/// The HEADERS frame of a gRPC call.
+/// Encodes the HEADERS frame of a gRPC call.
 pub fn call(stream: u32, path: &str) -> Vec<u8> {
     frame(HEADERS, END_HEADERS, stream, &block(call_headers(path)))
 }
 
-/// A gRPC message in a DATA frame.
+/// Encodes a gRPC message in a DATA frame.
 pub fn message(stream: u32, flags: u8, bytes: &[u8]) -> Vec<u8> {
     let mut payload = vec![0];
     payload.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());
@@ -233,7 +234,7 @@ pub fn message(stream: u32, flags: u8, bytes: &[u8]) -> Vec<u8> {
     frame(DATA, flags, stream, &payload)
 }
 
-/// The streams a client may open, in order.
+/// Returns the id of the client's stream with this number.
 pub const fn stream(number: u32) -> u32 {
     2 * number + 1
 }

@@ -1,5 +1,5 @@
-//! Links that are cut, in one direction or both: every majority that can talk to each other goes
-//! on, and no server serves stale data. The simulator asserts how long that takes.
+//! Network partitions, in one direction or both. Every connected majority goes on writing, and no
+//! server returns stale data. The simulator asserts how long the recovery takes.
 
 use std::time::Instant;
 
@@ -7,16 +7,17 @@ use crate::support::cluster::Cluster;
 use crate::support::lan::Lan;
 use crate::support::machine::{Machine, until};
 
-/// Which links are cut, given the leader and the two others.
+/// A function that cuts links, given the leader and the two followers.
 type Cut = fn(&mut Lan, usize, [usize; 2]);
 
-/// A name, the cut, and who must be able to write: the leader, the others.
+/// The name of a partition, its cut, and whether the leader and each follower must be able to
+/// write.
 type Shape = (&'static str, Cut, [bool; 3]);
 
 const SHAPES: &[Shape] = &[
     ("follower alone", |lan, _, [one, _]| lan.isolate(one), [true, false, true]),
     ("leader alone", |lan, leader, _| lan.isolate(leader), [false, true, true]),
-    // Every server still has a quorum with the one in the middle.
+    // Each follower still forms a quorum with the leader.
     ("bridge between followers", |lan, _, [one, other]| lan.cut(one, other), [true, true, true]),
     (
         "nothing from the leader to one",
@@ -47,12 +48,12 @@ const SHAPES: &[Shape] = &[
 ];
 
 #[test]
-fn as_root_cutting_a_follower_off_disturbs_nobody_else() {
+fn as_root_majority_writes_while_a_follower_is_partitioned() {
     play(SHAPES.iter().filter(|shape| shape.2[0]));
 }
 
 #[test]
-fn as_root_cutting_the_leader_off_makes_another_one() {
+fn as_root_partitioned_leader_is_replaced() {
     play(SHAPES.iter().filter(|shape| !shape.2[0]));
 }
 
@@ -83,7 +84,7 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
         let wrote = began.elapsed();
         for (at, must) in members.iter().zip(must_write) {
             if !must {
-                // It may wait or fail; what it must not do is to answer with the past.
+                // The read may time out or fail, but it must not return a stale value.
                 let arguments = ["get", "shape", "--print-value-only", "--command-timeout=1s"];
                 let (status, said) = cluster.machines[*at].etcdctl(&arguments);
                 assert!(status != 0 || said.trim() == format!("during {round}"), "{name}: {said}");

@@ -1,5 +1,7 @@
-//! A board that is cut off loses its leases behind a fence, and Kubernetes hears of it. The test
-//! plays K3s: it stores objects as an API server does, and leaves the files of the hand-over.
+//! A board that is cut off is fenced, loses its leases, and is marked as not ready in Kubernetes.
+//!
+//! The test takes the role of K3s: it stores objects as an API server does, and writes the files of
+//! the handover.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -22,7 +24,7 @@ use k3s_server::k3s::objects::{Object, stored};
 
 const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
-/// Longer than a board may be off before it counts as lost.
+/// An outage of the datastore that is longer than the time after which a board counts as lost.
 const STORE_AWAY: Duration = Duration::from_secs(10);
 
 fn encoded(object: &impl Message) -> Vec<u8> {
@@ -35,7 +37,7 @@ fn lease(holder: &str) -> Vec<u8> {
     encoded(&KubernetesLease { spec: LeaseSpec { holder: holder.to_owned(), seconds: 45 } })
 }
 
-/// What K3s has stored of a Deployment's pod on `pi-2`, and the like of it for the others.
+/// Stores a Node and one pod of a Deployment for each board, from objects that a real K3s wrote.
 fn store_apps(machine: &Machine) {
     let (mut node, mut pod) =
         (NodeObject::read(stored::NODE).unwrap(), Pod::read(stored::POD).unwrap());
@@ -58,7 +60,7 @@ fn read<T: Object>(machine: &Machine, path: &str) -> T {
     })
 }
 
-/// `etcdctl` with this input. Says whether it has succeeded.
+/// Runs `etcdctl` with this standard input, and returns whether it succeeded.
 fn feed(machine: &Machine, arguments: &[&str], input: &[u8]) -> bool {
     let file = machine.dir.join("input");
     fs::write(&file, input).unwrap();
@@ -77,7 +79,8 @@ fn has(machine: &Machine, key: &str, text: &str) -> bool {
     until(key, || machine.kv().value(key)).contains(text)
 }
 
-/// As an API server makes an object.
+/// Creates an object with the transaction that an API server uses, and returns whether it
+/// succeeded.
 fn creates(machine: &Machine, name: &str) -> bool {
     let key = format!("/registry/configmaps/default/{name}");
     let txn = format!("mod(\"{key}\") = \"0\"\n\nput {key} made\n\n\n");
@@ -88,7 +91,7 @@ fn handover_directory(machine: &Machine) -> PathBuf {
     machine.dir.join("k3s-server-handover")
 }
 
-/// As K3s' unit does before a start.
+/// Records a new run of K3s, as K3s' unit does before each start.
 fn k3s_starts(machine: &Machine, run: u32) {
     let path = handover_directory(machine).join("k3s.run");
     drop(fs::remove_file(&path));
@@ -113,7 +116,7 @@ fn cluster(lan: &Lan) -> Cluster {
 }
 
 #[test]
-fn as_root_board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it_has_ended() {
+fn as_root_lost_board_is_fenced_until_its_k3s_has_ended() {
     let mut lan = Lan::new(3);
     let mut cluster = cluster(&lan);
     let first = &cluster.machines[0];
@@ -122,8 +125,9 @@ fn as_root_board_that_is_cut_off_is_replaced_and_its_k3s_writes_nothing_until_it
     store_apps(first);
     let pod = |machine: &Machine, node| read::<Pod>(machine, &format!("default/on-{node}"));
     let is_marked = |machine: &Machine| !read::<NodeObject>(machine, "pi-2").spec.taints.is_empty();
-    let is_mended = |pod: Pod| pod.spec.tolerations.iter().all(|it| it.seconds == Some(300));
-    until("Kubernetes' tolerations are back", || is_mended(pod(first, "pi-2")));
+    let has_default_tolerations =
+        |pod: Pod| pod.spec.tolerations.iter().all(|it| it.seconds == Some(300));
+    until("Kubernetes' tolerations are back", || has_default_tolerations(pod(first, "pi-2")));
 
     cluster.machines[1].kill();
     std::thread::sleep(STORE_AWAY);

@@ -1,5 +1,5 @@
-//! Reads, writes, watches and leases through every member, and across a change of leader; and
-//! etcd's own commands.
+//! Reads, writes, watches and leases through every member and across a leader change, and etcdctl's
+//! cluster commands.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::machine::{LONG, until};
 
 #[test]
-fn what_one_member_acknowledged_every_member_reads_at_once() {
+fn acknowledged_write_is_read_through_every_member() {
     let cluster = Cluster::of(3, "");
     let runtime = runtime();
     let rounds = 30;
@@ -38,13 +38,13 @@ fn what_one_member_acknowledged_every_member_reads_at_once() {
 
 #[test]
 fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
-    /// These leases are not kept alive before the new leader is there.
+    /// The TTL of leases that are not renewed until there is a new leader.
     const TTL: i64 = 600;
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let followers = cluster.followers();
     let runtime = runtime();
-    // Clients of the members that stay; leases granted through each of them.
+    // Connect to the members that will survive, and grant a lease through each of them.
     let (mut watches, mut keepers) = (Vec::new(), Vec::new());
     runtime.block_on(async {
         for at in &followers {
@@ -65,8 +65,8 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
 
     cluster.machines[leader].kill();
     let began = Instant::now();
-    // A write that was on its way to the old leader may fail, so the first one asks for nothing
-    // that is looked at below.
+    // A write that was forwarded to the old leader may fail, so the first write uses a key that the
+    // test does not check.
     until("a write through the new leader", || {
         cluster.machines[followers[0]].kv().put("unseen", "2")
     });
@@ -75,7 +75,7 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
 
     runtime.block_on(async {
         for (client, lease, keeper, replies) in &mut keepers {
-            // Kept alive through the new leader, whichever that is.
+            // The renewal goes to whichever member is the new leader.
             let before_renewal = Instant::now();
             keeper.keep_alive().await.unwrap();
             let reply = tokio::time::timeout(LONG, replies.message()).await.unwrap().unwrap();
@@ -113,7 +113,7 @@ fn watches_and_leases_work_through_every_member_and_across_a_new_leader() {
 }
 
 #[test]
-fn etcdctl_asks_the_whole_cluster() {
+fn etcdctl_cluster_commands_reach_every_member() {
     let mut cluster = Cluster::of(3, "");
     let machine = cluster.any();
     let health = machine.ctl(&["endpoint", "health", "--cluster"]);

@@ -1,8 +1,9 @@
-//! The cluster address, as a client on the switch sees it. The times: benches/address.rs.
+//! The cluster address, as a client on the switch sees it. benches/address.rs measures the times.
 
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::events::{EventId, Marker as _, assert_mentions};
 use crate::support::lan::inside;
 use crate::system::client::{ADDRESS, Client, DROP_ALL, SIGNAL_UNIT, cluster, has, serves};
 use crate::system::host::{Host, UNIT, until};
@@ -18,7 +19,8 @@ fn is_in_certificates(host: &Host, address: &str) -> bool {
     host.shell(ours).contains(address) && host.shell(told).contains(address)
 }
 
-/// Returns the state of the host's K3s as its own daemon sees it; `None` if the daemon is silent.
+/// Returns the state of the host's K3s as its own daemon sees it, or `None` if the daemon does not
+/// respond.
 fn k3s_state(host: &Host) -> Option<String> {
     let status = host.status().json;
     let own =
@@ -30,18 +32,44 @@ fn k3s_is_ready(host: &Host) -> bool {
     k3s_state(host).is_some_and(|state| state == "ready")
 }
 
-/// The files of k3s-server with their times, and the number of its lines in the journal.
-fn written(host: &Host) -> String {
-    host.shell(
-        "find /var/lib/k3s-server /etc/rancher -type f -printf '%p %s %T@\\n' | sort; \
-         journalctl --sync; journalctl -qb -u k3s-server -u 'k3s-server-cluster-address@*' | wc -l",
-    )
+/// Returns the holder of [`ADDRESS`] as the host's own daemon sees it.
+fn known_holder(host: &Host) -> Option<String> {
+    let address = &host.status().json["cluster"]["address"];
+    address["holder"].as_str().filter(|_| address["address"] == ADDRESS).map(str::to_owned)
 }
 
-/// The holder suffers something, another host answers, and after the repair there is one holder.
-fn moves(lab: &Lab, client: &Client, what: &str, suffer: impl Fn(usize), repair: impl Fn(usize)) {
+/// Lists k3s-server's files with their sizes and times, and the journal entries about the address.
+fn written(host: &Host) -> String {
+    host.shell(&format!(
+        "find /var/lib/k3s-server /etc/rancher -type f -printf '%p %s %T@\\n' | sort; \
+         journalctl --sync; journalctl -qb -u 'k3s-server-cluster-address@*'; \
+         journalctl -qb -u k3s-server | grep -F {ADDRESS} || true"
+    ))
+}
+
+/// Waits until the writes of the start have ended, and then measures once.
+fn holding_writes_nothing(lab: &Lab) {
+    let writes_within = |seconds| {
+        let all = || lab.hosts.iter().map(written).collect::<Vec<_>>();
+        let before = all();
+        std::thread::sleep(Duration::from_secs(seconds));
+        (before, all())
+    };
+    until("the writes of the start have ended", || {
+        let (before, after) = writes_within(3);
+        before == after
+    });
+    // The window is longer than the interval between two probes of the holder.
+    let (before, after) = writes_within(6);
+    assert_eq!(before, after);
+    assert!(lab.hosts.iter().any(|host| has(host, ADDRESS)));
+}
+
+/// Applies a fault to the holder, waits until another host responds at the address, repairs the
+/// fault, and waits until there is exactly one holder.
+fn moves(lab: &Lab, client: &Client, what: &str, apply: impl Fn(usize), repair: impl Fn(usize)) {
     let holder = client.settled(lab);
-    suffer(holder);
+    apply(holder);
     client.answered_by(&format!("another host answers after {what}"), |host| host != holder);
     repair(holder);
     client.settled(lab);
@@ -87,7 +115,7 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
     let mute = |at, verb| on(at, &format!("tc qdisc {verb} dev eth0 {DROP_ALL}"));
     moves(&lab, &client, "a link that only receives", |at| mute(at, "add"), |at| mute(at, "del"));
 
-    // Only a ready K3s takes the address from one that hangs.
+    // A server takes the address from one whose K3s hangs only if its own K3s is ready.
     for host in &lab.hosts {
         until(&format!("K3s of {} is ready after the faults", host.name()), || k3s_is_ready(host));
     }
@@ -101,17 +129,14 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     let client = Client::start(&lab, INTERVAL);
 
     for host in &lab.hosts {
-        let shown = || host.command(&["k3s-server", "address"]).1;
-        until("every server knows the holder", || shown().starts_with("10.88.0.50, held by pi-"));
+        until("every server knows the holder", || known_holder(host));
+        until("the address is in the certificates", || is_in_certificates(host, ADDRESS));
+        until("K3s is ready", || k3s_is_ready(host));
+        handed_over(host);
     }
-    until("holding it writes nothing", || {
-        let all = || lab.hosts.iter().map(written).collect::<Vec<_>>();
-        let before = all();
-        // Longer than the holder rests between two probes.
-        std::thread::sleep(Duration::from_secs(6));
-        before == all() && lab.hosts.iter().any(|host| has(host, ADDRESS))
-    });
-    // What K3s' unit runs before it stops moves the address while that K3s still serves.
+    holding_writes_nothing(&lab);
+
+    // Before K3s stops, its unit runs this command to move the address while K3s still serves.
     let holder = &lab.hosts[client.settled(&lab)];
     assert!(k3s::property(holder, K3S, "ExecStop").contains("k3s-server address hand-over"));
     until("the address is handed over", || {
@@ -143,6 +168,11 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
     });
 }
 
+/// Returns the messages of all journal entries of this event.
+fn logged(host: &Host, event: EventId) -> String {
+    host.shell(&format!("journalctl --sync; journalctl -qb -o cat {}", event.journal_field()))
+}
+
 fn refused(host: &Host, address: &str) -> String {
     let (status, said) = host.command(&["k3s-server", "address", "set", address]);
     assert_eq!(status, 1, "{said}");
@@ -159,17 +189,15 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
     serves(host);
     handed_over(host);
 
-    let elsewhere = "with a free address in the network that the servers share";
-    for (address, why, fix) in [
-        ("10.99.0.50", "is outside the board's networks (10.88.0.0/24)", elsewhere),
-        ("10.88.0.255", "broadcast address", elsewhere),
-        ("10.88.0.1", "own address", elsewhere),
-        ("fd00::50", "is an IPv6 address", elsewhere),
-        ("10.88.0.254", "is the board's router", elsewhere),
-        ("10.88.0.9", "the device 02:00:00:00:00:fe has", "give that device another address"),
+    for (address, named) in [
+        ("10.99.0.50", "10.88.0.0/24"),
+        ("10.88.0.255", "10.88.0.0/24"),
+        ("10.88.0.1", "10.88.0.1"),
+        ("fd00::50", "IPv6"),
+        ("10.88.0.254", "router"),
+        ("10.88.0.9", "02:00:00:00:00:fe"),
     ] {
-        let said = refused(host, address);
-        assert!(said.contains(why) && said.contains(fix), "{said}");
+        assert_mentions(&refused(host, address), &[address, named, "fix: "]);
     }
     let socket = "systemctl start k3s-server-cluster-address.socket";
     host.shell(&socket.replace("start", "stop"));
@@ -177,7 +205,7 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
     host.shell(socket);
     assert_eq!(host.ctl(&["get", "--prefix", "/k3s-server/cluster-address"]), "");
 
-    // K3s is restarted for its certificate, but not by the same command again.
+    // The command restarts K3s to renew its certificate. Repeating the command does not.
     let set = |address| host.run(&["k3s-server", "address", "set", address]);
     let k3s = || {
         serves(host);
@@ -185,7 +213,7 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
         k3s::property(host, K3S, "MainPID")
     };
     let before = k3s();
-    assert_eq!(set("10.88.0.49"), "10.88.0.49, held by pi-1\n");
+    assert_mentions(&set("10.88.0.49"), &["10.88.0.49", "pi-1"]);
     let restarted = k3s();
     assert_ne!(restarted, before);
     set("10.88.0.49");
@@ -194,14 +222,17 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
     until("only the new one", || has(host, ADDRESS) && !has(host, "10.88.0.49"));
     until("the address is in the certificates", || is_in_certificates(host, ADDRESS));
 
-    // The router gives it to a device, and then another one.
+    // The router assigns the address to another device, and later takes it back.
     lab.on_switch("ip address add 10.88.0.50/32 dev br0");
-    let told = "the device 02:00:00:00:00:fe answers for the cluster address 10.88.0.50";
-    until("it gives way", || host.journal().contains(told) && !has(host, ADDRESS));
+    until("the server gives the address up", || {
+        logged(host, EventId::ClusterAddressConflict).contains("02:00:00:00:00:fe")
+            && !has(host, ADDRESS)
+    });
     lab.on_switch("ip address del 10.88.0.50/32 dev br0");
     until("it is taken again", || has(host, ADDRESS));
 
-    // A renewed lease does not make it the board's own, and `arp_ignore` does not hide it.
+    // After a DHCP renewal, the cluster address must not become the board's source address, and
+    // `arp_ignore` must not hide it.
     host.shell(
         "ip address flush dev eth0 && ip address add 10.88.0.1/24 dev eth0 && \
          ip route add default via 10.88.0.254",
@@ -213,13 +244,12 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
     assert!(host.shell("ip route get 10.88.0.254").contains("src 10.88.0.1 "));
     assert!(!host.run(&["k3s-server", "member", "list", "-o", "json"]).contains(ADDRESS));
 
-    // A line in the file does not undo a removal, and is not passed over in silence.
+    // A line in the configuration file does not undo a removal, and causes a warning.
     host.run(&["k3s-server", "address", "remove"]);
     until("nothing is left", || host.command(&["ip", "link", "show", "k3s-address"]).0 != 0);
     host.write(CONFIG, format!("cluster-init: true\ncluster-address: {ADDRESS}\n{TOKEN}"));
     host.run(&["systemctl", "restart", UNIT]);
-    let fix = "remove `cluster-address` from the file, or run";
-    until("a warning", || host.shell("journalctl -b -o verbose -u k3s-server").contains(fix));
-    assert_eq!(host.run(&["k3s-server", "address"]), "the cluster has no address\n");
-    assert!(set(ADDRESS).ends_with("10.88.0.50, held by pi-1\n"));
+    until("a warning", || logged(host, EventId::ConfigurationWarning).contains("cluster-address"));
+    assert!(!host.run(&["k3s-server", "address"]).contains("10.88.0."));
+    assert_mentions(&set(ADDRESS), &[ADDRESS, "pi-1"]);
 }

@@ -1,7 +1,7 @@
-//! A cluster with an address, and a client on its switch that records which host answers there.
+//! A cluster with an address, and a client on its switch that records which host responds there.
 //!
-//! The client is the switch's own network stack: it connects to port 6443, and knows a host by the
-//! MAC that its ARP table has for the address. Nothing flushes that table.
+//! The client uses the switch's own network stack. It connects to port 6443, and identifies a host by
+//! the MAC address in its ARP table, which nothing flushes.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ pub const SIGNAL_UNIT: &str = "systemctl kill 'k3s-server-cluster-address@*' --s
 /// Follows `tc qdisc add dev NAME`: nothing leaves by that interface any more.
 pub const DROP_ALL: &str = "root pfifo limit 0";
 
-/// Three servers with the stand-in for K3s. Only the first one's file has the address; the others
+/// Three servers with the fake K3s. Only the first one's file has the address; the others
 /// join through it.
 pub fn cluster() -> Lab {
     let lab = Lab::boot(3);
@@ -117,7 +117,7 @@ impl Drop for Client {
     }
 }
 
-fn ask(macs: &[String], patience: Duration) -> Option<usize> {
+fn ask(macs: &[String], timeout: Duration) -> Option<usize> {
     let known = || {
         let table = fs::read_to_string("/proc/thread-self/net/arp").unwrap();
         let line = table.lines().find(|line| line.split(' ').next() == Some(ADDRESS))?;
@@ -125,6 +125,6 @@ fn ask(macs: &[String], patience: Duration) -> Option<usize> {
     };
     let before = known();
     let to: SocketAddr = format!("{ADDRESS}:6443").parse().unwrap();
-    TcpStream::connect_timeout(&to, patience).ok()?;
+    TcpStream::connect_timeout(&to, timeout).ok()?;
     before.filter(|_| before == known())
 }

@@ -1,7 +1,7 @@
-//! Takes things away from a host at random: within a bounded time they are back, or `status` says
-//! that not all is well. `cluster::faults` does the same inside the daemon.
+//! Removes random parts of a host. Each part must be restored, or be reported by a condition.
+//! `cluster::faults` injects faults inside the daemon.
 //!
-//! `FAULT_SEED` draws other faults, and `FAULTS=all` takes every one.
+//! `FAULT_SEED` selects other faults, and `FAULTS=all` tries every one.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::system::lab::Lab;
 use crate::system::rollouts::cluster;
 use crate::system::story::CONFIG;
 
-/// The units that start by themselves, or that the daemon starts.
+/// The path and socket units, which must be active to trigger the services.
 const WAITING: &str = "k3s-server-handover.path k3s-server-role.path k3s-server-turn.path \
                        k3s-server-cluster-address.socket";
 
@@ -30,11 +30,12 @@ enum Fault {
     K3sDies,
 }
 
-/// From the host, so that a new file or unit needs no entry here.
+/// Chooses faults from the files and units that the host has, so that a new one needs no entry
+/// here.
 fn faults(host: &Host, random: &mut Random) -> Vec<Fault> {
     let lines = |line: &str| host.shell(line).lines().map(str::to_owned).collect::<Vec<_>>();
     let files = lines("find /run/k3s-server*/ -maxdepth 1 ! -type d | sort");
-    // `k3s-server-health` runs only where the owner has enabled it.
+    // `k3s-server-health` runs only where the operator has enabled it.
     let units =
         lines("ls /usr/lib/systemd/system | grep ^k3s-server- | grep -v -e health -e '[.]d$'");
     assert!(7 < files.len() && 8 < units.len(), "{files:?} {units:?}");
@@ -77,24 +78,24 @@ fn all_is_well(host: &Host) {
     });
 }
 
-/// One server with the cluster's address and K3s' certificates, which misses a thing after so many
-/// seconds.
-fn server(patience: u32) -> Lab {
+/// Boots one server with a cluster address and K3s certificates. The server reports a missing part
+/// after `timeout` seconds.
+fn server(timeout: u32) -> Lab {
     let lab = cluster(1, 0);
     let host = &lab.hosts[0];
-    let short = format!("[Service]\nEnvironment={SMALL}=1 K3S_SERVER_TEST_DUTY={patience}\n");
+    let short = format!("[Service]\nEnvironment={SMALL}=1 K3S_SERVER_TEST_DUTY={timeout}\n");
     host.write(&format!("/etc/systemd/system/{UNIT}.d/short.conf"), short);
     host.shell(&format!(
         "echo 'cluster-address: {ADDRESS}' >>{CONFIG}; mkdir -p /var/lib/rancher/k3s/agent
          openssl req -x509 -newkey ec -nodes -subj /CN=kubelet -days 365 -keyout /dev/null \
          -pkeyopt ec_paramgen_curve:P-256 -out /var/lib/rancher/k3s/agent/client-kubelet.crt 2>/dev/null"
     ));
-    start_anew(host);
+    restart_units(host);
     lab
 }
 
-/// What a reboot does for these units, in less time.
-fn start_anew(host: &Host) {
+/// Restarts the units as a reboot would, but in less time.
+fn restart_units(host: &Host) {
     host.shell(&format!(
         "systemctl daemon-reload; systemctl stop {K3S} {UNIT} {WAITING}
          systemctl reset-failed; systemctl start --no-block {UNIT} {K3S} {WAITING}"
@@ -160,7 +161,7 @@ fn every_lost_part_is_restored_or_reported() {
             "find /run/systemd/system -maxdepth 1 -lname /dev/null -delete
              systemctl daemon-reload; systemctl start dbus",
         );
-        start_anew(host);
+        restart_units(host);
     }
 }
 

@@ -1,4 +1,5 @@
-//! One machine: a disk, an address, and a booted systemd that may be asked, rebooted, or lose its power.
+//! A container with its own disk, address and systemd, which a test can command, reboot and power
+//! off.
 
 use std::fs;
 use std::io::Write as _;
@@ -20,40 +21,41 @@ const POLL: Duration = Duration::from_millis(50);
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The unit under test.
 pub const UNIT: &str = "k3s-server.service";
-/// What systemd-nspawn says by its status when the host wants to be booted again.
+/// The exit status of systemd-nspawn when the host has asked for a reboot.
 const REBOOTED: i32 = 133;
 
-/// What a host consists of, running or not.
+/// The properties of a host that last across its boots.
 #[derive(Clone, Debug)]
 pub struct Parts {
     pub name: String,
     pub address: String,
-    /// What it has written, and its console.
+    /// The directory with the host's writable layer and its console log.
     pub disk: PathBuf,
-    /// The trees below its disk.
+    /// The read-only layers, in the syntax of overlayfs' `lowerdir`.
     pub lower: String,
-    /// A process that holds its network.
+    /// The process that holds the host's network namespace.
     pub network: u32,
-    /// A name for its cgroup that no other host has.
+    /// The unique name of the host's cgroup.
     pub cgroup: String,
-    /// It can run pods, and has a card that loses what was not synced.
+    /// Whether the host can run pods. Such a host has an ext4 image that loses unsynced data in a
+    /// power cut.
     pub has_kubelet: bool,
 }
 
-/// One machine, on or off.
+/// A host, which may be on or off.
 #[derive(Debug)]
 pub struct Host {
     pub parts: Parts,
-    /// systemd-nspawn, and the host's first process.
+    /// systemd-nspawn and the process id of the host's init, while the host is on.
     running: Option<(Process, u32)>,
 }
 
 impl Host {
-    /// A new disk in a machine that is off.
+    /// Creates the disk of a host that is off.
     pub fn new(parts: Parts) -> Self {
         fs::create_dir_all(parts.disk.join("upper/etc")).unwrap();
         fs::write(parts.disk.join("upper/etc/hostname"), format!("{}\n", parts.name)).unwrap();
-        // Hosts with an id do not run what a first boot of a new system runs; no two may share one.
+        // With a machine id, systemd skips its first-boot setup. Each host needs a different one.
         let id = fs::read_to_string("/proc/sys/kernel/random/uuid").unwrap().replace('-', "");
         fs::write(parts.disk.join("upper/etc/machine-id"), id).unwrap();
         Self { parts, running: None }
@@ -63,7 +65,8 @@ impl Host {
         &self.parts.name
     }
 
-    /// Switches it on. From the thread of the test, with which everything it has started ends.
+    /// Starts the boot. Call this from the test's thread: the kernel kills the host when the
+    /// calling thread ends.
     pub fn switch_on(&mut self) {
         assert!(self.running.is_none(), "{} is on", self.name());
         let Parts { disk, lower, network, cgroup, .. } = &self.parts;
@@ -75,7 +78,7 @@ impl Host {
         self.running = Some((process, 0));
     }
 
-    /// Waits until commands can run on it.
+    /// Waits until commands can run on the host.
     #[allow(dead_code, reason = "for tests/k3s")]
     pub fn has_a_first_process(&mut self) {
         let (process, leader) = self.running.as_mut().expect("a host that is on");
@@ -86,7 +89,7 @@ impl Host {
         });
     }
 
-    /// Waits until its systemd has started everything.
+    /// Waits until systemd has finished the boot.
     pub fn booted(&mut self) {
         let (process, leader) = self.running.as_mut().expect("a host that is on");
         let nspawn = process.pid();
@@ -109,15 +112,15 @@ impl Host {
         self.running.as_ref().unwrap_or_else(|| panic!("{} is off", self.name())).1
     }
 
-    /// Waits until systemd-nspawn has ended; its status.
+    /// Waits until systemd-nspawn has ended, and returns its exit status.
     fn ended(&mut self) -> i32 {
         let (mut process, _) = self.running.take().expect("a host that is on");
         process.ended().code().unwrap_or(-1)
     }
 
-    /// `systemctl reboot`, and boots again.
+    /// Runs `systemctl reboot`, and waits until the host has booted again.
     pub fn reboot(&mut self) {
-        // logind on a busy machine may deny it, although root asks.
+        // On a busy machine, logind sometimes denies the request even to root.
         for _ in 0..5 {
             if !self.command(&["systemctl", "--no-block", "reboot"]).1.contains("Access denied") {
                 break;
@@ -128,12 +131,12 @@ impl Host {
         self.booted();
     }
 
-    /// Waits until it has shut down for a reboot. It stays off.
+    /// Waits until the host has shut down for a reboot, and leaves it off.
     pub fn goes_down(&mut self) {
         assert_eq!(self.ended(), REBOOTED, "{} did not reboot", self.name());
     }
 
-    /// The plug: everything on it ends at once.
+    /// Kills all processes of the host at once.
     pub fn power_cut(&mut self) {
         let (mut process, leader) = self.running.take().expect("a host that is on");
         if self.parts.has_kubelet {
@@ -147,24 +150,24 @@ impl Host {
         until("the host is gone", || !Path::new(&format!("/proc/{leader}")).exists());
     }
 
-    /// A command on the host: status, and what it said.
+    /// Runs a command on the host, and returns its exit status and output.
     pub fn command(&self, arguments: &[&str]) -> (i32, String) {
         output(&mut inside(self.leader(), arguments))
     }
 
-    /// A command that must succeed.
+    /// Runs a command that must succeed, and returns its output.
     pub fn run(&self, arguments: &[&str]) -> String {
         let (status, said) = self.command(arguments);
         assert_eq!(status, 0, "{}: {arguments:?}: {said}", self.name());
         said
     }
 
-    /// A line for the shell that must succeed.
+    /// Runs a shell line that must succeed, and returns its output.
     pub fn shell(&self, line: &str) -> String {
         self.run(&["sh", "-ec", line])
     }
 
-    /// A file as root writes it with an editor.
+    /// Writes a file as root, and creates its directory if necessary.
     pub fn write(&self, path: &str, text: impl AsRef<[u8]>) {
         let line = format!("mkdir -p \"$(dirname {path})\" && cat >{path}");
         let mut command = inside(self.leader(), &["sh", "-ec", &line]);
@@ -173,18 +176,19 @@ impl Host {
         assert!(child.wait().unwrap().success(), "{}: {path}", self.name());
     }
 
-    /// A property of the unit.
+    /// Returns a property of k3s-server's unit.
     pub fn property(&self, name: &str) -> String {
         let said = self.run(&["systemctl", "show", UNIT, "--value", "--property", name]);
         said.trim().to_owned()
     }
 
-    /// The unit's messages since the host booted.
+    /// Returns the messages of k3s-server's unit since the boot.
     pub fn journal(&self) -> String {
         self.shell(&format!("journalctl --sync; journalctl --no-pager -b -o cat -u {UNIT}"))
     }
 
-    /// When the unit said something, in microseconds; in the boot before this one with `-1`.
+    /// Returns the times, in microseconds, of the unit's messages that contain `text`. `boot` is
+    /// journalctl's boot offset, such as `0` or `-1`.
     pub fn when(&self, boot: &str, text: &str) -> Vec<u64> {
         let line = format!("journalctl --sync; journalctl -b {boot} -o json -u {UNIT}");
         let lines = self.shell(&line);
@@ -195,7 +199,7 @@ impl Host {
         entries.filter(said).map(time).collect()
     }
 
-    /// Whether the unit is up, which means ready.
+    /// Returns whether the unit is active, which for this unit means that the server is ready.
     pub fn is_active(&self) -> bool {
         self.property("ActiveState") == "active"
     }
@@ -211,14 +215,14 @@ impl Host {
         });
     }
 
-    /// Waits until the unit's status line, as `systemctl status` shows it, holds this text.
+    /// Waits until the unit's status line in `systemctl status` contains this text.
     pub fn says(&self, text: &str) {
         until(&format!("status {text:?} on {}", self.name()), || {
             self.property("StatusText").contains(text)
         });
     }
 
-    /// `etcdctl` on the host, with the files the server made there.
+    /// Runs `etcdctl` on the host with the server's client certificate.
     pub fn etcdctl(&self, arguments: &[&str]) -> (i32, String) {
         let tls = "/var/lib/k3s-server/tls";
         let files = [("cacert", "ca.crt"), ("cert", "client.crt"), ("key", "client.key")];
@@ -230,7 +234,7 @@ impl Host {
         self.command(&all)
     }
 
-    /// An `etcdctl` that must succeed.
+    /// Runs an `etcdctl` command that must succeed, and returns its output.
     pub fn ctl(&self, arguments: &[&str]) -> String {
         let (status, said) = self.etcdctl(arguments);
         assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name());
@@ -270,7 +274,7 @@ impl Host {
         }
     }
 
-    /// Process id of the daemon, as seen from here.
+    /// Returns the daemon's process id in the test's PID namespace.
     pub fn outer_pid(&self) -> i32 {
         let inner = self.main_pid();
         let space = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
@@ -286,7 +290,7 @@ impl Host {
         all.find(here).expect("the daemon's process").parse().unwrap()
     }
 
-    /// Process id of the daemon, as seen on the host.
+    /// Returns the daemon's process id in the host's PID namespace.
     pub fn main_pid(&self) -> String {
         self.property("MainPID")
     }
@@ -338,7 +342,7 @@ impl Host {
     }
 }
 
-/// Empty cgroups only, deepest first.
+/// Removes a cgroup and its children, deepest first. A cgroup with processes stays.
 fn remove_cgroup(path: &Path) {
     for entry in fs::read_dir(path).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -350,11 +354,11 @@ fn remove_cgroup(path: &Path) {
 
 fn kill(pid: u32) {
     let pid = nix::unistd::Pid::from_raw(i32::try_from(pid).unwrap());
-    // It may have ended by itself.
+    // The process may have ended already.
     let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
 }
 
-/// The first process of a host: systemd-nspawn's child with process ids of its own.
+/// Returns the host's init, which is the child of systemd-nspawn that is in another PID namespace.
 fn first_process(nspawn: u32) -> Option<u32> {
     let namespace = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let children = fs::read_to_string(format!("/proc/{nspawn}/task/{nspawn}/children")).ok()?;
@@ -363,7 +367,7 @@ fn first_process(nspawn: u32) -> Option<u32> {
     children.find(|pid| namespace(*pid).is_some_and(|found| found != own))
 }
 
-/// A command in all namespaces of a host.
+/// Returns a command that runs in all namespaces of a host.
 fn inside(leader: u32, arguments: &[&str]) -> Command {
     let mut command = Command::new("nsenter");
     command.args(["-t", &leader.to_string(), "-m", "-u", "-i", "-n", "-p", "-C", "--"]);

@@ -1,4 +1,4 @@
-//! Three hosts on a switch, and whether this machine can have them at all.
+//! Hosts that are connected by a switch, and the checks that this machine can run them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,16 +17,16 @@ use crate::system::fake;
 use crate::system::host::{Host, Parts, UNIT};
 use crate::system::layout::{install, lay_out, root};
 
-/// Hosts on a switch.
+/// Hosts on one switch, in network namespaces that have no route to the outside.
 pub struct Lab {
     pub hosts: Vec<Host>,
     switch: Process,
-    /// Each holds the network of one host.
+    /// The processes that hold the hosts' network namespaces.
     networks: BTreeMap<usize, Process>,
     dir: TempDir,
 }
 
-/// Whether every hierarchy that systemd would use takes a new cgroup.
+/// Returns whether a cgroup can be created in every hierarchy that systemd uses.
 fn cgroups_can_be_made() -> bool {
     let probe = format!("k3s-system-probe-{}", std::process::id());
     let hierarchies = ["", "unified", "systemd"].map(|name| Path::new("/sys/fs/cgroup").join(name));
@@ -39,7 +39,7 @@ fn cgroups_can_be_made() -> bool {
         })
 }
 
-/// Whether a host's disk can lie above the tree: not on every file system, and not in every container.
+/// Mounts an overlay on the tree, which some file systems and containers do not allow.
 fn try_overlay(tree: &Path) -> Result<(), String> {
     fs::create_dir_all(root().join("target/system")).map_err(|error| error.to_string())?;
     let dir = TempDir::with_prefix_in("probe-", root().join("target/system"));
@@ -82,7 +82,8 @@ enum Kind {
     ForKubelets,
 }
 
-/// Hosts that install the real package ([`Lab::boot_bare`]) keep the times and sizes of a release.
+/// Adds drop-ins that select the short waits of `timings`. Hosts that install the real package
+/// ([`Lab::boot_bare`]) keep the values of a release.
 fn shorten_waits(package: &Path) {
     let dropins = package.join(format!("usr/lib/systemd/system/{UNIT}.d"));
     fs::create_dir_all(&dropins).unwrap();
@@ -146,14 +147,14 @@ impl Lab {
         lab
     }
 
-    /// Switches all hosts on at once.
+    /// Boots all hosts at the same time, and waits for them.
     pub fn boot_all(&mut self) {
         self.hosts.iter_mut().for_each(Host::switch_on);
         self.hosts.iter_mut().for_each(Host::booted);
     }
 
-    /// Gives a host that is off the network of a kernel that has just booted: a cable to the
-    /// switch, and nothing else.
+    /// Gives a host that is off a new network namespace, which has a link to the switch and no
+    /// address.
     pub fn new_network(&mut self, at: usize) {
         let own = hold_network(&self.dir.path().join(format!("network-{}", self.hosts[at].name())));
         let pid = own.pid();
@@ -167,7 +168,7 @@ impl Lab {
         self.networks.insert(at, own);
     }
 
-    /// As DHCP does.
+    /// Gives a host its address and default route, as DHCP would.
     pub fn give_address(&self, at: usize) {
         let Parts { address, network: pid, .. } = &self.hosts[at].parts;
         network(
@@ -176,22 +177,22 @@ impl Lab {
         );
     }
 
-    /// The process that holds the switch's network.
+    /// Returns the process that holds the switch's network namespace.
     pub fn switch(&self) -> u32 {
         self.switch.pid()
     }
 
-    /// A line for the shell on the switch, whose ports are `v0`, `v1`, … of `br0`.
+    /// Runs a shell line on the switch. The ports of its bridge `br0` are `v0`, `v1`, and so on.
     pub fn on_switch(&self, line: &str) {
         network(self.switch.pid(), line);
     }
 
-    /// Pulls a host's cable.
+    /// Disconnects a host's cable.
     pub fn unplug(&self, at: usize) {
         network(self.switch.pid(), &format!("ip link set v{at} down"));
     }
 
-    /// Puts it back.
+    /// Reconnects a host's cable.
     pub fn plug(&self, at: usize) {
         network(self.switch.pid(), &format!("ip link set v{at} up"));
     }

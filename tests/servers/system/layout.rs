@@ -1,16 +1,17 @@
-//! The files of the package, laid out as the package would: what `Cargo.toml` lists for cargo-deb is the only list.
+//! Installs the package's files into a directory. The asset list for cargo-deb in `Cargo.toml` is
+//! the only list of these files.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The crate.
+/// Returns the top directory of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// One line of the list.
+/// One entry of the asset list.
 #[derive(Debug)]
 struct Asset {
     source: String,
@@ -18,7 +19,7 @@ struct Asset {
     mode: u32,
 }
 
-/// `["source", "destination", "mode"],`
+/// Parses a line of the form `["source", "destination", "mode"],`.
 fn asset(line: &str) -> Option<Asset> {
     let line = line.trim().strip_prefix('[')?;
     let mut quoted = line.split('"').skip(1).step_by(2);
@@ -27,7 +28,6 @@ fn asset(line: &str) -> Option<Asset> {
     Some(Asset { source, destination, mode })
 }
 
-/// Everything the package lists.
 fn assets() -> Vec<Asset> {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let (_, package) = manifest.split_once("[package.metadata.deb]").expect("what is packaged");
@@ -36,7 +36,7 @@ fn assets() -> Vec<Asset> {
     list.lines().filter_map(asset).collect()
 }
 
-/// Files that a source names; `*` stands for what has no slash and may be nothing.
+/// Returns the files that match a source pattern. A `*` in the file name matches any text.
 fn sources(pattern: &str) -> Vec<PathBuf> {
     let path = root().join(pattern);
     let Some((before, after)) = path.file_name().unwrap().to_str().unwrap().split_once('*') else {
@@ -50,8 +50,8 @@ fn sources(pattern: &str) -> Vec<PathBuf> {
     entries.map(|entry| entry.unwrap().path()).filter(matches).collect()
 }
 
-/// Puts a file into place, but never over another: that may be a link to the source, which a copy
-/// would empty. A program is 90 MB, so it is linked if that can be.
+/// Installs a file, and fails if the destination exists: it may be a hard link to the source, which
+/// a copy would truncate. Executables are large, so they are hard-linked where possible.
 pub fn install(from: &Path, to: &Path, mode: u32) {
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     if mode == 0o755 && fs::hard_link(from, to).is_ok() {
@@ -62,8 +62,8 @@ pub fn install(from: &Path, to: &Path, mode: u32) {
     fs::set_permissions(to, PermissionsExt::from_mode(mode)).unwrap();
 }
 
-/// Lays the package out below a directory, with the program that was built for this test. What is made only while
-/// packaging (`target/…`) is left out.
+/// Installs the package's files under a directory, with the binary that was built for this test.
+/// Leaves out the files that only packaging generates (`target/…`).
 pub fn lay_out(below: &Path) {
     let program = Path::new(env!("CARGO_BIN_EXE_k3s-server"));
     for Asset { source, destination, mode } in assets() {

@@ -1,13 +1,12 @@
-//! Hosts with a systemd of their own: the real unit, edited YAML, `systemctl start`, and everything that happens to a host after that.
+//! System tests: the real units on hosts with their own systemd. These tests need root.
 //!
-//! Every host is a booted Debian in a systemd-nspawn container, with its own disk (an overlay), its own address on a bridge, and
-//! the files of the package in their places. Nothing is seen of it outside its namespaces. What is asserted is what an operator
-//! sees: `systemctl`, `journalctl`, `etcdctl`.
+//! Every host is a Debian in a systemd-nspawn container, with an overlay as its disk, an address on
+//! a bridge, and the package's files. Nothing of a host is visible outside its namespaces. The
+//! tests use the operator's tools: `k3s-server`, `systemctl`, `journalctl` and `etcdctl`.
 //!
-//! # Shape
-//!
-//! [`host`] is one machine, [`lab`] three of them on a switch, [`layout`] puts the package's files into place, [`story`] is what they
-//! have in common. The other files are the tests, one subject each.
+//! The fixtures are [`host`] for one container, [`lab`] for several on a switch, [`layout`] for the
+//! package's files, [`fake`] for the fake K3s, and [`story`] and [`client`] for common scenarios.
+//! Each of the other files tests one subject.
 
 mod client;
 mod fake;
