@@ -1,8 +1,9 @@
-//! Cordons a node before its drain, and uncordons it afterwards. For root on a server.
+//! Cordons a node before its drain, and uncordons it afterwards. Runs as root on a server.
 //!
 //! # Invariants
 //!
-//! - A node that its owner has cordoned stays cordoned: only a cordon with our mark is taken back.
+//! - A node that the operator has cordoned stays cordoned: only a cordon with our annotation is
+//!   removed.
 
 use std::io;
 
@@ -11,30 +12,30 @@ use serde_json::{Value, json};
 use super::action::NodeName;
 use k3s_server_k3s::kubectl::Kubectl;
 
-/// An annotation that is set and removed in one write with the cordon.
-const MARK: &str = "k3s-server.io/cordoned";
+/// The annotation that is set and removed in the same write as the cordon.
+const ANNOTATION: &str = "k3s-server.io/cordoned";
 
 const TIMEOUT: &str = "--request-timeout=30s";
 
-/// `None` if Kubernetes has no such node.
-fn look(kubectl: &Kubectl, node: &NodeName) -> io::Result<Option<Value>> {
-    let said =
+/// Returns the Node object, or `None` if it does not exist.
+fn get_node(kubectl: &Kubectl, node: &NodeName) -> io::Result<Option<Value>> {
+    let output =
         kubectl.run(&["get", "node", node.as_str(), "--ignore-not-found", "-o=json", TIMEOUT])?;
-    Ok(if said.trim().is_empty() { None } else { Some(serde_json::from_str(&said)?) })
+    Ok(if output.trim().is_empty() { None } else { Some(serde_json::from_str(&output)?) })
 }
 
 fn set_cordon(kubectl: &Kubectl, node: &NodeName, is_set: bool) -> io::Result<()> {
     let patch = json!({
-        "metadata": { "annotations": { MARK: is_set.then_some("true") } },
+        "metadata": { "annotations": { ANNOTATION: is_set.then_some("true") } },
         "spec": { "unschedulable": is_set.then_some(true) },
     });
     let patch = format!("--patch={patch}");
     kubectl.run(&["patch", "node", node.as_str(), "--type=merge", &patch, TIMEOUT]).map(drop)
 }
 
-/// Cordons a node. Returns whether its pods have another place to go.
+/// Cordons a node. Returns `false` and does nothing if the node does not exist or is the only one.
 pub(super) fn cordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<bool> {
-    let Some(found) = look(kubectl, node)? else { return Ok(false) };
+    let Some(found) = get_node(kubectl, node)? else { return Ok(false) };
     if kubectl.run(&["get", "nodes", "-o=name", TIMEOUT])?.lines().count() == 1 {
         return Ok(false);
     }
@@ -44,10 +45,10 @@ pub(super) fn cordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Takes the cordon of [`cordon`] back.
+/// Removes a cordon that [`cordon`] has set.
 pub(super) fn uncordon(kubectl: &Kubectl, node: &NodeName) -> io::Result<()> {
-    match look(kubectl, node)? {
-        Some(found) if found["metadata"]["annotations"][MARK].is_string() => {
+    match get_node(kubectl, node)? {
+        Some(found) if found["metadata"]["annotations"][ANNOTATION].is_string() => {
             set_cordon(kubectl, node, false)
         }
         Some(_) | None => Ok(()),

@@ -1,12 +1,13 @@
-//! Does the job of this board as root: what `k3s-server-turn.service` runs.
+//! Runs this board's rollout job as root, in `k3s-server-turn.service`.
 //!
 //! # Invariants
 //!
-//! - A job is on the card before it begins and until its outcome is. systemd starts the unit while
-//!   that file is there, so the job goes on after a power cut, also if the daemon does not start.
-//! - An errand does not go on after a boot: another server may have taken it over, and a late drain
-//!   would cordon the node for good.
-//! - A job that has ended is not done again.
+//! - A job is stored on the card before it starts, and until its outcome is stored. systemd starts
+//!   the unit while that file exists, so the job continues after a power cut even if the daemon
+//!   does not start.
+//! - A drain or an uncordon is not continued after a reboot. Another server may have taken it over,
+//!   and a late drain would leave the node cordoned forever.
+//! - A finished job is never run again.
 
 use std::cell::RefCell;
 use std::fs;
@@ -35,7 +36,7 @@ use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
-/// Root's own, with the job that is under way and the state of the last one.
+/// Root's state directory, which holds the running job and the outcome of the last one.
 const DIRECTORY: &str = "/var/lib/k3s-server-turn";
 const UNFINISHED: &str = "unfinished.json";
 const LAST: &str = "last.json";
@@ -44,43 +45,46 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// The unit's variable that says how many seconds K3s must have been ready. It tells systemd so
-/// before its kubelet and its network have started, and those may still end it.
+/// The unit's variable for the number of seconds that K3s must stay ready. K3s notifies systemd
+/// before its kubelet and its network have started, and those can still make it exit.
 const STEADY: &str = "STEADY_SECONDS";
 
-/// Kubernetes may be electing its leaders. Well below the time after which the leader gives the
-/// errand to another server: a drain after that one's uncordon would stay.
-const ERRAND_RETRIES: Duration = Duration::from_secs(20);
-const ERRAND_PAUSE: Duration = Duration::from_secs(5);
+/// The time for which a cordon or an uncordon is retried, because Kubernetes may be electing its
+/// leaders. It is well below the time after which the leader delegates the job to another server: a
+/// cordon after that server's uncordon would stay.
+const KUBECTL_RETRY_TIME: Duration = Duration::from_secs(20);
+const KUBECTL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Of a reason. It goes into the record and into every report.
+/// The length limit of a progress or failure text, which goes into the rollout record and into
+/// every report.
 const TEXT_CHARACTERS_MAX: usize = 500;
 
-/// How far a job is.
+/// The stored progress of a job.
 #[derive(Serialize, Deserialize)]
 struct Unfinished {
     order: JobOrder,
-    /// The boot in which it began.
+    /// The id of the boot in which the job started.
     boot: String,
     performed: Option<FollowUp>,
-    /// Why it is being undone.
+    /// The failure because of which the job is being undone.
     failed: Option<String>,
-    /// Its Node was ready before, and so has to be afterwards. One without a pod network never is.
+    /// Whether the Node was ready before the job, and so must be ready afterwards. A Node without a
+    /// pod network never is.
     #[serde(default)]
     was_node_ready: bool,
 }
 
-/// Root's side of [`Action::RestartK3s`] and [`Action::Reboot`].
+/// The handler for [`Action::RestartK3s`] and [`Action::Reboot`].
 impl ActionHandler for FollowUp {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         if *self == Self::RestartK3s && k3s_unit(context.is_worker).is_none() {
-            return Err("there is no K3s to restart: it is not installed, or masked".to_owned());
+            return Err("cannot restart K3s: it is not installed, or its unit is masked".to_owned());
         }
         Ok(*self)
     }
 }
 
-/// Does this board's job, as root.
+/// The runner of this board's rollout jobs.
 pub struct JobRunner<'a> {
     config: &'a Config,
     env: &'a Env,
@@ -103,7 +107,7 @@ fn one_line(text: &str) -> String {
 }
 
 impl<'a> JobRunner<'a> {
-    /// `config` has K3s' data directory as K3s has it.
+    /// Creates a runner. `config` must have the data directory that K3s actually uses.
     pub fn new(
         config: &'a Config,
         env: &'a Env,
@@ -112,7 +116,8 @@ impl<'a> JobRunner<'a> {
         Self { config, env, work_of, files: Files::of_root(), state: RefCell::default() }
     }
 
-    /// Looks at K3s' files, and does the job if there is one. After an error it is to run again.
+    /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
+    /// again after an error.
     pub fn run(&self) -> io::Result<()> {
         RootRequest::Look.take()?;
         let last: Option<JobState> = read(LAST);
@@ -122,10 +127,15 @@ impl<'a> JobRunner<'a> {
             .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
         let order = match self.files.waiting() {
             Ok(order) => Some(order).filter(|order| !has_ended(order)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.go_on(unfinished),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return self.resume(unfinished);
+            }
             Err(error) => {
-                // The error itself may quote the file, and the file may hold the token.
-                tracing::warn!("the daemon's order is none of this release: {}", error.kind());
+                // Log only the kind: the error may quote the file, which may contain the token.
+                tracing::warn!(
+                    "ignoring a job from the daemon that this release cannot parse: {}",
+                    error.kind()
+                );
                 None
             }
         };
@@ -135,16 +145,17 @@ impl<'a> JobRunner<'a> {
         };
         let job = unfinished.or_else(|| order.map(new));
         if let Some(job) = &job {
-            if let Err(error) = self.keep(UNFINISHED, job) {
+            if let Err(error) = self.store(UNFINISHED, job) {
                 return self.refuse(job.order.id, &error);
             }
-            self.show_begun(job)?;
+            self.publish_started(job)?;
         }
         self.files.remove_order()?;
-        self.go_on(job)
+        self.resume(job)
     }
 
-    /// A full card stops the rollout at once, and with its reason.
+    /// Reports a job as failed because it could not be stored, so that a full card stops the
+    /// rollout at once.
     fn refuse(&self, id: u64, error: &io::Error) -> io::Result<()> {
         let why = format!("{DIRECTORY}: {error}");
         tracing::error!("failed: {why}");
@@ -153,11 +164,11 @@ impl<'a> JobRunner<'a> {
         self.files.remove_order()
     }
 
-    fn go_on(&self, job: Option<Unfinished>) -> io::Result<()> {
+    fn resume(&self, job: Option<Unfinished>) -> io::Result<()> {
         let mut last = read(LAST);
         if let Some(mut job) = job {
-            self.show_begun(&job)?;
-            let outcome = match self.carry_out(&mut job)? {
+            self.publish_started(&job)?;
+            let outcome = match self.execute(&mut job)? {
                 Ok(outcome) => outcome,
                 Err(why) => JobOutcome::Failed(one_line(&why)),
             };
@@ -166,7 +177,7 @@ impl<'a> JobRunner<'a> {
                 JobOutcome::Done | JobOutcome::NeedsReboot => tracing::info!("done"),
             }
             let ended = JobState { id: job.order.id, doing: String::new(), outcome: Some(outcome) };
-            self.keep(LAST, &ended)?;
+            self.store(LAST, &ended)?;
             last = Some(ended);
         }
         let path = Path::new(DIRECTORY).join(UNFINISHED);
@@ -176,7 +187,7 @@ impl<'a> JobRunner<'a> {
         self.files.show(&RootState { facts: self.facts(), job: last })
     }
 
-    fn keep(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+    fn store(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let (dir, bytes) = (Path::new(DIRECTORY), serde_json::to_vec(value)?);
         if !dir.exists() {
             self.env.disk.create_dir_all(dir)?;
@@ -185,7 +196,7 @@ impl<'a> JobRunner<'a> {
         block_on(small_file::replace(self.env, &dir.join(name), &bytes))?
     }
 
-    fn show_begun(&self, Unfinished { order, .. }: &Unfinished) -> io::Result<()> {
+    fn publish_started(&self, Unfinished { order, .. }: &Unfinished) -> io::Result<()> {
         let job = JobState { id: order.id, doing: order.task.to_string(), outcome: None };
         self.state.replace(RootState { facts: self.facts(), job: Some(job) });
         self.files.show(&self.state.borrow())
@@ -195,7 +206,8 @@ impl<'a> JobRunner<'a> {
         tracing::info!("this board {doing}");
         let mut state = self.state.borrow_mut();
         state.job.iter_mut().for_each(|job| job.doing = one_line(doing));
-        // The outcome is shown in the same way, and its error counts.
+        // A failure here is ignored, because publishing the outcome would fail in the same way and
+        // is checked.
         drop(self.files.show(&state));
     }
 
@@ -216,15 +228,15 @@ impl<'a> JobRunner<'a> {
         }
     }
 
-    /// The outer error is one of root's own files; the inner one ends the job.
-    fn carry_out(&self, job: &mut Unfinished) -> io::Result<Result<JobOutcome, String>> {
+    /// Runs a job. The outer error concerns root's own files; the inner one fails the job.
+    fn execute(&self, job: &mut Unfinished) -> io::Result<Result<JobOutcome, String>> {
         self.progress(&job.order.task.to_string());
         let done = match job.order.task.clone() {
             JobTask::Act(action) => return self.act(job, &*(self.work_of)(&action)),
             JobTask::Reboot if job.boot == boot() => self.reboot(),
             JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
             JobTask::Drain(node) => self.drain(&job.order, &node),
-            JobTask::Uncordon(node) => self.errand(uncordon, &node),
+            JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
         };
         Ok(done.map(|()| JobOutcome::Done))
     }
@@ -248,10 +260,10 @@ impl<'a> JobRunner<'a> {
             Err(why) => return Ok(Err(why)),
         };
         job.performed = Some(then);
-        self.keep(UNFINISHED, job)?;
+        self.store(UNFINISHED, job)?;
         let with_node = job.was_node_ready;
-        let prove = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
-        let Some(why) = job.failed.take().or_else(prove) else {
+        let verify = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
+        let Some(why) = job.failed.take().or_else(verify) else {
             return Ok(Ok(if then == FollowUp::Reboot {
                 JobOutcome::NeedsReboot
             } else {
@@ -259,11 +271,11 @@ impl<'a> JobRunner<'a> {
             }));
         };
         job.failed = Some(why.clone());
-        self.keep(UNFINISHED, job)?;
+        self.store(UNFINISHED, job)?;
         Ok(Err(match work.undo(&context) {
             Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node) {
-                Ok(()) => format!("{why}; the change was taken back"),
-                Err(again) => format!("{why}; after taking the change back: {again}"),
+                Ok(()) => format!("{why}; the change was reverted"),
+                Err(again) => format!("{why}; after reverting the change: {again}"),
             },
             Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
             Err(again) => format!("{why}; {again}"),
@@ -272,7 +284,7 @@ impl<'a> JobRunner<'a> {
 
     fn follow(&self, then: FollowUp, with_node: bool) -> Result<(), String> {
         if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
-            // A K3s that never becomes ready would hold a call that waits.
+            // A blocking call would hang on a K3s that never becomes ready.
             systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
         self.wait_until_ready()?;
@@ -285,7 +297,8 @@ impl<'a> JobRunner<'a> {
         Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
     }
 
-    /// K3s outlives a runtime or a pod network that an update has broken.
+    /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
+    /// runtime or the pod network.
     fn wait_for_node(&self) -> Result<(), String> {
         let (timings, began) = (Timings::of_process(), self.env.clock.now());
         let mut is_shown = false;
@@ -295,55 +308,56 @@ impl<'a> JobRunner<'a> {
                 return Err(format!("its Node has not become ready in {seconds} s"));
             }
             if !std::mem::replace(&mut is_shown, true) {
-                self.progress("waits for its Node");
+                self.progress("waits for its Node to become ready");
             }
-            std::thread::sleep(timings.pause(ERRAND_PAUSE));
+            std::thread::sleep(timings.pause(KUBECTL_INTERVAL));
         }
         Ok(())
     }
 
-    /// The shutdown ends this process.
+    /// Reboots the board. The shutdown ends this process, so a return is always an error.
     fn reboot(&self) -> Result<(), String> {
         systemctl::run(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
         std::thread::sleep(Timings::usual().turn_patience);
-        Err("the board has not rebooted".to_owned())
+        Err("the board did not reboot".to_owned())
     }
 
     fn drain(&self, order: &JobOrder, node: &NodeName) -> Result<(), String> {
-        if !self.errand(cordon, node)? {
+        if !self.with_retries(cordon, node)? {
             return Ok(());
         }
         let drain = Drain {
             kubectl: &Kubectl::of(self.config),
             node: node.as_str(),
             ignores_budgets: order.ignores_budgets,
-            limit: Timings::of_process().turn_patience / 2,
+            node_returns: true,
+            timeout: Timings::of_process().turn_patience / 2,
             is_wanted: &|| !self.files.is_aborted(order.id),
         };
         let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));
         drain.run(&*self.env.clock, progress).map_err(|error| match error {
             DrainError::Budget { .. } => {
                 format!(
-                    "{error}; `k3s-server rollout resume --ignore-budgets` reboots all the same"
+                    "{error}; to reboot anyway, run `k3s-server rollout resume --ignore-budgets`"
                 )
             }
-            DrainError::Api(_) | DrainError::Ended => error.to_string(),
+            DrainError::Api(_) | DrainError::Cancelled => error.to_string(),
         })
     }
 
-    fn errand<T>(
+    fn with_retries<T>(
         &self,
-        errand: fn(&Kubectl, &NodeName) -> io::Result<T>,
+        call: fn(&Kubectl, &NodeName) -> io::Result<T>,
         node: &NodeName,
     ) -> Result<T, String> {
         let kubectl = Kubectl::of(self.config);
-        let deadline = self.env.clock.now() + ERRAND_RETRIES;
+        let deadline = self.env.clock.now() + KUBECTL_RETRY_TIME;
         loop {
-            let done = errand(&kubectl, node);
+            let done = call(&kubectl, node);
             if done.is_ok() || deadline <= self.env.clock.now() {
                 return done.map_err(|error| error.to_string());
             }
-            std::thread::sleep(Timings::of_process().pause(ERRAND_PAUSE));
+            std::thread::sleep(Timings::of_process().pause(KUBECTL_INTERVAL));
         }
     }
 
@@ -351,7 +365,8 @@ impl<'a> JobRunner<'a> {
         k3s_unit(self.config.boolean("agent"))
     }
 
-    /// Both units tell systemd when they are ready.
+    /// Waits until the datastore and K3s have been ready for the required time. Both notify systemd
+    /// of their readiness.
     fn wait_until_ready(&self) -> Result<(), String> {
         let timings = Timings::of_process();
         let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
@@ -366,7 +381,11 @@ impl<'a> JobRunner<'a> {
             };
             let (doing, verb, limit) = match age {
                 None => (format!("waits for {unit}"), "become", timings.turn_patience),
-                Some(_) => (format!("watches {unit}"), "stayed", timings.turn_patience + steady),
+                Some(_) => (
+                    format!("checks that {unit} stays ready"),
+                    "stayed",
+                    timings.turn_patience + steady,
+                ),
             };
             if began + limit <= self.env.clock.now() {
                 return Err(format!("{unit} has not {verb} ready in {} s", limit.as_secs()));
@@ -380,14 +399,14 @@ impl<'a> JobRunner<'a> {
     }
 }
 
-/// `None` on a board without K3s, or where its owner has masked it.
+/// Returns the name of K3s' unit, or `None` if K3s is not installed or the unit is masked.
 fn k3s_unit(is_worker: bool) -> Option<&'static str> {
     let unit = if is_worker { systemctl::K3S_AGENT } else { systemctl::K3S };
     let is_loaded = || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
     (program::is_installed() && is_loaded()).then_some(unit)
 }
 
-/// How long a unit has been active; `None` if it is not, or a restart waits.
+/// Returns how long a unit has been active, or `None` if it is inactive or a restart is pending.
 fn ready_for(unit: &str) -> Option<Duration> {
     let of = |name| systemctl::property(name, unit).ok();
     if !of("Job")?.is_empty() || of("ActiveState")? != "active" {

@@ -1,11 +1,13 @@
-//! Takes from a Node the address that its board no longer has.
+//! Removes from a Node an address that its board no longer has.
 //!
-//! K3s' network policy controller reads the address from the Node, and ends K3s if no interface has
-//! it. The kubelet writes a Node's addresses only where there are none. Otherwise that is left to
-//! the cloud controller, which looks once a minute, and which runs in the same K3s: so when all
-//! boards have new addresses, none lives long enough. Without addresses, and without the
-//! annotations from which the cloud controller would write them again, the Node is as at its
-//! registration. It keeps its pods, its labels and its pod network.
+//! K3s' network policy controller reads the address from the Node, and makes K3s exit if no
+//! interface has it. The kubelet writes a Node's addresses only if there are none. Otherwise that
+//! is left to the cloud controller, which checks once a minute and runs in the same K3s process. So
+//! when all boards get new addresses, no K3s runs long enough to update them.
+//!
+//! Without its addresses, and without the annotations from which the cloud controller would restore
+//! them, the Node is in the state of its registration. It keeps its pods, its labels and its pod
+//! network.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -26,8 +28,8 @@ fn forgetting(value: &[u8], is_gone: impl Fn(IpAddr) -> bool) -> Option<(ObjectC
     Some((ObjectChange::Write(node::without_addresses(value)?), former))
 }
 
-/// Removes a server's address, while K3s does not run on this board. Returns the address, if there
-/// was such a one.
+/// Removes a server's stale address from its Node, and returns that address. K3s must not be
+/// running on this board.
 pub async fn forget_former(
     connection: &ClientTarget,
     node: &str,
@@ -35,7 +37,8 @@ pub async fn forget_former(
     objects::change(connection, NodeObject::key(node), |value| forgetting(value, is_gone)).await
 }
 
-/// The same for a worker that has told this server its addresses. It tells them again and again.
+/// Removes a worker's stale address from its Node, given the addresses in the worker's report. A
+/// failure is retried with the next report.
 pub async fn forget_of_worker(server: &raft::Node, node: &str, has: &[IpAddr]) -> Option<()> {
     let stored =
         threads::blocking(|| server.store().read()?.get(&NodeObject::key(node), None)).ok()??;
@@ -44,6 +47,6 @@ pub async fn forget_of_worker(server: &raft::Node, node: &str, has: &[IpAddr]) -
         forgetting(&stored.value, |address| is_worker && !has.contains(&address))?;
     let write = Command::Txn(objects::unless_changed(&stored, change));
     server.propose(write, server.env().clock.now() + WRITE_TIMEOUT).await.ok()?;
-    tracing::info!("the Node {node} no longer has the address {former}");
+    tracing::info!("removed the stale address {former} from the Node {node}");
     Some(())
 }

@@ -1,4 +1,5 @@
-//! What `member remove` does to the member's Node: drain it before, delete it afterwards.
+//! Handles the Node during `member remove`: drains it before the removal, and deletes it
+//! afterwards.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::kubectl::Kubectl;
 use k3s_server_base::env::host;
 use k3s_server_base::types::NodeId;
 
-/// How long pods may take to leave. The rest ends with the board's containers.
+/// The timeout of the drain. Pods that remain are stopped with the board's containers.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 
 /// The Node of a member that is about to be removed.
@@ -20,12 +21,13 @@ pub const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 pub struct Departure {
     kubectl: Kubectl,
     member: NodeId,
-    /// Its name, which K3s' own files may have chosen.
+    /// The name of the Node, which K3s' own configuration may have set.
     pub node: String,
     was_cordoned: bool,
 }
 
-/// By its label, else by the name. With whether it is cordoned.
+/// Finds a member's Node by its label, or else by its name. Returns the Node's name and whether it
+/// is cordoned.
 fn node_of(list: &Json, member: NodeId, name: Option<&str>) -> Option<(String, bool)> {
     let nodes = || list["items"].as_array().into_iter().flatten();
     let labelled = nodes().find(|node| node["metadata"]["labels"][LABEL] == member.to_string());
@@ -39,20 +41,22 @@ fn node_of(list: &Json, member: NodeId, name: Option<&str>) -> Option<(String, b
 }
 
 impl Departure {
-    /// `None`: the member has no Node. `name` is the member's, unless another one has it, too.
+    /// Finds the Node of a member, if it has one. `name` is the member's name, or `None` if another
+    /// member shares it.
     pub fn find(kubectl: Kubectl, member: NodeId, name: Option<&str>) -> io::Result<Option<Self>> {
         let list = kubectl.run(&["get", "nodes", "-o=json", "--request-timeout=20s"])?;
         let found = node_of(&serde_json::from_str(&list)?, member, name);
         Ok(found.map(|(node, was_cordoned)| Self { kubectl, member, node, was_cordoned }))
     }
 
-    /// Labels it, so that every server deletes it if this command is cut off after the removal.
+    /// Labels the Node, so that any server deletes it if this command is interrupted after the
+    /// removal.
     pub fn mark(&self) -> io::Result<()> {
         let label = format!("{LABEL}={}", self.member);
         self.kubectl.run(&["label", "--overwrite", "node", &self.node, &label]).map(drop)
     }
 
-    /// Moves its pods to the other nodes.
+    /// Cordons the Node and evicts its pods.
     pub fn drain(
         &self,
         ignores_budgets: bool,
@@ -60,17 +64,23 @@ impl Departure {
     ) -> Result<(), DrainError> {
         let Self { kubectl, node, .. } = self;
         kubectl.cordon(node)?;
-        let drain =
-            Drain { kubectl, node, ignores_budgets, limit: DRAIN_LIMIT, is_wanted: &|| true };
+        let drain = Drain {
+            kubectl,
+            node,
+            node_returns: false,
+            ignores_budgets,
+            timeout: DRAIN_LIMIT,
+            is_wanted: &|| true,
+        };
         drain.run(&*host::env().clock, progress)
     }
 
-    /// For a member that stays after all.
+    /// Undoes the cordon, for a member that is not removed after all.
     pub fn take_back(&self) -> io::Result<()> {
         if self.was_cordoned { Ok(()) } else { self.kubectl.uncordon(&self.node) }
     }
 
-    /// Kubernetes then deletes its pods and its password.
+    /// Deletes the Node. Kubernetes then deletes its pods and its node password.
     pub fn delete(&self) -> io::Result<()> {
         let how = ["--ignore-not-found", "--wait=false", "--request-timeout=20s"];
         self.kubectl.run(&[&["delete", "node", &self.node][..], &how].concat()).map(drop)

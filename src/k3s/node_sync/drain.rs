@@ -1,14 +1,13 @@
-//! Moves the pods of a Node that is cordoned, and asks before it evicts.
+//! Evicts the pods of a cordoned Node through `kubectl`, in the order that `drain_plan` decides.
 //!
-//! `kubectl drain` evicts what it can and then waits for the rest, so an app may be down for as
-//! long as another one's budget holds the drain. It also deletes pods that nothing makes again.
+//! `kubectl drain` evicts what it can and then waits for the rest, so one app may be down for as
+//! long as the budget of another blocks the drain. It also deletes pods that no controller
+//! recreates, and pods that cannot run on any other node.
 //!
 //! # Invariants
 //!
-//! - No pod is evicted while a disruption budget refuses one. Pods with a budget go first, because
-//!   a budget that allows one eviction may refuse the second.
-//! - A pod without a controller stays: it starts again with its board.
-//! - It ends well only if the API has shown that no pod is left to evict.
+//! - A drain succeeds only after the API server has shown that no pod is left to evict, and that
+//!   no budget refuses the disruption of a pod that stays.
 
 use std::io;
 use std::time::Duration;
@@ -16,243 +15,129 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 use thiserror::Error;
 
+use super::drain_plan::{self, ClusterState, Evictor, PlannedPod};
 use crate::kubectl::Kubectl;
 use k3s_server_base::env::Clock;
 use k3s_server_base::timings::Timings;
 
-const PAUSE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: &str = "--request-timeout=20s";
 
-/// Why pods are left.
+/// The reason why a drain did not finish.
 #[derive(Debug, Error)]
 pub enum DrainError {
-    /// To the limit.
-    #[error("the budget {budget} does not let {pod} go")]
+    /// A PodDisruptionBudget still refused at the timeout.
+    #[error("the disruption budget {budget} does not allow the pod {pod} to be stopped")]
     Budget {
-        /// `NAMESPACE/NAME`
+        /// The pod, as `NAMESPACE/NAME`.
         pod: String,
-        /// Its name.
+        /// The name of the budget.
         budget: String,
     },
-    /// The API does not answer, or refuses for another reason.
+    /// The API server did not respond, or refused a request for another reason.
     #[error(transparent)]
     Api(#[from] io::Error),
-    /// Its caller no longer wants it.
-    #[error("the drain was ended")]
-    Ended,
+    /// The caller cancelled the drain.
+    #[error("the drain was cancelled")]
+    Cancelled,
 }
 
-/// One drain.
+/// The parameters of one drain.
 pub struct Drain<'a> {
-    /// Of a server.
+    /// A `kubectl` with the rights of the cluster administrator.
     pub kubectl: &'a Kubectl,
-    /// The Node's name.
+    /// The name of the Node.
     pub node: &'a str,
-    /// A pod that its budget keeps stays, and holds up no other.
+    /// Whether the node comes back, as after a reboot. Pods that can run nowhere else then stay.
+    pub node_returns: bool,
+    /// Whether a pod whose budget refuses is left on the node instead of blocking the drain.
     pub ignores_budgets: bool,
-    /// For how long it tries.
-    pub limit: Duration,
-    /// Asked before each round.
+    /// The time after which a blocked drain fails.
+    pub timeout: Duration,
+    /// A check that is made before each pass. The drain is cancelled when it returns `false`.
     pub is_wanted: &'a dyn Fn() -> bool,
 }
 
-/// A pod that a controller makes again elsewhere.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Pod {
-    uid: String,
-    namespace: String,
-    name: String,
-    budget: Option<String>,
-    is_deleted: bool,
-}
-
-fn items(list: &Json) -> &[Json] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn selects(selector: &Json, labels: &Json) -> bool {
-    let holds = |rule: &Json| {
-        let value = &labels[rule["key"].as_str().unwrap_or_default()];
-        match rule["operator"].as_str() {
-            Some("In") => items(&rule["values"]).contains(value),
-            Some("NotIn") => !items(&rule["values"]).contains(value),
-            Some("Exists") => !value.is_null(),
-            _ => value.is_null(),
-        }
-    };
-    let mut equal = selector["matchLabels"].as_object().into_iter().flatten();
-    selector.is_object()
-        && equal.all(|(key, value)| labels[key] == *value)
-        && items(&selector["matchExpressions"]).iter().all(holds)
-}
-
-fn to_move(pods: &Json, budgets: &Json) -> Vec<Pod> {
-    let one = |pod: &Json| {
-        let metadata = &pod["metadata"];
-        let owner =
-            items(&metadata["ownerReferences"]).iter().find(|it| it["controller"] == true)?;
-        let stays = matches!(owner["kind"].as_str(), Some("DaemonSet" | "Node"))
-            || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-        let budget = items(&budgets["items"]).iter().find(|budget| {
-            budget["metadata"]["namespace"] == metadata["namespace"]
-                && selects(&budget["spec"]["selector"], &metadata["labels"])
-        });
-        let text = |value: &Json| value.as_str().map(str::to_owned);
-        (!stays).then_some(Pod {
-            uid: text(&metadata["uid"]).unwrap_or_default(),
-            namespace: text(&metadata["namespace"])?,
-            name: text(&metadata["name"])?,
-            budget: budget.and_then(|budget| text(&budget["metadata"]["name"])),
-            is_deleted: metadata["deletionTimestamp"].is_string(),
-        })
-    };
-    items(&pods["items"]).iter().filter_map(one).collect()
-}
-
-/// Evicts what may go now. `evict` only asks if its flag is set. Returns whether any pod went.
-fn evict_all(
-    pods: &[Pod],
-    ignores_budgets: bool,
-    evict: &mut dyn FnMut(&Pod, bool) -> Result<(), DrainError>,
-) -> Result<bool, DrainError> {
-    let (guarded, free): (Vec<_>, Vec<_>) =
-        pods.iter().filter(|pod| !pod.is_deleted).partition(|pod| pod.budget.is_some());
-    if !ignores_budgets {
-        guarded.iter().try_for_each(|pod| evict(pod, true))?;
-    }
-    let mut any = false;
-    for pod in guarded.into_iter().chain(free) {
-        match evict(pod, false) {
-            Err(DrainError::Budget { .. }) if ignores_budgets => {}
-            done => any |= done.map(|()| true)?,
-        }
-    }
-    Ok(any)
-}
-
 impl Drain<'_> {
-    /// Runs it. `progress` hears what it waits for, once each.
+    /// Runs the drain. Calls `progress` whenever the reason for waiting changes.
     pub fn run(&self, clock: &dyn Clock, progress: &mut dyn FnMut(&str)) -> Result<(), DrainError> {
-        let (end, mut told, mut first) = (clock.now() + self.limit, String::new(), None);
+        let (deadline, mut reported, mut uids) = (clock.now() + self.timeout, String::new(), None);
         while (self.is_wanted)() {
-            let is_late = end <= clock.now();
-            let waits = match self.round(&mut first) {
+            let is_late = deadline <= clock.now();
+            let reason = match self.pass(&mut uids) {
                 Ok(None) => return Ok(()),
-                // All are evicted. One that takes longer to end than this ends with its board.
+                // All pods are evicted. One that is still terminating stops with its node.
                 Ok(Some(_)) if is_late => return Ok(()),
                 Err(error) if is_late => return Err(error),
-                Ok(Some(pod)) => format!("{pod} is ending"),
+                Ok(Some(pod)) => format!("waiting for the pod {pod} to terminate"),
                 Err(error) => error.to_string(),
             };
-            if waits != told {
-                progress(&waits);
-                told = waits;
+            if reason != reported {
+                progress(&reason);
+                reported = reason;
             }
-            std::thread::sleep(Timings::of_process().pause(PAUSE));
+            std::thread::sleep(Timings::of_process().pause(POLL_INTERVAL));
         }
-        Err(DrainError::Ended)
+        Err(DrainError::Cancelled)
     }
 
-    /// Returns a pod that is still to be waited for. Only those of the `first` round count: one
-    /// that tolerates the cordon may come back.
-    fn round(&self, first: &mut Option<Vec<Pod>>) -> Result<Option<String>, DrainError> {
-        let list = |more: &[&str]| -> io::Result<Json> {
-            let said = self.kubectl.run(&[&["get"], more, &["-A", "-o=json", TIMEOUT]].concat())?;
-            Ok(serde_json::from_str(&said)?)
+    /// Evicts the pods that may go now, and returns one that is still terminating.
+    ///
+    /// Only the pods of the first pass count, whose `uids` are recorded here: the replacement of a
+    /// pod that tolerates the cordon may be scheduled to the same node.
+    fn pass(&self, uids: &mut Option<Vec<String>>) -> Result<Option<String>, DrainError> {
+        let mut pods = drain_plan::plan(self.node, &self.cluster_state()?);
+        let uids = uids.get_or_insert_with(|| pods.iter().map(|pod| pod.uid.clone()).collect());
+        pods.retain(|pod| uids.contains(&pod.uid));
+        let mut api = self.kubectl;
+        let pass = drain_plan::evict_allowed(&pods, self.ignores_budgets, &mut api)?;
+        if let Some(pod) = pass.blocked {
+            let budget = pod.budget.as_ref().map(|budget| budget.name.clone()).unwrap_or_default();
+            return Err(DrainError::Budget { pod: pod.path(), budget });
+        }
+        let terminating = || pods.iter().find(|pod| pod.is_terminating && !pod.stays);
+        // Pods never finish terminating while their kubelet is down.
+        let waited_for =
+            pass.evicted.or_else(|| terminating().filter(|_| self.kubectl.is_ready(self.node)));
+        Ok(waited_for.map(PlannedPod::path))
+    }
+
+    fn cluster_state(&self) -> io::Result<ClusterState> {
+        let list = |what: &[&str]| -> io::Result<Json> {
+            let arguments = [&["get"], what, &["-A", "-o=json", TIMEOUT]].concat();
+            Ok(serde_json::from_str(&self.kubectl.run(&arguments)?)?)
         };
-        let here = format!("--field-selector=spec.nodeName={}", self.node);
-        let mut pods = to_move(&list(&["pods", &here])?, &list(&["poddisruptionbudgets"])?);
-        let first = first.get_or_insert_with(|| pods.clone());
-        pods.retain(|pod| first.iter().any(|known| known.uid == pod.uid));
-        let any_went =
-            evict_all(&pods, self.ignores_budgets, &mut |pod, asks| self.evict(pod, asks))?;
-        let ending = pods.iter().find(|pod| pod.is_deleted).or(pods.first().filter(|_| any_went));
-        // A kubelet that is down ends no pod.
-        let ending = ending.filter(|_| any_went || self.kubectl.is_ready(self.node));
-        Ok(ending.map(|pod| format!("{}/{}", pod.namespace, pod.name)))
+        let pods = list(&["pods", &format!("--field-selector=spec.nodeName={}", self.node)])?;
+        let mut state = ClusterState { pods, ..ClusterState::default() };
+        if state.pods["items"][0].is_object() {
+            state.budgets = list(&["poddisruptionbudgets"])?;
+            if self.node_returns {
+                (state.nodes, state.volumes) = (list(&["nodes"])?, list(&["persistentvolumes"])?);
+            }
+        }
+        Ok(state)
     }
+}
 
-    fn evict(&self, pod: &Pod, only_asks: bool) -> Result<(), DrainError> {
-        let Pod { namespace, name, budget, .. } = pod;
-        let query = if only_asks { "?dryRun=All" } else { "" };
+impl Evictor for &Kubectl {
+    type Error = io::Error;
+
+    fn evict(&mut self, pod: &PlannedPod, is_dry_run: bool) -> io::Result<bool> {
+        let PlannedPod { namespace, name, .. } = pod;
+        let query = if is_dry_run { "?dryRun=All" } else { "" };
         let path = format!("--raw=/api/v1/namespaces/{namespace}/pods/{name}/eviction{query}");
         let eviction =
             json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": name } });
-        match self.kubectl.run_with(&["create", &path, "-f=-", TIMEOUT], &eviction.to_string()) {
-            Err(error)
-                if error
-                    .to_string()
-                    .to_lowercase()
-                    .replace(' ', "")
-                    .contains("disruptionbudget") =>
-            {
-                let budget = budget.clone().unwrap_or_default();
-                Err(DrainError::Budget { pod: format!("{namespace}/{name}"), budget })
-            }
-            Err(error) if !error.to_string().contains("(NotFound)") => Err(error.into()),
-            Ok(_) | Err(_) => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `web-1` and `web-2` have one budget, `volume` another, `app` none.
-    fn pods() -> Vec<Pod> {
-        let pod = |name: &str, kind: &str| {
-            let owners = json!([{ "kind": kind, "controller": !kind.is_empty() }]);
-            let labels = json!({ "app": name.trim_end_matches(['-', '1', '2']) });
-            json!({ "metadata": { "namespace": "a", "name": name, "labels": labels, "ownerReferences": owners } })
+        let Err(error) = self.run_with(&["create", &path, "-f=-", TIMEOUT], &eviction.to_string())
+        else {
+            return Ok(true);
         };
-        let budget = |namespace, name, selector| json!({ "metadata": { "namespace": namespace, "name": name }, "spec": { "selector": selector } });
-        let budgets = [
-            budget("b", "elsewhere", json!({})),
-            budget("a", "of-nothing", Json::Null),
-            budget("a", "web", json!({ "matchLabels": { "app": "web" } })),
-            budget(
-                "a",
-                "volume",
-                json!({ "matchExpressions": [{ "key": "app", "operator": "In", "values": ["volume"] }] }),
-            ),
-        ];
-        let pods = [
-            ("app", "Job"),
-            ("bare", ""),
-            ("agent", "DaemonSet"),
-            ("web-1", "ReplicaSet"),
-            ("web-2", "ReplicaSet"),
-            ("volume", "StatefulSet"),
-        ];
-        to_move(
-            &json!({ "items": pods.map(|(name, kind)| pod(name, kind)) }),
-            &json!({ "items": budgets }),
-        )
-    }
-
-    #[test]
-    fn no_app_goes_down_while_a_budget_refuses() {
-        for (web, volume, ignores_budgets, expected) in [
-            (2, 1, false, "web-1 web-2 volume app"),
-            (2, 0, false, "the budget volume does not let a/volume go"),
-            (1, 1, false, "web-1 the budget web does not let a/web-2 go"),
-            (1, 0, true, "web-1 app"),
-        ] {
-            let (mut allowed, mut done) = ([web, volume], Vec::new());
-            let ended = evict_all(&pods(), ignores_budgets, &mut |pod, only_asks| {
-                if let Some(budget) = pod.budget.clone() {
-                    let left = &mut allowed[usize::from(budget == "volume")];
-                    if *left == 0 {
-                        return Err(DrainError::Budget { pod: format!("a/{}", pod.name), budget });
-                    }
-                    *left -= i32::from(!only_asks);
-                }
-                done.extend((!only_asks).then(|| pod.name.clone()));
-                Ok(())
-            });
-            done.extend(ended.err().map(|error| error.to_string()));
-            assert_eq!(done.join(" "), expected);
+        // The API server writes "disruption budget", or "PodDisruptionBudget" if several apply.
+        let message = error.to_string().to_lowercase().replace(' ', "");
+        match message.contains("disruptionbudget") {
+            true => Ok(false),
+            false if message.contains("(notfound)") => Ok(true),
+            false => Err(error),
         }
     }
 }

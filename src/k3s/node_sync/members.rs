@@ -1,10 +1,11 @@
-//! Ties each server's Node to its member, and follows a removal on every board.
+//! Links each server's Node to its member, and applies the removal of a member on every board.
 //!
-//! The daemon may call neither Kubernetes nor systemd, so it writes files in its runtime directory.
-//! When the members change, `k3s-server-role.path` has root label this board's Node and delete
-//! those of removed members ([`follow`], [`settle`]); the same happens at every start of K3s. On
-//! the removed board `k3s-server-removed.service` stops the containers ([`note_own_removal`]). So
-//! it does not matter which command or client has removed the member, or what was off meanwhile.
+//! The daemon may call neither Kubernetes nor systemd, so it writes files to its runtime directory.
+//! When the members change, `k3s-server-role.path` makes root label this board's Node and delete
+//! the Nodes of removed members ([`follow`], [`settle`]). The same happens at every start of K3s.
+//! On the removed board, `k3s-server-removed.service` stops the containers ([`note_own_removal`]).
+//! It therefore does not matter which client removed the member, or which boards were off at the
+//! time.
 
 use std::fs;
 use std::io;
@@ -29,11 +30,11 @@ use k3s_server_store::apply;
 /// The label whose value is the member's id.
 pub const LABEL: &str = "k3s-server.io/member";
 
-/// With an external datastore K3s calls its servers `control-plane` only. The kubelet may not set
-/// this label itself.
+/// The etcd role label. With an external datastore, K3s labels its servers only as `control-plane`,
+/// and the kubelet may not set this label itself.
 const ROLE: &str = "node-role.kubernetes.io/etcd=true";
 
-/// In the daemon's runtime directory.
+/// File names in the daemon's runtime directory.
 const CHANGED: &str = "members";
 const REMOVED: &str = "removed";
 
@@ -43,8 +44,9 @@ fn signal(name: &str) -> Option<PathBuf> {
     Some(run_dir::own()?.join(name))
 }
 
-/// The members whose Nodes have to go. One that was replaced, resynchronised or left behind by a
-/// restore goes on under another id, and so does one whose name a member has.
+/// Returns the ids of the members whose Nodes must be deleted. A member that was replaced, resynced
+/// or left behind by a restore continues under another id, and so does one whose name is still in
+/// use.
 fn removed(records: &[(NodeId, NodeRecord)], names: &[&str]) -> Vec<String> {
     let is_removed = |record: &NodeRecord| {
         record.retired_reason == Leaving::Removed.words() && !names.contains(&&*record.name)
@@ -53,42 +55,45 @@ fn removed(records: &[(NodeId, NodeRecord)], names: &[&str]) -> Vec<String> {
     found.map(|(id, _)| id.to_string()).collect()
 }
 
-/// Tells root when this server has another id, or a member was removed.
+/// Notifies root whenever this server's id changes or a member is removed.
 pub async fn follow(node: Node) {
     let Some(path) = signal(CHANGED) else { return };
     loop {
         let status = node.status();
         let names: Vec<&str> = status.members.iter().map(|member| &*member.name).collect();
-        // A store that cannot be read stops the node by its own channel.
+        // A store that cannot be read stops the node by itself.
         if let Ok(records) = threads::blocking(|| apply::nodes(&node.store().read()?)) {
             let text = format!("{} {}\n", status.node, removed(&records, &names).join(" "));
             if fs::read_to_string(&path).ok().as_ref() != Some(&text)
                 && let Err(error) = RootRequest::Role.make().and_then(|()| fs::write(&path, text))
             {
-                tracing::debug!(%error, "the Nodes follow the members at the next start of K3s");
+                tracing::debug!(%error, "cannot request a Node update; it will happen at the next start of K3s");
             }
         }
         task_health::rest(&*node.env().clock, INTERVAL).await;
     }
 }
 
-/// Notes for root why the daemon ends. `None`: it is not known to be removed. What a reset has
-/// left behind may be the side that its owner keeps.
+/// Records for root that the daemon exits because its member was removed, or clears the record if
+/// `reason` is `None`. A member left behind by a reset is not recorded, because the operator may
+/// decide to keep its partition.
 pub fn note_own_removal(reason: Option<&str>) {
     let Some(path) = signal(REMOVED) else { return };
     match reason.filter(|reason| !Leaving::was_reset(reason)) {
         Some(reason) => {
             if let Err(error) = fs::write(path, reason) {
-                tracing::warn!(%error, "the containers of this board go on running");
+                tracing::warn!(%error, "cannot record the removal, so the containers of this board keep running");
             }
         }
-        // Nearly always there is none.
+        // The file rarely exists.
         None => drop(fs::remove_file(path)),
     }
 }
 
-/// This server's id, and those of the removed members.
-async fn ask(connection: &ClientTarget) -> Result<(NodeId, Vec<String>), TokenStoreError> {
+/// Returns this server's id and the ids of the removed members.
+async fn fetch_member_ids(
+    connection: &ClientTarget,
+) -> Result<(NodeId, Vec<String>), TokenStoreError> {
     let channel = connection.open().await?;
     let request = MemberListRequest { linearizable: true };
     let list = ClusterClient::new(channel.clone()).member_list(request).await?.into_inner();
@@ -99,19 +104,20 @@ async fn ask(connection: &ClientTarget) -> Result<(NodeId, Vec<String>), TokenSt
     Ok((own, removed(&records.collect::<Vec<_>>(), &names)))
 }
 
-/// Deletes the Nodes of removed members, and labels the own one, if this board has one. Fails until
-/// K3s has registered it. `tell` hears what was deleted.
+/// Deletes the Nodes of removed members, and labels this board's Node if it has one. Fails until
+/// K3s has registered that Node. Calls `report` for each deleted Node.
 pub fn settle(
     connection: &ClientTarget,
     kubectl: &Kubectl,
     own_node: Option<&str>,
-    tell: &mut dyn FnMut(&str),
+    report: &mut dyn FnMut(&str),
 ) -> io::Result<()> {
-    let (own, removed) = client::block_on(ask(connection))?.map_err(io::Error::other)?;
+    let (own, removed) =
+        client::block_on(fetch_member_ids(connection))?.map_err(io::Error::other)?;
     if !removed.is_empty() {
         let selector = format!("--selector={LABEL} in ({})", removed.join(","));
         let all = ["delete", "nodes", &selector, "--ignore-not-found", "--wait=false", "-o=name"];
-        kubectl.run(&all)?.lines().for_each(tell);
+        kubectl.run(&all)?.lines().for_each(report);
     }
     let Some(node) = own_node else { return Ok(()) };
     kubectl.run(&["label", "--overwrite", "node", node, ROLE, &format!("{LABEL}={own}")]).map(drop)
@@ -122,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_node_of_a_removed_member_whose_name_is_free_goes() {
+    fn node_is_deleted_only_for_a_removed_member_whose_name_is_unused() {
         let records = [
             (1, "pi-1", ""),
             (2, "pi-2", Leaving::Removed.words()),

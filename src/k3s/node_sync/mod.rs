@@ -1,22 +1,23 @@
-//! Keeps Kubernetes' Nodes in step with the boards and members behind them.
+//! Keeps Kubernetes' Nodes consistent with the boards and members behind them.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Before K3s starts on a server, the handover takes from the datastore what the board no longer
-//! has: its former address ([`address`]) and the password of its former card ([`password`]). Once
-//! K3s runs, each server labels its Node with its member id, and deletes the Nodes of removed
-//! members ([`members`]). [`drain`] moves a Node's pods, and [`departure`] is the part of `member
-//! remove`. [`volumes`] lists the data that is lost with a board, and [`new_board`] writes the
-//! configuration of a new one.
+//! Before K3s starts on a server, the handover removes stale data from the datastore: the board's
+//! previous address ([`address`]) and the node password of its previous SD card ([`password`]).
+//! Once K3s runs, each server labels its Node with its member id, and deletes the Nodes of removed
+//! members ([`members`]). [`drain`] evicts a Node's pods, and [`departure`] handles the Node during
+//! `member remove`. [`volumes`] lists the data that would be lost with a board, and [`new_board`]
+//! generates the configuration of a new board.
 //!
 //! # Invariants
 //!
-//! - Without a command that names it, a Node is deleted only if it has the label of a member that
-//!   the cluster has removed, and no member has that name.
+//! - Unless a command names it, a Node is deleted only if it has the label of a removed member and
+//!   no current member has that name.
 
 pub mod address;
 pub mod departure;
 pub mod drain;
+mod drain_plan;
 pub mod members;
 pub mod new_board;
 pub mod password;

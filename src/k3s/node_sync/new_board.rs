@@ -1,23 +1,23 @@
-//! Writes the configuration file with which a new board, or a new card, joins this cluster.
+//! Generates the configuration file with which a new board, or a new SD card, joins this cluster.
 
 use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 
-/// What the file says.
+/// The settings of the generated file.
 pub struct NewBoard<'a> {
-    /// Its `node-name`; without one it takes its host name.
+    /// The `node-name`. Without one, the board uses its host name.
     pub name: Option<&'a str>,
-    /// The URL by which it finds the cluster.
+    /// The URL at which the board finds the cluster.
     pub server: &'a str,
-    /// The cluster's.
+    /// The cluster's token.
     pub token: &'a str,
-    /// The cluster's critical flags; `None` for a worker, whose K3s gets them from a server.
+    /// The cluster's critical flags, or `None` for a worker, whose K3s gets them from a server.
     pub flags: Option<&'a ClusterFlags>,
 }
 
 impl NewBoard<'_> {
-    /// The file's text.
+    /// Returns the text of the file.
     pub fn file(&self) -> String {
-        // JSON's way of quoting is one of YAML's.
+        // A JSON string is also a valid YAML string.
         let quoted = |key: &str, text: &str| format!("{key}: {}", serde_json::Value::from(text));
         let mut lines = vec![
             "# /etc/k3s/config.yaml, or k3s-server.yaml on the boot partition of a new card."

@@ -1,8 +1,8 @@
-//! Deletes the node password of a board's former card.
+//! Deletes the node password of a board's previous SD card.
 //!
-//! K3s makes a password on each card, and keeps its hash in a Secret with the node's name. A new
-//! card has proved the token and taken the old one's place among the members or the workers, so the
-//! name is its own. K3s then makes the Secret again.
+//! K3s generates a password on each card, and stores its hash in a Secret named after the node. A
+//! new card has authenticated with the token and replaced the old one as a member or worker, so it
+//! is entitled to the name. K3s then creates the Secret again.
 
 use std::fs;
 use std::io;
@@ -17,32 +17,33 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::{Node, ProposeError};
 use k3s_server_store::command::Command;
 
-/// Where K3s keeps the password.
+/// The directory in which K3s stores the password.
 pub const DIRECTORY: &str = "/etc/rancher/node";
 
-/// Beside the password, until the Secret is deleted: K3s starts also after a handover that failed.
+/// A marker file that exists until the Secret is deleted. It is needed because K3s starts, and
+/// generates a password, even after a failed handover.
 const DUE: &str = "new-card";
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The key of a node's Secret.
+/// Returns the key of a node's Secret.
 fn key(node: &str) -> String {
     format!("/registry/secrets/kube-system/{node}.node-password.k3s")
 }
 
-/// Notes a card on which K3s has not made a password yet.
+/// Creates the marker if K3s has not generated a password on this card yet.
 pub fn note_new_card(dir: &Path) -> io::Result<()> {
     let has_one = fs::metadata(dir.join("password")).is_ok_and(|file| 0 < file.len());
     if has_one || dir.join(DUE).exists() {
         return Ok(());
     }
-    // A power cut may leave an empty one, with which K3s never starts.
+    // A power cut can leave an empty password file, with which K3s never starts.
     drop(fs::remove_file(dir.join("password")));
     fs::create_dir_all(dir)?;
     fs::write(dir.join(DUE), "")
 }
 
-/// Deletes the Secret on a card that was noted. Returns whether there was a Secret.
+/// Deletes the Secret if the marker exists. Returns whether there was a Secret.
 pub async fn forget_former(connection: &ClientTarget, dir: &Path, node: &str) -> io::Result<bool> {
     if !dir.join(DUE).exists() {
         return Ok(false);
@@ -52,13 +53,13 @@ pub async fn forget_former(connection: &ClientTarget, dir: &Path, node: &str) ->
     Ok(deleted)
 }
 
-/// Deletes a worker's Secret, on the server to which the worker has proved the token. Its K3s tries
-/// again by itself.
+/// Deletes a worker's Secret, on the server at which the worker has authenticated with the token.
+/// The worker's K3s retries by itself.
 pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), ProposeError> {
     let request = DeleteRangeRequest { key: key(worker).into(), ..Default::default() };
     let deadline = server.env().clock.now() + WRITE_TIMEOUT;
     server.propose(Command::DeleteRange(request), deadline).await?;
-    tracing::info!("the node password of the former card of {worker} is deleted");
+    tracing::info!("deleted the node password of the previous card of {worker}");
     Ok(())
 }
 
@@ -66,7 +67,7 @@ async fn delete(connection: &ClientTarget, node: &str) -> Result<bool, TokenStor
     let mut client = KvClient::new(connection.open().await?);
     let range = RangeRequest { key: schema::NodeObject::key(node), ..Default::default() };
     let found = client.range(range).await?.into_inner().kvs.pop();
-    // A worker of the same name may be alive.
+    // A worker with the same name may still be running.
     if found
         .is_some_and(|node| !schema::NodeObject::read(&node.value).is_some_and(|it| it.is_server()))
     {

@@ -1,0 +1,276 @@
+//! Decides which pods a drain evicts, and in which order. Performs no I/O.
+//!
+//! A PodDisruptionBudget has one of two purposes. An *application budget* keeps enough replicas of
+//! an app running. An *operator budget* guards a pod that a custom controller owns, and the
+//! operator may lift it only after the apps have left the node: Longhorn does so for its instance
+//! manager once the node's volumes are detached. Waiting for an operator budget before evicting
+//! the apps would deadlock.
+//!
+//! # Invariants
+//!
+//! - No pod is evicted while an application budget refuses a disruption on the node.
+//! - A pod that stays on the node goes down with it, so its budget must allow that too.
+
+use serde_json::Value as Json;
+
+/// Controllers that are built into Kubernetes and replace an evicted pod.
+const REPLACING_KINDS: [&str; 4] = ["ReplicaSet", "ReplicationController", "StatefulSet", "Job"];
+
+/// Controllers whose pods belong to one node. A static pod is owned by its Node.
+const PER_NODE_KINDS: [&str; 2] = ["DaemonSet", "Node"];
+
+/// The `List` objects from which a plan is made.
+#[derive(Debug, Default)]
+pub(super) struct ClusterState {
+    /// The pods on the drained node.
+    pub(super) pods: Json,
+    pub(super) budgets: Json,
+    /// All Nodes and PersistentVolumes. Null if the drained node will not come back.
+    pub(super) nodes: Json,
+    pub(super) volumes: Json,
+}
+
+/// A PodDisruptionBudget that selects a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Budget {
+    pub(super) name: String,
+    disruptions_allowed: u64,
+    is_of_operator: bool,
+}
+
+/// A running pod on the drained node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PlannedPod {
+    pub(super) uid: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+    pub(super) budget: Option<Budget>,
+    /// Whether the pod is left on the node instead of being evicted.
+    pub(super) stays: bool,
+    pub(super) is_terminating: bool,
+    is_ready: bool,
+}
+
+impl PlannedPod {
+    /// Returns `NAMESPACE/NAME`.
+    pub(super) fn path(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    fn has_operator_budget(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_of_operator)
+    }
+}
+
+/// Kubernetes' Eviction API.
+pub(super) trait Evictor {
+    type Error;
+
+    /// Requests an eviction. Returns `false` if a disruption budget refuses it.
+    fn evict(&mut self, pod: &PlannedPod, is_dry_run: bool) -> Result<bool, Self::Error>;
+}
+
+/// The result of one pass over the pods.
+#[derive(Debug)]
+pub(super) struct Pass<'a> {
+    /// The last pod that the pass evicted.
+    pub(super) evicted: Option<&'a PlannedPod>,
+    /// A pod whose budget blocks the drain.
+    pub(super) blocked: Option<&'a PlannedPod>,
+}
+
+/// Lists the running pods of a node, and decides for each whether it stays.
+pub(super) fn plan(node: &str, state: &ClusterState) -> Vec<PlannedPod> {
+    let pods = items(&state.pods["items"]).iter();
+    let running: Vec<_> = pods
+        .filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")))
+        .map(|pod| (pod, budget_of(pod, &state.budgets)))
+        .collect();
+    let has_operator_budget = running.iter().flat_map(|(_, it)| it).any(|it| it.is_of_operator);
+    let planned = |(pod, budget): (&Json, Option<Budget>)| {
+        let volumes = volumes_of(pod, &state.volumes);
+        // A storage operator keeps its budget until every CSI volume on the node is detached.
+        let must_detach =
+            has_operator_budget && volumes.iter().any(|volume| volume["spec"]["csi"].is_object());
+        let is_replaced = controller_kind(pod).is_some_and(|kind| !PER_NODE_KINDS.contains(&kind));
+        let (metadata, mut conditions) =
+            (&pod["metadata"], items(&pod["status"]["conditions"]).iter());
+        PlannedPod {
+            uid: text(&metadata["uid"]).to_owned(),
+            namespace: text(&metadata["namespace"]).to_owned(),
+            name: text(&metadata["name"]).to_owned(),
+            budget,
+            stays: !is_replaced || (!must_detach && is_pinned(pod, &volumes, node, &state.nodes)),
+            is_terminating: metadata["deletionTimestamp"].is_string(),
+            is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
+        }
+    };
+    running.into_iter().map(planned).collect()
+}
+
+/// Evicts the pods that may go now. With `ignores_budgets`, a pod whose budget refuses is left on
+/// the node and blocks nothing.
+pub(super) fn evict_allowed<'a, E: Evictor>(
+    pods: &'a [PlannedPod],
+    ignores_budgets: bool,
+    api: &mut E,
+) -> Result<Pass<'a>, E::Error> {
+    let live = || pods.iter().filter(|pod| !pod.is_terminating);
+    let checked = || live().filter(|pod| pod.budget.is_some() && !ignores_budgets);
+    let blocked = first_blocked(checked().filter(|pod| !pod.has_operator_budget()), pods, api)?;
+    let mut pass = Pass { evicted: None, blocked };
+    if pass.blocked.is_some() {
+        return Ok(pass);
+    }
+    // Apps with a budget go first, because a budget that allows one eviction may refuse the second.
+    let mut leaving: Vec<_> = live().filter(|pod| !pod.stays).collect();
+    leaving.sort_by_key(|pod| (pod.has_operator_budget(), pod.budget.is_none()));
+    for pod in leaving {
+        if api.evict(pod, false)? {
+            pass.evicted = Some(pod);
+        } else if !ignores_budgets {
+            pass.blocked.get_or_insert(pod);
+            // One operator may be waiting for the pod of another to leave, so all are tried.
+            if !pod.has_operator_budget() {
+                break;
+            }
+        }
+    }
+    if pass.blocked.is_none() {
+        // The evictions may have used up a budget that a staying pod shares.
+        let has_evicted = pass.evicted.is_some();
+        let staying =
+            checked().filter(|pod| pod.stays && (has_evicted || pod.has_operator_budget()));
+        pass.blocked = first_blocked(staying, pods, api)?;
+    }
+    Ok(pass)
+}
+
+/// Returns the first of `candidates` that its budget does not allow to be disrupted.
+fn first_blocked<'a, E: Evictor>(
+    candidates: impl Iterator<Item = &'a PlannedPod>,
+    all: &[PlannedPod],
+    api: &mut E,
+) -> Result<Option<&'a PlannedPod>, E::Error> {
+    for pod in candidates {
+        if exceeds_budget_together(pod, all) || !api.evict(pod, true)? {
+            return Ok(Some(pod));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether several staying pods share the budget of `pod`, and it cannot spare all of them.
+/// A dry run would allow each one, because it does not count the others.
+fn exceeds_budget_together(pod: &PlannedPod, all: &[PlannedPod]) -> bool {
+    let Some(budget) = pod.budget.as_ref().filter(|_| pod.stays) else { return false };
+    let goes_down_too = |other: &&PlannedPod| {
+        other.stays
+            && other.is_ready
+            && !other.is_terminating
+            && other.namespace == pod.namespace
+            && other.budget.as_ref().is_some_and(|it| it.name == budget.name)
+    };
+    budget.disruptions_allowed.max(1) < all.iter().filter(goes_down_too).count() as u64
+}
+
+fn budget_of(pod: &Json, budgets: &Json) -> Option<Budget> {
+    let budget = items(&budgets["items"]).iter().find(|budget| {
+        budget["metadata"]["namespace"] == pod["metadata"]["namespace"]
+            && selects(&budget["spec"]["selector"], &pod["metadata"]["labels"])
+    })?;
+    let kind = controller_kind(pod);
+    let is_per_node = kind.is_some_and(|kind| PER_NODE_KINDS.contains(&kind));
+    // Kubernetes cannot evaluate `maxUnavailable` or a percentage for a DaemonSet. Such a budget
+    // refuses forever, and `kubectl drain` never consults it.
+    let mut conditions = items(&budget["status"]["conditions"]).iter();
+    if is_per_node && conditions.any(|condition| condition["reason"] == "SyncFailed") {
+        return None;
+    }
+    Some(Budget {
+        name: text(&budget["metadata"]["name"]).to_owned(),
+        disruptions_allowed: budget["status"]["disruptionsAllowed"].as_u64().unwrap_or_default(),
+        is_of_operator: !is_per_node && kind.is_some_and(|kind| !REPLACING_KINDS.contains(&kind)),
+    })
+}
+
+fn controller_kind(pod: &Json) -> Option<&str> {
+    let mut owners = items(&pod["metadata"]["ownerReferences"]).iter();
+    owners.find(|owner| owner["controller"] == true)?["kind"].as_str()
+}
+
+/// Returns the PersistentVolumes that are bound to the claims of a pod.
+fn volumes_of<'a>(pod: &Json, volumes: &'a Json) -> Vec<&'a Json> {
+    let is_claimed = |volume: &&Json| {
+        let claim = &volume["spec"]["claimRef"];
+        let mut used = items(&pod["spec"]["volumes"]).iter();
+        volume["status"]["phase"] == "Bound"
+            && claim["namespace"] == pod["metadata"]["namespace"]
+            && used.any(|it| it["persistentVolumeClaim"]["claimName"] == claim["name"])
+    };
+    items(&volumes["items"]).iter().filter(is_claimed).collect()
+}
+
+/// Returns whether a pod's volumes, node selector or node affinity rule out every other node. The
+/// replacement of such a pod would be pending until the uncordon, whereas the pod itself restarts
+/// as soon as its kubelet does.
+fn is_pinned(pod: &Json, volumes: &[&Json], node: &str, nodes: &Json) -> bool {
+    let (spec, nodes) = (&pod["spec"], items(&nodes["items"]));
+    let of_pod =
+        &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let of_volumes = || volumes.iter().map(|volume| &volume["spec"]["nodeAffinity"]["required"]);
+    let fits = |other: &Json| {
+        has_labels(&spec["nodeSelector"], &other["metadata"]["labels"])
+            && of_volumes().chain([of_pod]).all(|it| it.is_null() || selects_node(it, other))
+    };
+    !nodes.is_empty() && !nodes.iter().filter(|other| other["metadata"]["name"] != node).any(fits)
+}
+
+/// Evaluates a `NodeSelector`. The only field that it can match is the Node's name.
+fn selects_node(selector: &Json, node: &Json) -> bool {
+    let metadata = &node["metadata"];
+    items(&selector["nodeSelectorTerms"]).iter().any(|term| {
+        satisfies_all(&term["matchExpressions"], &metadata["labels"])
+            && items(&term["matchFields"]).iter().all(|rule| satisfies(rule, &metadata["name"]))
+    })
+}
+
+/// Evaluates a `LabelSelector`. An absent selector matches nothing, and an empty one everything.
+fn selects(selector: &Json, labels: &Json) -> bool {
+    selector.is_object()
+        && has_labels(&selector["matchLabels"], labels)
+        && satisfies_all(&selector["matchExpressions"], labels)
+}
+
+fn has_labels(wanted: &Json, labels: &Json) -> bool {
+    wanted.as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value)
+}
+
+fn satisfies_all(rules: &Json, labels: &Json) -> bool {
+    items(rules).iter().all(|rule| satisfies(rule, &labels[text(&rule["key"])]))
+}
+
+fn satisfies(rule: &Json, value: &Json) -> bool {
+    let number = |value: &Json| text(value).parse::<i64>().ok();
+    let numbers = number(value).zip(number(&rule["values"][0]));
+    match text(&rule["operator"]) {
+        "In" => items(&rule["values"]).contains(value),
+        "NotIn" => !items(&rule["values"]).contains(value),
+        "Exists" => !value.is_null(),
+        "Gt" => numbers.is_some_and(|(found, limit)| found > limit),
+        "Lt" => numbers.is_some_and(|(found, limit)| found < limit),
+        _ => value.is_null(),
+    }
+}
+
+fn items(list: &Json) -> &[Json] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Json) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+#[cfg(test)]
+#[path = "drain_plan_tests.rs"]
+mod tests;
