@@ -103,7 +103,7 @@ impl Background<'_> {
         tasks.duty("watching K3s", K3sWatch::new(config).run(boards.clone()));
         tasks.duty("labelling Nodes", node_sync::members::follow(self.node()));
         tasks.duty("finding boards that are off", lifecycle.clone().run());
-        tasks.duty("watching Nodes and pods", lifecycle.clone().tend_pods());
+        tasks.duty("watching Nodes and pods", lifecycle.clone().monitor_pods());
         tasks.duty("following the cluster's address", keeper.follow());
         tasks.duty("holding the cluster's address", keeper.run());
         let clock = Arc::clone(&node.env().clock);

@@ -183,7 +183,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let sockets = context.sockets.take();
     if matches!(&end, End::Asked(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);
-        running.lifecycle.farewell().await;
+        running.lifecycle.announce_shutdown().await;
         save(&running).await;
     }
     drop(sockets);

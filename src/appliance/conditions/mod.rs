@@ -38,6 +38,7 @@ mod servers;
 mod task;
 mod task_checks;
 mod tracker;
+mod unreadable_objects;
 
 #[cfg(test)]
 pub(crate) mod examples;

@@ -177,6 +177,7 @@ impl Checker {
         let view = RolloutView::of(&reports);
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
+        of_all.extend(super::unreadable_objects::judge(boards.own().unwrap_or_default()));
         let mut splits = self.inputs.book.splits.all(now);
         // Ignore a restore that this server is about to resync from.
         splits.retain(|split| !split.is_call || self.inputs.book.serves());

@@ -1,6 +1,7 @@
-//! Looks once a second, and has what [`Verdict`] decides carried out.
+//! Observes the cluster once a second, and executes the actions that [`FailureDetector`] returns.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +9,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::decision::{Action, Lease, Look, Reach, Report, Server, Signs, Verdict};
-use super::probe::{Door, Knocks};
+use super::decision::{
+    Action, FailureDetector, Lease, NodeStatus, Observation, Reachability, Report, Server,
+};
+use super::probe::{ProbeTarget, Prober};
+use super::readability;
 use super::writes::{CONTROLLERS, KUBELETS, Writer, each_pod, mark_of};
 use crate::boards::{Boards, ReportSection, ReportedBoard, silence};
 use crate::rollout::RolloutView;
@@ -25,33 +29,34 @@ use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two looks while a board has just fallen silent.
+/// The observation interval while a board that has stopped responding is being confirmed down.
 const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Between two looks at the pods.
+/// The interval between two checks of the pods.
 const POD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// So long a board that shuts down waits for its last writes.
-const FAREWELL_MAX: Duration = Duration::from_secs(5);
+/// The longest time that a shutdown waits for its announcement to be written.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Of the pods that wait for one board, so many are named.
+/// The most waiting pods that are named for one Node.
 const NAMES_MAX: usize = 8;
 
 impl ReportSection for Report {
     const NAME: &'static str = "failover";
 }
 
-/// What the store says of one Node.
+/// The state of one Node in the local store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSeen {
-    /// Kubernetes calls it ready, and its board is not marked.
+    /// Whether the Node is `Ready` and is not marked as off or shut down.
     pub is_ready: bool,
-    /// While it is not ready: the first of its pods that run nowhere else, and how many there are.
+    /// For a Node that is not ready: the names of the first pods that cannot run elsewhere, and
+    /// their total number.
     pub waiting: (Vec<String>, usize),
 }
 
-/// The Nodes as a server's store has them, by name.
+/// The Nodes in a server's store, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodesSeen(pub BTreeMap<String, NodeSeen>);
 
@@ -59,102 +64,108 @@ impl ReportSection for NodesSeen {
     const NAME: &'static str = "nodes";
 }
 
-/// What the own store has.
+/// The objects in the local store that the decisions depend on.
 #[derive(Default)]
 struct Stored {
     leases: BTreeMap<String, Lease>,
-    /// Each with the revision of its kubelet's lease.
+    /// Each Node with the revision of its kubelet's lease.
     nodes: Vec<(NodeObject, i64)>,
     fence: Option<i64>,
 }
 
-/// A server's part. Clones share everything.
+/// The failover controller of one server. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct NodeFailureController {
     node: raft::Node,
     store: Writer,
     boards: Boards,
-    knocks: Arc<Knocks>,
-    /// The handover's; `None` without systemd.
+    prober: Arc<Prober>,
+    /// The handover's runtime directory, or `None` without systemd.
     directory: Option<PathBuf>,
 }
 
 impl NodeFailureController {
-    /// For this node.
+    /// Creates the controller, and publishes its first report.
     pub fn new(node: raft::Node, boards: Boards) -> Self {
         let (store, directory) = (Writer(node.clone()), run_dir::of_handover());
-        let lifecycle = Self { node, store, boards, knocks: Arc::default(), directory };
-        lifecycle.report(BTreeSet::new());
-        lifecycle
+        let controller = Self { node, store, boards, prober: Arc::default(), directory };
+        controller.report(BTreeSet::new());
+        controller
     }
 
-    /// Runs for as long as the node does.
+    /// Probes boards and handles their failures. Never returns.
     pub async fn run(self) {
-        tokio::join!(self.knocks.run(&*self.node.env().clock), self.watch());
+        tokio::join!(self.prober.run(&*self.node.env().clock), self.watch());
     }
 
-    /// Looks after single pods, for as long as the node runs.
-    pub async fn tend_pods(self) {
-        let mut mended = 0;
+    /// Publishes the state of Nodes and waiting pods, and resets legacy tolerations. Never returns.
+    pub async fn monitor_pods(self) {
+        let mut revision = 0;
         loop {
             if let Some(stored) = self.stored().await {
-                self.show(&stored).await;
-                let servers = self.boards.all().iter().map(server).collect();
-                if (Look { servers, ..Look::default() }).mends_tolerations() {
-                    mended = self.store.mend_tolerations(mended).await.unwrap_or(mended);
+                self.publish_nodes(&stored).await;
+                let servers: Vec<_> = self.boards.all().iter().map(server).collect();
+                let has_k3s = has_k3s(&servers);
+                let check = self.store.read(move |view| readability::check(view, has_k3s));
+                if let Some(unreadable) = check.await {
+                    self.boards.publish(&unreadable);
+                }
+                if (Observation { servers, ..Observation::default() }).resets_tolerations() {
+                    revision = self.store.reset_tolerations(revision).await.unwrap_or(revision);
                 }
             }
             task_health::rest(&*self.node.env().clock, POD_INTERVAL).await;
         }
     }
 
-    /// If the board shuts down, takes its pods out of their Services and releases its leases. For
-    /// the stop of the server, which follows that of K3s.
-    pub async fn farewell(&self) {
+    /// Takes this board's pods out of their Services and releases its leases, if the board is
+    /// shutting down. Called when the server stops, which is after K3s has stopped.
+    pub async fn announce_shutdown(&self) {
         let all = async {
-            while let Some(look) = self.look().await {
-                let actions = look.farewell();
+            while let Some(observation) = self.observe().await {
+                let actions = observation.shutdown_actions();
                 let releases = actions.iter().any(|it| matches!(it, Action::Release { .. }));
                 for action in actions {
-                    self.carry_out(action, &mut Verdict::default()).await;
+                    self.execute(action, &mut FailureDetector::default()).await;
                 }
-                // Its last renewal may have been on its way.
+                // A last lease renewal may have been in flight, so check again after a release.
                 if !releases {
                     return;
                 }
                 self.node.env().clock.sleep(SHORT_INTERVAL).await;
             }
         };
-        if self.goes_down() && tokio::time::timeout(FAREWELL_MAX, all).await.is_err() {
-            tracing::info!("the cluster was not told that this board shuts down");
+        if self.is_shutting_down() && tokio::time::timeout(SHUTDOWN_TIMEOUT, all).await.is_err() {
+            tracing::info!("could not announce this board's shutdown to the cluster in time");
         }
     }
 
-    fn goes_down(&self) -> bool {
+    fn is_shutting_down(&self) -> bool {
         self.directory.as_deref().is_some_and(runs::goes_down)
     }
 
-    fn report(&self, off: BTreeSet<String>) {
-        let terms = self.directory.as_deref().and_then(lease_policy::read);
-        self.boards.publish(&Report { terms, off, goes_down: self.goes_down() });
+    fn report(&self, down: BTreeSet<String>) {
+        let policy = self.directory.as_deref().and_then(lease_policy::read);
+        self.boards.publish(&Report { policy, down, is_shutting_down: self.is_shutting_down() });
     }
 
     async fn watch(&self) {
-        let (mut verdict, clock) = (Verdict::default(), &*self.node.env().clock);
-        // K3s starts once this server is ready: the leases of its last run are seen before that.
+        let (mut detector, clock) = (FailureDetector::default(), &*self.node.env().clock);
+        // Catch up first, so that the leases of the previous K3s run are seen before the next run
+        // starts.
         while self.node.catch_up(self.store.deadline()).await.is_err() {
             task_health::rest(clock, SHORT_INTERVAL).await;
         }
         loop {
-            if let Some(look) = self.look().await {
-                let actions = verdict.decide(clock.now(), &look);
-                self.report(verdict.found_off(clock.now()));
+            if let Some(observation) = self.observe().await {
+                let actions = detector.decide(clock.now(), &observation);
+                self.report(detector.confirmed_down(clock.now()));
                 for action in actions {
-                    self.carry_out(action, &mut verdict).await;
+                    self.execute(action, &mut detector).await;
                 }
             }
-            let is_in_suspense = verdict.is_in_suspense(clock.now());
-            task_health::rest(clock, if is_in_suspense { SHORT_INTERVAL } else { INTERVAL }).await;
+            let is_confirming = detector.is_confirming(clock.now());
+            task_health::rest(clock, if is_confirming { SHORT_INTERVAL } else { INTERVAL }).await;
         }
     }
 
@@ -163,71 +174,68 @@ impl NodeFailureController {
         self.store.read(move |view| stored(view, own)).await
     }
 
-    async fn look(&self) -> Option<Look> {
+    async fn observe(&self) -> Option<Observation> {
         let Stored { leases, nodes, fence } = self.stored().await?;
         let run = self.directory.as_deref().map_or(Ok(String::new()), runs::current).ok()?;
         let boards = self.boards.all();
-        let mut servers = join_all(boards.iter().map(|board| self.reached(server(board)))).await;
-        let server_of =
-            |servers: &[Server], node: &str| servers.iter().position(|it| it.node() == node);
-        let door = |(node, kubelet): &(NodeObject, i64)| {
-            let server = server_of(&servers, &node.metadata.name).map(|at| &servers[at]);
-            let door =
-                Door { address: node.address()?, kubelet: *kubelet, is_server: server.is_some() };
-            server.is_none_or(|it| !it.was_heard).then(|| (node.metadata.name.clone(), door))
-        };
-        // Where this program configures no K3s, it has no business with boards.
-        let knocks =
-            servers.iter().any(|it| it.report.as_ref().is_some_and(|it| it.terms.is_some()));
-        let knocked = self.knocks.at(nodes.iter().filter(|_| knocks).filter_map(door).collect());
-        for server in servers.iter_mut().filter(|server| !server.was_heard) {
-            server.reach = knocked.get(server.node()).copied().unwrap_or_default();
+        let servers = boards.iter().map(|board| self.with_reachability(server(board)));
+        let mut servers = join_all(servers).await;
+        let results = self.prober.set_targets(probe_targets(&nodes, &servers));
+        let probed = |node: &str| results.get(node).copied().unwrap_or_default();
+        for server in servers.iter_mut().filter(|server| !server.has_reported) {
+            server.reachability = probed(server.node());
         }
         let workers = RolloutView::of(&boards).boards.into_iter().filter_map(|board| board.state);
         let leaving: Vec<_> =
             workers.filter(|it| it.goes_down).filter_map(|it| it.facts.node).collect();
-        let signs = |(node, kubelet): &(NodeObject, i64)| {
+        let status = |(node, kubelet): &(NodeObject, i64)| {
             let name = node.metadata.name.clone();
-            let (reach, goes_down) = match server_of(&servers, &name).map(|at| &servers[at]) {
-                Some(server) => {
-                    (server.reach, server.report.as_ref().is_some_and(|it| it.goes_down))
-                }
-                None => (
-                    knocked.get(&name).copied().unwrap_or_default(),
-                    leaving.iter().any(|it| it.as_str() == name),
+            let (reachability, is_shutting_down) = match server_of(&servers, &name) {
+                Some(server) => (
+                    server.reachability.unless_responding(probed(&name)),
+                    server.report.as_ref().is_some_and(|it| it.is_shutting_down),
                 ),
+                None => (probed(&name), leaving.iter().any(|it| it.as_str() == name)),
             };
-            (name, Signs { kubelet: *kubelet, mark: mark_of(node), reach, goes_down })
+            (
+                name,
+                NodeStatus {
+                    kubelet: *kubelet,
+                    mark: mark_of(node),
+                    reachability,
+                    is_shutting_down,
+                },
+            )
         };
         let (leads, nodes) =
-            (self.node.status().role == Role::Leader, nodes.iter().map(signs).collect());
-        Some(Look { leads, servers, nodes, leases, fence, run })
+            (self.node.status().role == Role::Leader, nodes.iter().map(status).collect());
+        Some(Observation { leads, servers, nodes, leases, fence, run })
     }
 
-    async fn reached(&self, server: Server) -> Server {
-        let reach = match server.is_heard {
-            true => Reach::Answers,
-            false if server.was_heard && self.node.is_off(server.id).await => Reach::Off,
-            false => Reach::Unknown,
+    async fn with_reachability(&self, server: Server) -> Server {
+        let reachability = match server.is_reporting {
+            true => Reachability::Responding,
+            false if server.has_reported && self.node.is_off(server.id).await => Reachability::Down,
+            false => Reachability::Unknown,
         };
-        Server { reach, ..server }
+        Server { reachability, ..server }
     }
 
-    async fn carry_out(&self, action: Action, verdict: &mut Verdict) -> Option<()> {
+    async fn execute(&self, action: Action, detector: &mut FailureDetector) -> Option<()> {
         match action {
             Action::Release { board, leases, fence } => {
                 self.store.release(&board, leases, fence).await
             }
             Action::Mark { node, kubelet, mark } => self.store.mark(&node, kubelet, mark).await,
             Action::Evict { node, kubelet } => {
-                self.store.evict(&node, kubelet).await.map(|()| verdict.evicted(&node))
+                self.store.evict(&node, kubelet).await.map(|()| detector.evicted(&node))
             }
             Action::Lift { fence } => self.store.lift_fence(fence).await,
         }
     }
 
     /// Publishes [`NodesSeen`].
-    async fn show(&self, stored: &Stored) {
+    async fn publish_nodes(&self, stored: &Stored) {
         let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             (node.metadata.name.clone(), NodeSeen { is_ready, ..NodeSeen::default() })
@@ -245,11 +253,39 @@ fn server(board: &ReportedBoard) -> Server {
         name: board.member.name.clone(),
         is_own: board.is_own,
         is_voter: !board.member.learner,
-        is_heard: board.was_heard && board.silent_for < silence::HEARD,
-        was_heard: board.was_heard,
-        reach: Reach::Unknown,
+        is_reporting: board.was_heard && board.silent_for < silence::HEARD,
+        has_reported: board.was_heard,
+        reachability: Reachability::Unknown,
         report: board.section(),
     }
+}
+
+fn server_of<'a>(servers: &'a [Server], node: &str) -> Option<&'a Server> {
+    servers.iter().find(|server| server.node() == node)
+}
+
+/// Returns whether k3s-server configures K3s on any server. Otherwise it leaves Nodes alone.
+fn has_k3s(servers: &[Server]) -> bool {
+    servers.iter().any(|it| it.report.as_ref().is_some_and(|it| it.policy.is_some()))
+}
+
+/// Selects the Nodes to probe: all workers, and the servers whose reports are missing.
+fn probe_targets(nodes: &[(NodeObject, i64)], servers: &[Server]) -> BTreeMap<String, ProbeTarget> {
+    // An address that several Nodes share, such as that of their router, identifies no board.
+    let is_unique = |address: &IpAddr| {
+        nodes.iter().filter(|(node, _)| node.addresses().contains(address)).count() == 1
+    };
+    let target = |(node, kubelet): &(NodeObject, i64)| {
+        let (server, primary) = (server_of(servers, &node.metadata.name), node.address()?);
+        if server.is_some_and(|server| server.is_reporting) {
+            return None;
+        }
+        let others = node.addresses().into_iter().filter(|it| *it != primary && is_unique(it));
+        let addresses = [primary].into_iter().chain(others).collect();
+        let target = ProbeTarget { addresses, kubelet: *kubelet, is_server: server.is_some() };
+        Some((node.metadata.name.clone(), target))
+    };
+    nodes.iter().filter(|_| has_k3s(servers)).filter_map(target).collect()
 }
 
 fn stored(view: &ReadTxn, own: NodeId) -> Result<Stored, StoreError> {
@@ -281,7 +317,7 @@ fn with_waiting(view: &ReadTxn, mut nodes: NodesSeen) -> Result<NodesSeen, Store
         each_pod(view, 0, &mut |objects, pod, _| {
             let node = nodes.0.get_mut(&pod.spec.node_name).filter(|node| !node.is_ready);
             if let Some(NodeSeen { waiting: (names, count), .. }) =
-                node.filter(|_| objects.waits(&pod))
+                node.filter(|_| objects.waits_for_node(&pod))
             {
                 *count += 1;
                 names.extend((*count <= NAMES_MAX).then(|| pod.path_of(&pod.metadata.name)));

@@ -1,6 +1,8 @@
-//! Decides which leases are released, which boards are marked, and whose pods may move. Pure: every
-//! server feeds it one [`Look`] after the other, so that a new leader has seen as much as the old
-//! one.
+//! Decides which leases are released, which Nodes are marked, and whose pods are deleted. Performs
+//! no I/O.
+//!
+//! Every server passes each [`Observation`] to its detector, so a new leader has the same history
+//! as the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,194 +14,212 @@ use k3s_server_base::types::NodeId;
 use k3s_server_k3s::handover::lease_policy::{LEASE_SECONDS, LeasePolicy};
 use k3s_server_raft::majority;
 
-/// For so long a board must have answered nothing while others did: 8 s after its last word. A
-/// cable that was out for 5 s is back by then, and so is the last port of a switch.
-const OFF: Duration = silence::OFF.saturating_sub(silence::HEARD);
+/// The time for which a board must be unreachable, while others respond, to be confirmed down. This
+/// ends 8 s after its last report. A cable that was out for 5 s is back by then, and so is the
+/// slowest port of a restarted switch.
+const CONFIRM_AFTER: Duration = silence::OFF.saturating_sub(silence::HEARD);
 
-/// The same before its pods are deleted, which cannot be undone. A kubelet that is there has
-/// reported meanwhile.
-const GONE: Duration = Duration::from_secs(12);
+/// The time for which a board must be unreachable before its pods are deleted, which cannot be
+/// undone. A running kubelet renews its lease within this time.
+const DELETE_AFTER: Duration = Duration::from_secs(12);
 
 /// A controller renews its lease every 2 s, and each renewal may wait 1 s to be batched.
-const UNRENEWED: Duration = Duration::from_secs(5);
+const LEASE_STALE_AFTER: Duration = Duration::from_secs(5);
 
-/// Without a quorum for so long, the house may have lost its power.
+/// The time without a quorum after which a site-wide power failure is assumed.
 const BLACKOUT: Duration = Duration::from_secs(3);
 
-/// What a server tells the others.
+/// The failover section of a server's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Report {
-    /// `None`: this program does not configure a K3s there.
-    pub(super) terms: Option<LeasePolicy>,
-    /// The Nodes whose boards it has found off.
-    pub(super) off: BTreeSet<String>,
-    /// Its board shuts down.
-    pub(super) goes_down: bool,
+    /// The lease policy of the server's K3s, or `None` if k3s-server does not configure a K3s
+    /// there.
+    #[serde(rename = "terms")]
+    pub(super) policy: Option<LeasePolicy>,
+    /// The Nodes that the server has confirmed down.
+    #[serde(rename = "off")]
+    pub(super) down: BTreeSet<String>,
+    /// Whether the server's board is shutting down.
+    #[serde(rename = "goes_down")]
+    pub(super) is_shutting_down: bool,
 }
 
-/// What a board does when it is called.
+/// The result of probing a board.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Reach {
-    Answers,
-    /// Nothing, where it would answer if it ran.
-    Off,
+pub(super) enum Reachability {
+    Responding,
+    /// The board does not respond, although it would if it were running.
+    Down,
     #[default]
     Unknown,
 }
 
-/// One member.
+impl Reachability {
+    /// Combines the state of a server's peer port with a probe of its other ports and addresses. If
+    /// only the peer port is silent, a firewall blocks it and the board's pods are still running.
+    pub(super) fn unless_responding(self, probe: Self) -> Self {
+        if self == Self::Down && probe == Self::Responding { Self::Unknown } else { self }
+    }
+}
+
+/// The state of one cluster member.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) is_own: bool,
     pub(super) is_voter: bool,
-    /// Its reports come.
-    pub(super) is_heard: bool,
-    /// Any has come since this server's start.
-    pub(super) was_heard: bool,
-    /// Of its host.
-    pub(super) reach: Reach,
-    /// `None`: it was never heard, or its release knows no fences.
+    /// Whether the member's reports are currently arriving.
+    pub(super) is_reporting: bool,
+    /// Whether any report has arrived since this server started.
+    pub(super) has_reported: bool,
+    /// The reachability of the member's peer port.
+    pub(super) reachability: Reachability,
+    /// The latest report, or `None` if there was none or the member's release does not support
+    /// fences.
     pub(super) report: Option<Report>,
 }
 
 impl Server {
-    fn terms(&self) -> Option<&LeasePolicy> {
-        self.report.as_ref()?.terms.as_ref()
+    fn policy(&self) -> Option<&LeasePolicy> {
+        self.report.as_ref()?.policy.as_ref()
     }
 
     pub(super) fn node(&self) -> &str {
-        self.terms().map_or(&self.name, |terms| &terms.node)
+        self.policy().map_or(&self.name, |policy| &policy.node)
     }
 
     fn host(&self) -> &str {
-        self.terms().map_or(&self.name, |terms| &terms.host)
+        self.policy().map_or(&self.name, |policy| &policy.host)
     }
 }
 
-/// The lease of a controller.
+/// The leader election lease of a Kubernetes controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lease {
     pub(super) revision: i64,
-    /// `HOST_UUID`, another one for each process. Empty once it is released.
+    /// The holder as `HOST_UUID`, unique to each process. Empty if the lease is released.
     pub(super) holder: String,
     pub(super) seconds: u64,
 }
 
-/// Why a board's pods are out of their Services.
+/// The reason why a Node is tainted and its pods are set to not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mark {
     Off,
     ShutDown,
 }
 
-/// One Node and its board.
+/// The state of one Node and its board.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Signs {
-    /// The revision of its kubelet's lease.
+pub(super) struct NodeStatus {
+    /// The revision of the kubelet's lease.
     pub(super) kubelet: i64,
-    /// Its mark, and that revision when it was made.
+    /// The Node's mark, with the revision that the kubelet's lease had when it was set.
     pub(super) mark: Option<(Mark, i64)>,
-    pub(super) reach: Reach,
-    /// The last word of its board was that it shuts down.
-    pub(super) goes_down: bool,
+    pub(super) reachability: Reachability,
+    /// Whether the board's last report announced a shutdown.
+    pub(super) is_shutting_down: bool,
 }
 
-/// All that a server knows at one moment.
+/// Everything that a server knows at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Look {
+pub(super) struct Observation {
     pub(super) leads: bool,
     pub(super) servers: Vec<Server>,
-    /// By name.
-    pub(super) nodes: BTreeMap<String, Signs>,
+    /// The Nodes by name.
+    pub(super) nodes: BTreeMap<String, NodeStatus>,
     pub(super) leases: BTreeMap<String, Lease>,
     /// The revision of this server's fence.
     pub(super) fence: Option<i64>,
-    /// Names the K3s of this board. Read after the store: what is there was written by this run or
-    /// by an earlier one.
+    /// The id of the current K3s run on this board. It is read after the store, so everything in
+    /// the store was written by this run or an earlier one.
     pub(super) run: String,
 }
 
-impl Look {
-    /// Whether some server has terms, and this holds for all that have.
-    fn all_terms(&self, holds: impl Fn(&LeasePolicy) -> bool) -> bool {
-        let mut terms = self.servers.iter().filter_map(Server::terms).peekable();
-        terms.peek().is_some() && terms.all(holds)
+impl Observation {
+    /// Returns whether at least one server has a lease policy, and `holds` is true for every
+    /// policy.
+    fn all_policies(&self, holds: impl Fn(&LeasePolicy) -> bool) -> bool {
+        let mut policy = self.servers.iter().filter_map(Server::policy).peekable();
+        policy.peek().is_some() && policy.all(holds)
     }
 
-    /// Whether a toleration of 12 s can only be that of a former release.
-    pub(super) fn mends_tolerations(&self) -> bool {
-        self.all_terms(|terms| !terms.sets_tolerations)
+    /// Returns whether a toleration of 12 s can only come from an earlier release.
+    pub(super) fn resets_tolerations(&self) -> bool {
+        self.all_policies(|policy| !policy.sets_tolerations)
     }
 
     fn own(&self) -> Option<&Server> {
         self.servers.iter().find(|server| server.is_own)
     }
 
-    /// The leases of a server that may be released for it, with their revisions.
+    /// Returns the leases of a server that may be released on its behalf, with their revisions.
     fn held_by<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = (String, i64)> + 'a {
-        // One that was never heard holds a lease of our length only if it has our terms.
-        let terms =
-            if server.was_heard { server.terms() } else { self.own().and_then(Server::terms) };
-        // Each of the others may lead next, and none may pass for this one.
+        // A server that never reported can hold a lease of our duration only if it has our policy.
+        let policy =
+            if server.has_reported { server.policy() } else { self.own().and_then(Server::policy) };
+        // Any other server may lead next, so each must support fences and have a different host
+        // name.
         let is_distinct = |other: &Server| {
-            let knows_fences = other.report.is_some() || !other.was_heard;
+            let knows_fences = other.report.is_some() || !other.has_reported;
             other.id == server.id || (knows_fences && other.host() != server.host())
         };
-        let terms = terms.filter(|_| self.servers.iter().all(is_distinct));
+        let policy = policy.filter(|_| self.servers.iter().all(is_distinct));
         let is_its = move |(name, lease): &(&String, &Lease)| {
-            terms.is_some_and(|terms| terms.leases.contains(*name))
+            policy.is_some_and(|policy| policy.leases.contains(*name))
                 && lease.seconds == LEASE_SECONDS
                 && lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == server.host())
         };
         self.leases.iter().filter(is_its).map(|(name, lease)| (name.clone(), lease.revision))
     }
 
-    /// What a server does last when its board shuts down.
-    pub(super) fn farewell(&self) -> Vec<Action> {
+    /// Returns the actions that a server takes when its board shuts down.
+    pub(super) fn shutdown_actions(&self) -> Vec<Action> {
         let Some(own) = self.own() else { return Vec::new() };
         let leases: Vec<_> = self.held_by(own).filter(|_| self.run.is_empty()).collect();
         let release =
             Action::Release { board: own.name.clone(), leases: leases.clone(), fence: None };
-        let signs = self.nodes.get(own.node()).filter(|_| self.all_terms(|it| it.marks_boards));
-        let mark = signs.map(|signs| Action::mark(own.node(), signs, Some(Mark::ShutDown)));
+        let status = self.nodes.get(own.node()).filter(|_| self.all_policies(|it| it.marks_boards));
+        let mark = status.map(|status| Action::mark(own.node(), status, Some(Mark::ShutDown)));
         mark.into_iter().chain((!leases.is_empty()).then_some(release)).collect()
     }
 }
 
-/// What to do. Each names the revisions that it rests on.
+/// A change to make in the datastore. Each carries the revisions that it depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Release these leases of a board; with a fence, unless its K3s is known to have ended.
+    /// Releases these leases of a board. Also fences the board, unless its K3s is known to have
+    /// exited.
     Release { board: String, leases: Vec<(String, i64)>, fence: Option<NodeId> },
-    /// Mark a Node and its pods, or take the Node's mark away.
+    /// Marks a Node and its pods, or removes the Node's mark.
     Mark { node: String, kubelet: i64, mark: Option<Mark> },
-    /// Delete those of a Node's pods that will run elsewhere.
+    /// Deletes those pods of a Node that can safely run elsewhere.
     Evict { node: String, kubelet: i64 },
-    /// Remove the own fence: the K3s that it was made for has ended.
+    /// Removes this server's fence, because the fenced K3s has exited.
     Lift { fence: i64 },
 }
 
 impl Action {
-    fn mark(node: &str, signs: &Signs, mark: Option<Mark>) -> Self {
-        Self::Mark { node: node.to_owned(), kubelet: signs.kubelet, mark }
+    fn mark(node: &str, status: &NodeStatus, mark: Option<Mark>) -> Self {
+        Self::Mark { node: node.to_owned(), kubelet: status.kubelet, mark }
     }
 }
 
-/// Since when a value is the same, and what else was true at that moment.
+/// A map from names to values, which records the context (such as the time) of each value's last
+/// change.
 #[derive(Debug)]
-struct Since<V, T>(BTreeMap<String, (V, T)>);
+struct UnchangedSince<V, T>(BTreeMap<String, (V, T)>);
 
-impl<V, T> Default for Since<V, T> {
+impl<V, T> Default for UnchangedSince<V, T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<V: PartialEq, T: Clone> Since<V, T> {
-    fn note(&mut self, values: impl IntoIterator<Item = (String, V)>, now: &T) {
+impl<V: PartialEq, T: Clone> UnchangedSince<V, T> {
+    fn record(&mut self, values: impl IntoIterator<Item = (String, V)>, now: &T) {
         let mut before = std::mem::take(&mut self.0);
         for (name, value) in values {
             let same = before.remove(&name).filter(|known| known.0 == value);
@@ -212,119 +232,147 @@ impl<V: PartialEq, T: Clone> Since<V, T> {
     }
 }
 
-impl<V: PartialEq> Since<V, Instant> {
+impl<V: PartialEq> UnchangedSince<V, Instant> {
     fn has_lasted(&self, name: &str, length: Duration, now: Instant) -> bool {
         self.of(name).is_some_and(|since| *since + length <= now)
     }
 }
 
-/// What a server remembers from one look to the next.
+/// The state that a server keeps between observations.
 #[derive(Debug, Default)]
-pub(super) struct Verdict {
-    renewed: Since<i64, Instant>,
-    /// Of servers, and of Nodes with their kubelet's last report.
-    servers_off: Since<NodeId, Instant>,
-    nodes_off: Since<i64, Instant>,
-    /// The Nodes whose boards have answered since the last blackout. The others are only late.
+pub(super) struct FailureDetector {
+    renewed: UnchangedSince<i64, Instant>,
+    /// The times since which servers and Nodes have been unreachable. A renewal of the kubelet's
+    /// lease restarts a Node's time.
+    servers_down: UnchangedSince<NodeId, Instant>,
+    nodes_down: UnchangedSince<i64, Instant>,
+    /// The Nodes that have responded since the last blackout. Any other Node may just be booting
+    /// late.
     seen: BTreeSet<String>,
     had_quorum: Option<Instant>,
-    /// The run of K3s in which each holder was first seen.
-    holders: Since<String, String>,
-    /// The own fence, and the run of K3s in which it was first seen.
+    /// The K3s run in which each lease holder was first seen.
+    holders: UnchangedSince<String, String>,
+    /// This server's fence, and the K3s run in which it was first seen.
     fence: Option<(i64, String)>,
 }
 
-impl Verdict {
-    /// What is to be done now. An action comes again until it has had its effect.
-    pub(super) fn decide(&mut self, now: Instant, look: &Look) -> Vec<Action> {
-        self.note(now, look);
+impl FailureDetector {
+    /// Returns the actions to take now. An action is returned again until it has taken effect.
+    pub(super) fn decide(&mut self, now: Instant, observation: &Observation) -> Vec<Action> {
+        self.record(now, observation);
         let mut actions = Vec::new();
-        if let Some((fence, _)) = self.fence.as_ref().filter(|(_, run)| *run != look.run) {
+        if let Some((fence, _)) = self.fence.as_ref().filter(|(_, run)| *run != observation.run) {
             actions.push(Action::Lift { fence: *fence });
         }
-        actions.extend(look.servers.iter().filter_map(|server| self.release(now, look, server)));
         actions.extend(
-            look.nodes.iter().filter_map(|(node, signs)| self.judge(now, look, node, signs)),
+            observation.servers.iter().filter_map(|server| self.release(now, observation, server)),
+        );
+        actions.extend(
+            observation
+                .nodes
+                .iter()
+                .filter_map(|(node, status)| self.decide_node(now, observation, node, status)),
         );
         actions
     }
 
-    /// The pods of this Node that can move are deleted.
+    /// Records that the pods of a Node have been deleted.
     pub(super) fn evicted(&mut self, node: &str) {
         self.seen.remove(node);
     }
 
-    /// For the own report.
-    pub(super) fn found_off(&self, now: Instant) -> BTreeSet<String> {
-        let names = self.nodes_off.0.keys();
-        names.filter(|node| self.nodes_off.has_lasted(node, OFF, now)).cloned().collect()
+    /// Returns the Nodes that this server has confirmed down, for its report.
+    pub(super) fn confirmed_down(&self, now: Instant) -> BTreeSet<String> {
+        let names = self.nodes_down.0.keys();
+        names.filter(|node| self.nodes_down.has_lasted(node, CONFIRM_AFTER, now)).cloned().collect()
     }
 
-    /// Whether a board has just fallen silent, so that the next look should come soon.
-    pub(super) fn is_in_suspense(&self, now: Instant) -> bool {
-        self.nodes_off.0.values().any(|(_, since)| now < *since + GONE)
+    /// Returns whether a board has only just stopped responding, so that the next observation
+    /// should come soon.
+    pub(super) fn is_confirming(&self, now: Instant) -> bool {
+        self.nodes_down.0.values().any(|(_, since)| now < *since + DELETE_AFTER)
     }
 
-    fn note(&mut self, now: Instant, look: &Look) {
-        let Look { servers, nodes, run, .. } = look;
-        let leases = || look.leases.iter().map(|(name, lease)| (name.clone(), lease));
-        self.renewed.note(leases().map(|(name, lease)| (name, lease.revision)), &now);
-        self.holders.note(leases().map(|(name, lease)| (name, lease.holder.clone())), run);
-        let before = self.fence.take().filter(|(fence, _)| Some(*fence) == look.fence);
-        self.fence = before.or_else(|| Some((look.fence?, run.clone())));
+    fn record(&mut self, now: Instant, observation: &Observation) {
+        let Observation { servers, nodes, run, .. } = observation;
+        let leases = || observation.leases.iter().map(|(name, lease)| (name.clone(), lease));
+        self.renewed.record(leases().map(|(name, lease)| (name, lease.revision)), &now);
+        self.holders.record(leases().map(|(name, lease)| (name, lease.holder.clone())), run);
+        let before = self.fence.take().filter(|(fence, _)| Some(*fence) == observation.fence);
+        self.fence = before.or_else(|| Some((observation.fence?, run.clone())));
 
         let voters = || servers.iter().filter(|server| server.is_voter);
-        let has_quorum = majority(voters().count()) <= voters().filter(|it| it.is_heard).count();
-        // The only server is its own quorum, also when its cable is out.
-        let own_node = look.own().map(Server::node);
-        let answering = || nodes.iter().filter(|(_, signs)| signs.reach == Reach::Answers);
+        let has_quorum =
+            majority(voters().count()) <= voters().filter(|it| it.is_reporting).count();
+        // A single server is its own quorum even when its cable is out, so it needs another Node to
+        // respond.
+        let own_node = observation.own().map(Server::node);
+        let responding =
+            || nodes.iter().filter(|(_, status)| status.reachability == Reachability::Responding);
         let is_connected = has_quorum
-            && (1 < voters().count() || answering().any(|(node, _)| Some(&**node) != own_node));
-        let off = servers.iter().filter(|server| is_connected && server.reach == Reach::Off);
-        self.servers_off.note(off.map(|server| (server.name.clone(), server.id)), &now);
-        let off = nodes.iter().filter(|(_, signs)| is_connected && signs.reach == Reach::Off);
-        self.nodes_off.note(off.map(|(node, signs)| (node.clone(), signs.kubelet)), &now);
+            && (1 < voters().count() || responding().any(|(node, _)| Some(&**node) != own_node));
+        let down = servers
+            .iter()
+            .filter(|server| is_connected && server.reachability == Reachability::Down);
+        self.servers_down.record(down.map(|server| (server.name.clone(), server.id)), &now);
+        let down = nodes
+            .iter()
+            .filter(|(_, status)| is_connected && status.reachability == Reachability::Down);
+        self.nodes_down.record(down.map(|(node, status)| (node.clone(), status.kubelet)), &now);
         if is_connected {
             self.had_quorum = Some(now);
-            self.seen.extend(answering().map(|(node, _)| node.clone()));
+            self.seen.extend(responding().map(|(node, _)| node.clone()));
         } else if self.had_quorum.is_some_and(|at| at + BLACKOUT <= now) {
             self.seen.clear();
         }
     }
 
-    fn release(&self, now: Instant, look: &Look, server: &Server) -> Option<Action> {
-        let is_lost = look.leads && self.servers_off.has_lasted(&server.name, OFF, now);
+    fn release(&self, now: Instant, observation: &Observation, server: &Server) -> Option<Action> {
+        let is_lost =
+            observation.leads && self.servers_down.has_lasted(&server.name, CONFIRM_AFTER, now);
         let is_due = |(name, _): &(String, i64)| {
             let has_ended =
-                server.is_own && self.holders.of(name).is_some_and(|run| *run != look.run);
-            self.renewed.has_lasted(name, UNRENEWED, now) && (is_lost || has_ended)
+                server.is_own && self.holders.of(name).is_some_and(|run| *run != observation.run);
+            self.renewed.has_lasted(name, LEASE_STALE_AFTER, now) && (is_lost || has_ended)
         };
-        let leases: Vec<_> = look.held_by(server).filter(is_due).collect();
+        let leases: Vec<_> = observation.held_by(server).filter(is_due).collect();
         let (board, fence) = (server.name.clone(), is_lost.then_some(server.id));
         (!leases.is_empty()).then_some(Action::Release { board, leases, fence })
     }
 
-    fn judge(&self, now: Instant, look: &Look, node: &str, signs: &Signs) -> Option<Action> {
-        let current = signs.mark.filter(|(_, at)| *at == signs.kubelet).map(|(mark, _)| mark);
+    fn decide_node(
+        &self,
+        now: Instant,
+        observation: &Observation,
+        node: &str,
+        status: &NodeStatus,
+    ) -> Option<Action> {
+        let current = status.mark.filter(|(_, at)| *at == status.kubelet).map(|(mark, _)| mark);
         let agrees = |server: &Server| {
-            let has_found = server.report.as_ref().is_some_and(|report| report.off.contains(node));
-            server.is_own || !server.is_heard || has_found
+            let has_confirmed =
+                server.report.as_ref().is_some_and(|report| report.down.contains(node));
+            server.is_own || !server.is_reporting || has_confirmed
         };
-        let is_off = self.nodes_off.has_lasted(node, OFF, now) && look.servers.iter().all(agrees);
-        let mark = |mark| Some(Action::mark(node, signs, mark));
-        if !look.all_terms(|terms| terms.marks_boards) || !(is_off || signs.goes_down) {
-            return mark(None).filter(|_| signs.mark.is_some() && current.is_none());
+        let is_down = self.nodes_down.has_lasted(node, CONFIRM_AFTER, now)
+            && observation.servers.iter().all(agrees);
+        let mark = |mark| Some(Action::mark(node, status, mark));
+        if !observation.all_policies(|policy| policy.marks_boards)
+            || !(is_down || status.is_shutting_down)
+        {
+            return mark(None).filter(|_| status.mark.is_some() && current.is_none());
         }
-        // Kubernetes evicts nothing either when most of its nodes are lost.
-        let is_alone = 2 * self.nodes_off.0.len() < look.nodes.len();
+        // Kubernetes also stops evicting when most of its nodes are unreachable.
+        let is_minority = 2 * self.nodes_down.0.len() < observation.nodes.len();
         match current {
-            _ if !look.leads => None,
-            // A kubelet that still runs calls its pods ready again.
-            _ if signs.goes_down && signs.reach == Reach::Answers => mark(Some(Mark::ShutDown)),
-            None => mark(Some(if signs.goes_down { Mark::ShutDown } else { Mark::Off })),
-            Some(Mark::Off) if is_alone && self.seen.contains(node) => {
-                let evict = || Action::Evict { node: node.to_owned(), kubelet: signs.kubelet };
-                self.nodes_off.has_lasted(node, GONE, now).then(evict)
+            _ if !observation.leads => None,
+            // A kubelet that is still running sets its pods to ready again.
+            _ if status.is_shutting_down && status.reachability == Reachability::Responding => {
+                mark(Some(Mark::ShutDown))
+            }
+            None => mark(Some(if status.is_shutting_down { Mark::ShutDown } else { Mark::Off })),
+            Some(Mark::Off) if is_minority && self.seen.contains(node) => {
+                let evict = || Action::Evict { node: node.to_owned(), kubelet: status.kubelet };
+                self.nodes_down.has_lasted(node, DELETE_AFTER, now).then(evict)
             }
             Some(Mark::Off | Mark::ShutDown) => None,
         }

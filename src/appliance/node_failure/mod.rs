@@ -1,29 +1,32 @@
-//! Tells Kubernetes what the datastore knows: which board is off, which shuts down, and which only
-//! waits for a card.
+//! Speeds up Kubernetes' reaction to a board that has lost power or is shutting down.
 //!
-//! Kubernetes' own times hold for every board that answers. For one that is found off the servers
-//! act sooner: they take its pods out of their Services, release the leases of its controllers, and
-//! delete the pods that will run elsewhere. docs/decisions.md has the argument why that is safe.
+//! Kubernetes' own timeouts apply to every board that responds. When a board is confirmed down, the
+//! servers act sooner: they take its pods out of their Services, release the leases of its
+//! controllers, and delete the pods that can safely run elsewhere. docs/decisions.md explains why
+//! that is safe.
 //!
-//! # Shape
+//! # Structure
 //!
-//! `decision` decides about boards and leases from one look a second, and `pods` about single pods.
-//! `probe` finds out whether a board is there. [`NodeFailureController`] looks, and `writes` proposes what
-//! was decided.
+//! [`NodeFailureController`] builds an observation every second, with reachability from `probe`.
+//! `decision` turns it into actions on Nodes and leases, `pods` selects the pods to delete, and
+//! `writes` proposes the changes. `readability` detects objects that cannot be decoded.
 //!
 //! # Invariants
 //!
-//! - Nothing is marked or deleted on a board that answers any server, unless it says that it shuts
-//!   down.
-//! - A lease is released only if its holder has ended, or together with a fence for its board.
-//! - Nothing is written if the lease that the decision rests on was renewed meanwhile.
-//! - A Node's conditions are Kubernetes' own, so its tolerations run out when they would anyway.
-//! - A mark ends with the kubelet's next report.
+//! - Nothing is marked or deleted on a board that responds to any server on any probed port or
+//!   address, unless the board has announced a shutdown.
+//! - A lease is released only if its holder has exited, or together with a fence for its board.
+//! - Nothing is written if the lease that the decision depends on was renewed in the meantime.
+//! - A Node's conditions are never changed, so tolerations expire at the same time as without
+//!   k3s-server.
+//! - A mark is removed when the kubelet next renews its lease.
 
 mod controller;
 mod decision;
 mod pods;
 mod probe;
+mod readability;
 mod writes;
 
 pub use controller::{NodeFailureController, NodeSeen, NodesSeen};
+pub use readability::UnreadableObjects;

@@ -1,22 +1,23 @@
-//! Decides about single pods: which are deleted early, which wait for their board, and which have
-//! the short tolerations of former releases.
+//! Decides for a single pod whether it is deleted early, whether it has to wait for its node, and
+//! whether it has the short tolerations of an earlier release.
 
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::schema::{
-    BatchJob, Claim, NodeObject, PersistentVolume, Pod, PodVolume, ReplicaSet, StatefulSet, Taint,
-    Toleration,
+    BatchJob, Claim, Deployment, NodeObject, PersistentVolume, Pod, PodVolume, ReplicaSet,
+    StatefulSet, Taint, Toleration,
 };
 use k3s_server_k3s::objects::{Object, pod};
 
-/// What the API server gives every pod that has none for them.
-const LOST: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+/// The taints for which the API server adds default tolerations to every pod.
+const NODE_FAILURE_TAINTS: [&str; 2] =
+    ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 const DEFAULT_SECONDS: i64 = 300;
 
-/// What release 0.2.0 had it give instead.
-const FORMER_SECONDS: i64 = 12;
+/// The default toleration that release 0.2.0 configured.
+const LEGACY_SECONDS: i64 = 12;
 
-/// Finds a stored value by its key.
+/// A lookup of stored values by key.
 pub(super) struct Objects<'a>(pub(super) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
 
 impl Objects<'_> {
@@ -24,7 +25,7 @@ impl Objects<'_> {
         T::read(&(self.0)(&T::key(path))?)
     }
 
-    /// The tolerations that its controller gives a pod. `None`: that is not known.
+    /// Returns the tolerations in the pod template of a pod's controller, if that can be read.
     fn template_of(&self, pod: &Pod) -> Option<Vec<Toleration>> {
         let owner = pod.controller()?;
         let path = pod.path_of(&owner.name);
@@ -37,24 +38,38 @@ impl Objects<'_> {
         Some(template.spec.tolerations)
     }
 
-    /// Whether a volume keeps a pod's successor from running elsewhere, or has its data.
-    fn is_tied(&self, pod: &Pod) -> bool {
+    /// Returns whether a pod has a volume that its replacement could not use on another node.
+    fn has_node_bound_volume(&self, pod: &Pod) -> bool {
         let is_shared = |claim: &str| {
             let name = self.get::<Claim>(&pod.path_of(claim))?.spec.volume_name;
             let spec = self.get::<PersistentVolume>(&name)?.spec;
             let is_local = spec.affinity.required.is_some() || spec.source != Default::default();
             Some(!is_local && spec.access_modes.iter().any(|mode| mode.ends_with("Many")))
         };
-        let ties = |PodVolume { source }: &PodVolume| match &source.claim {
+        let ties = |PodVolume { source, .. }: &PodVolume| match &source.claim {
             Some(claim) => is_shared(&claim.name) != Some(true),
             None => *source == Default::default(),
         };
         pod.spec.volumes.iter().any(ties)
     }
 
-    /// Whether it helps to delete a pod of a board that is off. `nodes` are those that are there,
-    /// and `neighbours` has, for each pod that runs, the uid of its controller and its Node.
-    pub(super) fn moves(
+    /// Returns whether two copies of a pod must not overlap. A board that only lost its network
+    /// keeps running a deleted pod until its kubelet reconnects, and then for the grace period.
+    fn must_run_once(&self, pod: &Pod, set: &ReplicaSet) -> bool {
+        let mut owners = set.metadata.owners.iter();
+        let owner = owners.find(|owner| owner.is_controller && owner.kind == "Deployment");
+        let stored = owner.and_then(|owner| (self.0)(&Deployment::key(&pod.path_of(&owner.name))));
+        // A Deployment that cannot be decoded may use `Recreate`.
+        let uses_recreate = stored.is_some_and(|value| {
+            Deployment::read(&value).is_none_or(|it| it.spec.strategy.kind == "Recreate")
+        });
+        uses_recreate || (set.spec.replicas.unwrap_or(1) <= 1 && pod.has_writable_volume())
+    }
+
+    /// Returns whether a pod on a failed node should be deleted before Kubernetes would evict it.
+    /// `nodes` are the remaining Nodes. `neighbours` has the controller uid and the Node name of
+    /// every running pod.
+    pub(super) fn is_deleted_early(
         &self,
         pod: &Pod,
         nodes: &[NodeObject],
@@ -66,67 +81,70 @@ impl Objects<'_> {
         let set = self.get::<ReplicaSet>(&pod.path_of(&owner.name));
         let Some(set) = set.filter(|set| set.metadata.uid == owner.uid) else { return false };
         let successor = &set.spec.template.spec;
-        let is_given =
-            |it: &Toleration| matches!(it.seconds, Some(DEFAULT_SECONDS | FORMER_SECONDS));
-        let has_room = |node: &NodeObject| {
+        let is_default =
+            |it: &Toleration| matches!(it.seconds, Some(DEFAULT_SECONDS | LEGACY_SECONDS));
+        let has_no_conflict = |node: &NodeObject| {
             let place = [owner.uid.clone(), node.metadata.name.clone()];
             successor.affinity.pod_anti.required.is_empty() || !neighbours.contains(&place)
         };
         !pod.has_ended()
-            && !successor.tolerations.iter().any(is_for_a_lost_node)
-            && pod.spec.tolerations.iter().filter(|it| is_for_a_lost_node(it)).all(is_given)
-            && !self.is_tied(pod)
+            && !successor.tolerations.iter().any(tolerates_node_failure)
+            && pod.spec.tolerations.iter().filter(|it| tolerates_node_failure(it)).all(is_default)
+            && !self.has_node_bound_volume(pod)
+            && !self.must_run_once(pod, &set)
             && successor.affinity.pod.required.is_empty()
-            && nodes.iter().any(|node| node.takes(successor) && has_room(node))
+            && nodes.iter().any(|node| node.takes(successor) && has_no_conflict(node))
     }
 
-    /// Whether a pod of a dead board gets no successor that can run, however long one waits.
-    pub(super) fn waits(&self, pod: &Pod) -> bool {
+    /// Returns whether a pod on a failed node never gets a replacement that can run.
+    pub(super) fn waits_for_node(&self, pod: &Pod) -> bool {
         match pod.controller().map(|owner| owner.kind.as_str()) {
             _ if pod.has_ended() => false,
             Some("DaemonSet" | "Node") => false,
             Some("StatefulSet") | None => true,
             Some(_) => {
-                pod.spec.volumes.iter().any(|it| it.source.claim.is_some()) && self.is_tied(pod)
+                pod.spec.volumes.iter().any(|it| it.source.claim.is_some())
+                    && self.has_node_bound_volume(pod)
             }
         }
     }
 
-    /// A stored pod with Kubernetes' own tolerations in place of the former ones. `None`: it has
-    /// none, or they are its owner's.
-    pub(super) fn mended(&self, value: &[u8]) -> Option<Vec<u8>> {
+    /// Returns a stored pod with Kubernetes' default tolerations in place of the legacy ones.
+    /// Returns `None` if it has none, or if the user chose them.
+    pub(super) fn with_default_tolerations(&self, value: &[u8]) -> Option<Vec<u8>> {
         let is_short = |it: &Toleration| {
-            it.seconds == Some(FORMER_SECONDS)
+            it.seconds == Some(LEGACY_SECONDS)
                 && it.operator == "Exists"
-                && LOST.contains(&&*it.key)
+                && NODE_FAILURE_TAINTS.contains(&&*it.key)
         };
         let read = Pod::read(value).filter(|read| read.spec.tolerations.iter().any(is_short))?;
         let template = self.template_of(&read);
-        let is_owners = |it: &Toleration| match &template {
+        let is_user_defined = |it: &Toleration| match &template {
             Some(template) => template.contains(it),
             None => read.metadata.annotations.values().any(|applied| applied.contains(&it.key)),
         };
-        pod::tolerating(value, |it| is_short(it) && !is_owners(it), DEFAULT_SECONDS)
+        pod::tolerating(value, |it| is_short(it) && !is_user_defined(it), DEFAULT_SECONDS)
     }
 }
 
-fn is_for_a_lost_node(toleration: &Toleration) -> bool {
+fn tolerates_node_failure(toleration: &Toleration) -> bool {
     let taint =
         |key: &str| Taint { key: key.into(), effect: "NoExecute".into(), ..Taint::default() };
-    LOST.iter().any(|key| toleration.tolerates(&taint(key)))
+    NODE_FAILURE_TAINTS.iter().any(|key| toleration.tolerates(&taint(key)))
 }
 
 #[cfg(test)]
 mod tests {
+    use k3s_server_k3s::objects::schema::{NfsVolume, PodSpec, PodVolumeSource};
     use k3s_server_k3s::objects::stored::*;
-    use prost::Message as _;
 
     use super::*;
 
-    /// The pod and the ReplicaSet of `web`, a claim's volume, and the Nodes that are there.
+    /// The pod, ReplicaSet and Deployment of `web`, the volume of a claim, and the remaining Nodes.
     struct Case {
         pod: Pod,
         set: ReplicaSet,
+        deployment: Vec<u8>,
         volume: &'static [u8],
         nodes: Vec<NodeObject>,
         neighbours: BTreeSet<[String; 2]>,
@@ -136,15 +154,28 @@ mod tests {
         T::read(value).unwrap()
     }
 
+    fn encoded(object: &impl prost::Message) -> Vec<u8> {
+        let mut value = b"k8s\0".to_vec();
+        prost::encoding::bytes::encode(2, &object.encode_to_vec(), &mut value);
+        value
+    }
+
+    fn deployment(strategy: &str) -> Vec<u8> {
+        let mut deployment = Deployment::default();
+        deployment.spec.strategy.kind = strategy.to_owned();
+        encoded(&deployment)
+    }
+
     impl Case {
-        fn judged(change: fn(&mut Self)) -> (bool, bool) {
+        fn decided(change: fn(&mut Self)) -> (bool, bool) {
             let (pod, set, nodes) = (read(POD), read(REPLICA_SET), vec![read(WORKER)]);
-            let mut case = Self { pod, set, volume: VOLUME, nodes, neighbours: BTreeSet::new() };
+            let (deployment, neighbours) = (deployment("RollingUpdate"), BTreeSet::new());
+            let mut case = Self { pod, set, deployment, volume: VOLUME, nodes, neighbours };
             change(&mut case);
-            let mut set = b"k8s\0".to_vec();
-            prost::encoding::bytes::encode(2, &case.set.encode_to_vec(), &mut set);
+            let set = encoded(&case.set);
             let stored = [
                 (ReplicaSet::PREFIX, &set[..]),
+                (Deployment::PREFIX, &case.deployment),
                 (Claim::PREFIX, CLAIM),
                 (PersistentVolume::PREFIX, case.volume),
             ];
@@ -153,19 +184,34 @@ mod tests {
                 Some(found?.1.to_vec().into())
             };
             let objects = Objects(&get);
-            (objects.moves(&case.pod, &case.nodes, &case.neighbours), objects.waits(&case.pod))
+            (
+                objects.is_deleted_early(&case.pod, &case.nodes, &case.neighbours),
+                objects.waits_for_node(&case.pod),
+            )
         }
 
         fn claims(&mut self) {
-            self.pod.spec.volumes = read::<Pod>(FILES_POD).spec.volumes;
+            let files = read::<Pod>(FILES_POD).spec;
+            (self.pod.spec.volumes, self.pod.spec.containers) = (files.volumes, files.containers);
         }
 
-        fn keeps_apart(&mut self) {
+        fn shares(&mut self, replicas: i32) -> &mut PodSpec {
+            self.claims();
+            (self.volume, self.set.spec.replicas) = (SHARED_VOLUME, Some(replicas));
+            &mut self.pod.spec
+        }
+
+        fn mounts_nfs(&mut self, read_only: bool) {
+            let nfs = Some(NfsVolume { read_only });
+            self.shares(1).volumes[0].source = PodVolumeSource { nfs, ..Default::default() };
+        }
+
+        fn adds_anti_affinity(&mut self) {
             self.set.spec.template.spec.affinity.pod_anti = picky().affinity.pod_anti;
         }
     }
 
-    fn picky() -> k3s_server_k3s::objects::schema::PodSpec {
+    fn picky() -> PodSpec {
         read::<ReplicaSet>(PICKY_REPLICA_SET).spec.template.spec
     }
 
@@ -181,43 +227,78 @@ mod tests {
             ("a StatefulSet's", |it| it.pod.metadata.owners[0].kind = "StatefulSet".into(), WAITS),
             ("a Job's", |it| it.pod.metadata.owners[0].kind = "Job".into(), STAYS),
             ("a DaemonSet's", |it| it.pod.metadata.owners[0].kind = "DaemonSet".into(), STAYS),
-            ("of a former ReplicaSet", |it| it.set.metadata.uid.clear(), STAYS),
+            ("of a deleted ReplicaSet", |it| it.set.metadata.uid.clear(), STAYS),
             ("with a local volume", Case::claims, WAITS),
-            ("with a shared volume", |it| (it.volume, _) = (SHARED_VOLUME, it.claims()), MOVES),
+            ("with a shared volume", |it| _ = it.shares(2), MOVES),
             ("with a hostPath", |it| it.pod.spec.volumes = picky().volumes, STAYS),
             (
                 "with a toleration",
                 |it| it.set.spec.template.spec.tolerations = picky().tolerations,
                 STAYS,
             ),
-            ("with the owner's default", |it| it.pod.spec.tolerations[0].seconds = Some(60), STAYS),
+            (
+                "with a custom default toleration",
+                |it| it.pod.spec.tolerations[0].seconds = Some(60),
+                STAYS,
+            ),
             (
                 "bound to servers",
                 |it| it.set.spec.template.spec.affinity.node = picky().affinity.node,
                 STAYS,
             ),
             ("without another node", |it| it.nodes[0].spec.unschedulable = true, STAYS),
-            ("one a node", Case::keeps_apart, MOVES),
+            ("with anti-affinity", Case::adds_anti_affinity, MOVES),
             (
-                "one on every node",
+                "with anti-affinity, and a replica on every node",
                 |it| {
-                    it.keeps_apart();
+                    it.adds_anti_affinity();
                     it.neighbours.insert([it.set.metadata.uid.clone(), "pi-4".into()]);
                 },
                 STAYS,
             ),
         ];
         for (what, change, expected) in cases {
-            assert_eq!(Case::judged(change), expected, "{what}");
+            assert_eq!(Case::decided(change), expected, "{what}");
         }
     }
 
     #[test]
-    fn former_tolerations_are_mended_and_the_owners_stay() {
+    fn pod_that_must_not_run_twice_is_left_to_kubernetes() {
+        type Change = fn(&mut Case);
+        let cases: [(&str, Change, bool); 9] = [
+            ("Recreate", |it| it.deployment = deployment("Recreate"), false),
+            ("an encrypted Deployment", |it| it.deployment = b"k8s:enc:".into(), false),
+            ("the only writer of a claim", |it| _ = it.shares(1), false),
+            ("one of two writers", |it| _ = it.shares(2), true),
+            ("the only writer of an NFS export", |it| it.mounts_nfs(false), false),
+            ("a read-only NFS export", |it| it.mounts_nfs(true), true),
+            (
+                "a read-only claim",
+                |it| it.shares(1).volumes[0].source.claim.as_mut().unwrap().read_only = true,
+                true,
+            ),
+            ("a read-only mount", |it| it.shares(1).containers[0].mounts[0].read_only = true, true),
+            (
+                "a read-only mount, and an init container that writes",
+                |it| {
+                    let spec = it.shares(1);
+                    spec.init_containers = spec.containers.clone();
+                    spec.containers[0].mounts[0].read_only = true;
+                },
+                false,
+            ),
+        ];
+        for (what, change, is_deleted) in cases {
+            assert_eq!(Case::decided(change), (is_deleted, false), "{what}");
+        }
+    }
+
+    #[test]
+    fn legacy_tolerations_are_reset_and_custom_ones_are_kept() {
         let seconds = |pod: &[u8], set: &'static [u8]| {
-            let mended = Objects(&|_| Some(set.into())).mended(pod)?;
-            assert_eq!(Objects(&|_| Some(set.into())).mended(&mended), None);
-            Some(read::<Pod>(&mended).spec.tolerations.iter().flat_map(|it| it.seconds).collect())
+            let reset = Objects(&|_| Some(set.into())).with_default_tolerations(pod)?;
+            assert_eq!(Objects(&|_| Some(set.into())).with_default_tolerations(&reset), None);
+            Some(read::<Pod>(&reset).spec.tolerations.iter().flat_map(|it| it.seconds).collect())
         };
         assert_eq!(seconds(POD, REPLICA_SET), Some(vec![300, 300]));
         assert_eq!(seconds(POD, b""), Some(vec![300, 300]));

@@ -1,8 +1,9 @@
-//! Finds out whether a board is there that sends no reports: a worker, with or without this
-//! program, or a server that was not heard since the start.
+//! Probes boards that send no reports: workers, with or without k3s-server, and servers whose
+//! reports are missing.
 //!
-//! A kernel that runs answers a connection, if only by refusing it. A firewall may not, so silence
-//! counts only of a board that has answered before, or that does not even answer ARP.
+//! A running kernel responds to a TCP connection attempt, if only by refusing it. A firewall may
+//! drop the attempt, so several ports and all addresses of the Node are tried. A timeout counts as
+//! evidence only for a board that has responded before, or that does not even respond to ARP.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -14,140 +15,227 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::decision::Reach;
+use super::decision::Reachability;
 use k3s_server_base::env::Clock;
 
-/// Between two knocks.
-const INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Wi-Fi that saves power takes some hundred milliseconds.
-const PATIENCE: Duration = Duration::from_millis(700);
+/// Wi-Fi in power-saving mode can take several hundred milliseconds to respond.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Nothing listens at the first on a worker, so no journal hears of it. The kubelet's is open in a
-/// firewall that is set up for K3s.
-const PORTS: [u16; 2] = [2380, 10250];
+/// The peer port is tried first. Nothing listens there on a worker, so the probe is not logged.
+const FIRST_PORTS: [u16; 1] = [2380];
 
-/// A board to knock at.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Door {
-    pub(super) address: IpAddr,
-    /// The revision of its kubelet's lease.
+/// The ports of the kubelet and the API server, which a firewall for K3s leaves open.
+const FALLBACK_PORTS: [u16; 2] = [10250, 6443];
+
+/// The most addresses that are probed because they have a worker's MAC address.
+const ALIASES_MAX: usize = 4;
+
+/// A board to probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ProbeTarget {
+    /// The addresses of the Node. Never empty; the first one is its primary address.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The revision of the kubelet's lease.
     pub(super) kubelet: i64,
-    /// It is a server, whose port is open for the others.
+    /// Whether the board is a server, whose peer port is expected to be open.
     pub(super) is_server: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Known {
-    door: Door,
-    /// Its silence means something.
-    has_answered: bool,
-    /// The kubelet's revision at the first of the knocks that it has not answered.
-    silent_since: Option<i64>,
-    reach: Reach,
+#[derive(Clone, Debug)]
+struct ProbeState {
+    target: ProbeTarget,
+    /// Whether the board is known to respond while it runs, so that a timeout is evidence.
+    responds_when_up: bool,
+    /// The revision of the kubelet's lease at the first of the current run of timeouts.
+    kubelet_at_first_timeout: Option<i64>,
+    /// The MAC address that the primary address had when it last resolved.
+    mac: Option<String>,
+    /// Other IP addresses with that MAC address. A worker that gets a new address from DHCP appears
+    /// here as soon as it contacts this server, before its Node is updated.
+    aliases: Vec<IpAddr>,
+    reachability: Reachability,
 }
 
-impl Known {
-    const fn new(door: Door) -> Self {
-        Self { door, has_answered: door.is_server, silent_since: None, reach: Reach::Unknown }
+impl ProbeState {
+    const fn new(target: ProbeTarget) -> Self {
+        Self {
+            responds_when_up: target.is_server,
+            target,
+            kubelet_at_first_timeout: None,
+            mac: None,
+            aliases: Vec::new(),
+            reachability: Reachability::Unknown,
+        }
     }
 
-    fn note(&mut self, answers: bool, lacks_arp: bool) {
-        if answers {
-            (self.has_answered, self.silent_since, self.reach) = (true, None, Reach::Answers);
+    fn record(&mut self, has_responded: bool, arp: &ArpTable) {
+        let ProbeTarget { addresses, kubelet, is_server } = &self.target;
+        self.mac = arp.mac_of(addresses[0]).or_else(|| self.mac.take());
+        // The cluster address has the MAC address of a server for a while after that server failed.
+        let same_mac = self.mac.iter().filter(|_| !is_server).flat_map(|mac| arp.addresses_of(mac));
+        self.aliases = same_mac.filter(|it| !addresses.contains(it)).take(ALIASES_MAX).collect();
+        if has_responded {
+            (self.responds_when_up, self.kubelet_at_first_timeout) = (true, None);
+            self.reachability = Reachability::Responding;
             return;
         }
-        // A kubelet that reports behind a silent door has a firewall before it.
-        self.has_answered &=
-            *self.silent_since.get_or_insert(self.door.kubelet) == self.door.kubelet;
-        self.reach = if self.has_answered || lacks_arp { Reach::Off } else { Reach::Unknown };
+        // If the kubelet renews its lease while the probes time out, a firewall is dropping them.
+        self.responds_when_up &= self.kubelet_at_first_timeout.get_or_insert(*kubelet) == kubelet;
+        let is_down = self.responds_when_up || arp.is_unresolved(addresses[0]);
+        self.reachability = if is_down { Reachability::Down } else { Reachability::Unknown };
     }
 }
 
-/// The boards that are knocked at, by their Nodes' names.
+/// The boards that are being probed, by Node name.
 #[derive(Debug, Default)]
-pub(super) struct Knocks(Mutex<BTreeMap<String, Known>>);
+pub(super) struct Prober(Mutex<BTreeMap<String, ProbeState>>);
 
-impl Knocks {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
+impl Prober {
+    fn states(&self) -> MutexGuard<'_, BTreeMap<String, ProbeState>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Knocks at these from now on. Returns what the last knocks have shown.
-    pub(super) fn at(&self, doors: BTreeMap<String, Door>) -> BTreeMap<String, Reach> {
-        let mut known = self.known();
-        known.retain(|name, one| doors.get(name).is_some_and(|it| it.address == one.door.address));
-        for (name, door) in doors {
-            known.entry(name).or_insert(Known::new(door)).door = door;
+    /// Replaces the set of boards to probe, and returns the latest result for each.
+    pub(super) fn set_targets(
+        &self,
+        targets: BTreeMap<String, ProbeTarget>,
+    ) -> BTreeMap<String, Reachability> {
+        let mut states = self.states();
+        states.retain(|name, state| {
+            targets.get(name).is_some_and(|target| target.addresses == state.target.addresses)
+        });
+        for (name, target) in targets {
+            let state = states.entry(name).or_insert_with(|| ProbeState::new(target.clone()));
+            state.target = target;
         }
-        known.iter().map(|(name, one)| (name.clone(), one.reach)).collect()
+        states.iter().map(|(name, state)| (name.clone(), state.reachability)).collect()
     }
 
+    /// Probes all targets at a fixed interval. Never returns.
     pub(super) async fn run(&self, clock: &dyn Clock) {
         loop {
-            let pause = clock.sleep(k3s_server_base::task_health::on_the_beat(INTERVAL));
-            let addresses: Vec<_> = self.known().values().map(|one| one.door.address).collect();
-            let answers = join_all(addresses.iter().copied().map(answers)).await;
-            let neighbours = match answers.contains(&false) {
-                true => std::fs::read_to_string("/proc/net/arp").unwrap_or_default(),
-                false => String::new(),
-            };
-            for one in self.known().values_mut() {
-                let address = one.door.address;
-                if let Some(at) = addresses.iter().position(|knocked| *knocked == address) {
-                    one.note(answers[at], lacks_arp(&neighbours, address));
+            let interval = clock.sleep(k3s_server_base::task_health::on_the_beat(PROBE_INTERVAL));
+            let probed = self.states().clone();
+            let results = join_all(probed.values().map(|state| async {
+                responds(&state.target.addresses).await || responds(&state.aliases).await
+            }))
+            .await;
+            if !probed.is_empty() {
+                let arp = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
+                let (arp, mut states) = (ArpTable::parse(&arp), self.states());
+                for ((name, old), has_responded) in probed.iter().zip(results) {
+                    let is_same =
+                        |it: &&mut ProbeState| it.target.addresses == old.target.addresses;
+                    if let Some(state) = states.get_mut(name).filter(is_same) {
+                        state.record(has_responded, &arp);
+                    }
                 }
             }
-            pause.await;
+            interval.await;
         }
     }
 }
 
-async fn answers(address: IpAddr) -> bool {
-    for port in PORTS {
-        match timeout(PATIENCE, TcpStream::connect((address, port))).await {
-            Ok(Ok(_open)) => return true,
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
-            Ok(Err(_)) | Err(_) => {}
+/// Returns whether any of the addresses accepts or refuses a connection on any probed port.
+async fn responds(addresses: &[IpAddr]) -> bool {
+    let connect = async |address: IpAddr, port: u16| match timeout(
+        CONNECT_TIMEOUT,
+        TcpStream::connect((address, port)),
+    )
+    .await
+    {
+        Ok(Ok(_stream)) => true,
+        Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
+        Err(_elapsed) => false,
+    };
+    for ports in [&FIRST_PORTS[..], &FALLBACK_PORTS] {
+        let mut attempts = Vec::new();
+        for address in addresses {
+            for port in ports {
+                attempts.push(connect(*address, *port));
+            }
+        }
+        if join_all(attempts).await.contains(&true) {
+            return true;
         }
     }
     false
 }
 
-/// Whether the kernel has asked for the address on its own network, and got no answer.
-fn lacks_arp(table: &str, address: IpAddr) -> bool {
-    let address = address.to_string();
-    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let flags: Vec<_> = rows.filter(|row| row.first() == Some(&&*address)).collect();
-    !flags.is_empty() && flags.iter().all(|row| row.get(2) == Some(&"0x0"))
+/// The kernel's IPv4 neighbours, each with its MAC address unless resolution has failed.
+struct ArpTable(Vec<(IpAddr, Option<String>)>);
+
+impl ArpTable {
+    fn parse(text: &str) -> Self {
+        let row = |line: &str| {
+            let columns: Vec<_> = line.split_whitespace().collect();
+            let [address, _, flags, mac, ..] = columns[..] else { return None };
+            Some((address.parse().ok()?, (flags != "0x0").then(|| mac.to_owned())))
+        };
+        Self(text.lines().filter_map(row).collect())
+    }
+
+    fn mac_of(&self, address: IpAddr) -> Option<String> {
+        self.0.iter().filter(|row| row.0 == address).find_map(|row| row.1.clone())
+    }
+
+    fn addresses_of(&self, mac: &str) -> impl Iterator<Item = IpAddr> {
+        self.0.iter().filter(move |row| row.1.as_deref() == Some(mac)).map(|row| row.0)
+    }
+
+    /// Returns whether the kernel has sent ARP requests for the address and received no reply.
+    fn is_unresolved(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|row| row.0 == address) && self.mac_of(address).is_none()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn silence_counts_only_where_no_firewall_explains_it() {
-        let door = Door { address: [10, 0, 0, 4].into(), kubelet: 1, is_server: false };
-        let mut worker = Known::new(door);
-        let mut see = |answers, lacks_arp, kubelet| {
-            worker.door.kubelet = kubelet;
-            worker.note(answers, lacks_arp);
-            worker.reach
-        };
-        assert_eq!(see(false, false, 1), Reach::Unknown, "it has never answered");
-        assert_eq!(see(false, true, 1), Reach::Off);
-        assert_eq!(see(true, false, 2), Reach::Answers);
-        assert_eq!(see(false, false, 3), Reach::Off);
-        assert_eq!(see(false, false, 4), Reach::Unknown, "its kubelet has reported");
+    const HEADER: &str = "IP address HW type Flags HW address Mask Device\n";
+    const RESOLVED: &str = "10.0.0.4 0x1 0x2 02:00:00:00:00:04 * eth0\n";
+    const UNRESOLVED: &str = "10.0.0.4 0x1 0x0 00:00:00:00:00:00 * eth0\n";
+    const MOVED: &str = "10.0.0.40 0x1 0x2 02:00:00:00:00:04 * eth0\n";
+    const OTHER: &str = "10.0.0.5 0x1 0x2 02:00:00:00:00:05 * eth0\n";
+
+    fn board(is_server: bool) -> ProbeState {
+        ProbeState::new(ProbeTarget {
+            addresses: vec![[10, 0, 0, 4].into()],
+            kubelet: 1,
+            is_server,
+        })
     }
 
     #[test]
-    fn only_an_address_that_was_asked_for_in_vain_lacks_arp() {
-        let table = "IP address HW type Flags HW address Mask Device\n\
-                     10.0.0.4 0x1 0x0 00:00:00:00:00:00 * eth0\n\
-                     10.0.0.40 0x1 0x2 02:00:00:00:00:04 * eth0\n";
-        let lacks = [4, 40, 5].map(|last| lacks_arp(table, [10, 0, 0, last].into()));
-        assert_eq!(lacks, [true, false, false]);
+    fn timeout_counts_only_if_no_firewall_explains_it() {
+        let mut worker = board(false);
+        for (has_responded, arp, kubelet, expected) in [
+            // The board has never responded.
+            (false, RESOLVED, 1, Reachability::Unknown),
+            (false, OTHER, 1, Reachability::Unknown),
+            (false, UNRESOLVED, 1, Reachability::Down),
+            (true, RESOLVED, 2, Reachability::Responding),
+            (false, RESOLVED, 3, Reachability::Down),
+            // The kubelet has renewed its lease during the timeouts.
+            (false, RESOLVED, 4, Reachability::Unknown),
+        ] {
+            worker.target.kubelet = kubelet;
+            worker.record(has_responded, &ArpTable::parse(&[HEADER, arp].concat()));
+            assert_eq!(worker.reachability, expected, "{has_responded} {arp} {kubelet}");
+        }
+    }
+
+    #[test]
+    fn new_address_of_a_worker_is_found_by_its_mac_address() {
+        for (is_server, expected) in [(false, &[IpAddr::from([10, 0, 0, 40])][..]), (true, &[])] {
+            let mut board = board(is_server);
+            board.record(true, &ArpTable::parse(&[HEADER, RESOLVED, OTHER].concat()));
+            assert!(board.aliases.is_empty());
+            board.record(false, &ArpTable::parse(&[HEADER, UNRESOLVED, MOVED, OTHER].concat()));
+            assert_eq!(board.aliases, expected);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out what was decided, in the datastore.
+//! Writes the failover actions to the datastore.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,25 +25,26 @@ use k3s_server_store::apply::Reply;
 use k3s_server_store::command::{Class, Command, lease_id_from};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// What is not written by then is decided again.
+/// The timeout of a write. An action that times out is decided again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pods that are written at once.
+/// The number of pods that are written concurrently.
 const BATCH: usize = 32;
 
-/// A fence outlasts the lease, counted from the latest moment at which its holder can hear that its
-/// last renewal was written.
+/// The lifetime of a fence. It outlasts the lease, counted from the latest moment at which the
+/// holder can learn that its last renewal succeeded.
 const FENCE_SECONDS: u64 = LEASE_SECONDS + limits::WRITE_WAIT_MAX.as_secs();
 
-/// The namespaces of the controllers' leases, and of the kubelets'.
+/// The namespaces of the controllers' leases and of the kubelets' leases.
 pub(super) const CONTROLLERS: &str = "kube-system/";
 pub(super) const KUBELETS: &str = "kube-node-lease/";
 
-/// A mark is a taint that keeps new pods away. Its value is the revision of the kubelet's lease.
+/// The key prefix of the `NoSchedule` taint that marks a Node. Its value is the revision of the
+/// kubelet's lease.
 const MARKS: &str = "board.k3s-server.io/";
 const KINDS: [(Mark, &str); 2] = [(Mark::Off, "off"), (Mark::ShutDown, "shut-down")];
 
-/// The mark of a Node, with its revision.
+/// Returns the mark of a Node, with its lease revision.
 pub(super) fn mark_of(node: &NodeObject) -> Option<(Mark, i64)> {
     node.spec.taints.iter().find_map(|taint| {
         let kind = taint.key.strip_prefix(MARKS)?;
@@ -58,7 +59,7 @@ fn taint(mark: Mark, kubelet: i64) -> Option<Taint> {
     Some(Taint { key, value, effect: "NoSchedule".to_owned() })
 }
 
-/// Shows `see` every pod that has changed since a revision, with the objects beside it.
+/// Calls `see` for every pod that has changed since a revision, with a lookup for related objects.
 pub(super) fn each_pod(
     view: &ReadTxn,
     since: i64,
@@ -72,14 +73,14 @@ pub(super) fn each_pod(
     })
 }
 
-/// The datastore of this server. Where a method returns `None`, something has changed or the
-/// outcome is unknown.
+/// Access to this server's datastore. A method returns `None` if an object has changed in the
+/// meantime, or if the outcome is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct Writer(pub(super) raft::Node);
 
 impl Writer {
-    /// On another thread: a block may have to come from the card. A store that cannot be read stops
-    /// the node by its own channel.
+    /// Reads on a blocking thread, because the data may have to come from the card. Errors are
+    /// dropped here: a store that cannot be read stops the node by itself.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadTxn) -> Result<T, StoreError> + Send + 'static,
@@ -88,7 +89,8 @@ impl Writer {
         tokio::task::spawn_blocking(move || read(&store.read()?)).await.ok()?.ok()
     }
 
-    /// One transaction: there is no release without its fence, and no fence without a release.
+    /// Releases leases and creates the fence in one transaction, so that neither happens without
+    /// the other.
     pub(super) async fn release(
         &self,
         board: &str,
@@ -113,7 +115,7 @@ impl Writer {
             txn.success.push(RequestOp { request: Some(Request::RequestPut(fence)) });
         }
         self.write(txn).await?;
-        let why = if fence.is_some() { "answers nothing" } else { "has ended its K3s" };
+        let why = if fence.is_some() { "is not responding" } else { "has stopped its K3s" };
         let names = leases.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
         announce!(EventId::LeaseReleased, { fields::BY } = %board, "{board} {why}: released its lease of {names}");
         Some(())
@@ -123,11 +125,12 @@ impl Writer {
         let key = fence::key(self.0.status().node);
         let stored = KeyValue { key, mod_revision: revision, ..KeyValue::default() };
         self.write(unless_changed(&stored, ObjectChange::Delete)).await?;
-        tracing::info!("the K3s that was fenced has ended: the next one may write");
+        tracing::info!("the K3s that was fenced has ended; the fence is removed");
         Some(())
     }
 
-    /// The pods first: a Node that has its mark is not looked at again.
+    /// Sets or removes the mark of a Node. The pods are written first, because a marked Node is not
+    /// processed again.
     pub(super) async fn mark(&self, name: &str, kubelet: i64, mark: Option<Mark>) -> Option<()> {
         let (here, now) = (name.to_owned(), self.now());
         let (pods, stored) = self
@@ -149,10 +152,10 @@ impl Writer {
             node::tainted(&stored.value, MARKS, mark.and_then(|it| taint(it, kubelet)).as_ref());
         self.replace(vec![(stored, tainted?)], Some((name, kubelet))).await?;
         let why = match mark {
-            Some(Mark::Off) => "answers nothing",
-            Some(Mark::ShutDown) => "shuts down",
+            Some(Mark::Off) => "is not responding",
+            Some(Mark::ShutDown) => "is shutting down",
             None => {
-                tracing::info!("the kubelet of {name} is back: its Node takes pods again");
+                tracing::info!("the kubelet of {name} is reporting again; its Node accepts pods");
                 return Some(());
             }
         };
@@ -166,26 +169,31 @@ impl Writer {
 
     pub(super) async fn evict(&self, name: &str, kubelet: i64) -> Option<()> {
         let (here, now) = (name.to_owned(), self.now());
-        let (names, pods) = self.read(move |view| moving(view, &here, now)).await?;
+        let (names, pods) = self.read(move |view| pods_to_delete(view, &here, now)).await?;
         self.replace(pods, Some((name, kubelet))).await?;
         if !names.is_empty() {
             let (count, names) = (names.len(), names.join(", "));
             announce!(
                 EventId::NodeLost,
                 { fields::COUNT } = count,
-                "{name} stays off: deleted {names}, to be replaced elsewhere"
+                "{name} is still down: deleted {names}, to be replaced on other nodes"
             );
         }
         Some(())
     }
 
-    /// Mends the pods that have changed since a revision. Returns the one to go on from.
-    pub(super) async fn mend_tolerations(&self, since: i64) -> Option<i64> {
+    /// Resets the legacy tolerations of pods that have changed since a revision. Returns the
+    /// revision to continue from.
+    pub(super) async fn reset_tolerations(&self, since: i64) -> Option<i64> {
         let (pods, revision) = self
             .read(move |view| {
                 let mut pods = Vec::new();
                 each_pod(view, since, &mut |objects, _, stored| {
-                    pods.extend(objects.mended(&stored.value).map(|mended| (stored, mended)));
+                    pods.extend(
+                        objects
+                            .with_default_tolerations(&stored.value)
+                            .map(|reset| (stored, reset)),
+                    );
                 })?;
                 Ok((pods, view.revision().get()))
             })
@@ -194,13 +202,15 @@ impl Writer {
         self.replace(pods, None).await?;
         if 0 < count {
             tracing::info!(
-                "{count} pods stay on a lost node for Kubernetes' 300 s again, not 12 s"
+                "changed the node failure tolerations of {count} pods from 12 s back to \
+                 Kubernetes' default of 300 s"
             );
         }
         Some(revision)
     }
 
-    /// Writes each of these, unless it has changed or a Node's kubelet has reported.
+    /// Writes each value, unless its key has changed or the kubelet of the `silent` Node has
+    /// renewed its lease.
     async fn replace(
         &self,
         all: Vec<(KeyValue, Vec<u8>)>,
@@ -239,8 +249,12 @@ impl Writer {
 
 type Changed = Vec<(KeyValue, Vec<u8>)>;
 
-/// The pods of a Node that will run elsewhere: their names, and what each becomes.
-fn moving(view: &ReadTxn, here: &str, now: i64) -> Result<(Vec<String>, Changed), StoreError> {
+/// Returns the names of the pods to delete from a Node, and their new values.
+fn pods_to_delete(
+    view: &ReadTxn,
+    here: &str,
+    now: i64,
+) -> Result<(Vec<String>, Changed), StoreError> {
     let (mut nodes, mut neighbours) = (Vec::new(), BTreeSet::new());
     each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
         nodes.extend(NodeObject::read(&stored.value).filter(|node| mark_of(node).is_none()));
@@ -252,7 +266,7 @@ fn moving(view: &ReadTxn, here: &str, now: i64) -> Result<(Vec<String>, Changed)
     let (mut names, mut pods) = (Vec::new(), Vec::new());
     each_pod(view, 0, &mut |objects, pod, stored| {
         if pod.spec.node_name == here
-            && objects.moves(&pod, &nodes, &neighbours)
+            && objects.is_deleted_early(&pod, &nodes, &neighbours)
             && let Some(deleted) = pod::deleted(&stored.value, now)
         {
             names.push(pod.path_of(&pod.metadata.name));

@@ -9,8 +9,8 @@ use super::wire::{self, METADATA};
 
 const FINALIZERS: u32 = 14;
 
-/// The object goes if its deletion has waited for that finalizer alone. `None`: it does not have
-/// the finalizer, or is encrypted.
+/// Returns the change that removes a finalizer: a deletion if the object was waiting only for this
+/// one. Returns `None` if the object does not have the finalizer, or is encrypted.
 pub fn removed(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     if wire::object(value).is_none() {
         return removed_from_json(value, finalizer);
@@ -19,11 +19,11 @@ pub fn removed(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
         object.each(METADATA, |it| it.remove(FINALIZERS, |name| name == finalizer.as_bytes()));
     })?;
     let left = Any::decode(wire::object(&freed)?).ok()?.metadata;
-    let goes = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
-    Some(if goes { ObjectChange::Delete } else { ObjectChange::Write(freed) })
+    let is_deleted = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
+    Some(if is_deleted { ObjectChange::Delete } else { ObjectChange::Write(freed) })
 }
 
-/// Custom resources are stored as JSON.
+/// Handles custom resources, which are stored as JSON.
 fn removed_from_json(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     let mut object: Json = serde_json::from_slice(value).ok()?;
     let metadata = object.get_mut("metadata")?.as_object_mut()?;

@@ -1,17 +1,17 @@
-//! Reads and changes Kubernetes' objects in the datastore, for which no K3s has to run.
+//! Reads and changes Kubernetes objects directly in the datastore, without a running K3s.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Kubernetes stores an object as protobuf, whose field numbers never change: four bytes, an
-//! envelope, and the object. [`schema`] has the fields that are read. [`node`], [`pod`], [`lease`]
-//! and [`secret`] say what they mean, and make changes with `wire`. This file finds objects, in the
-//! own store or through a connection.
+//! Kubernetes stores an object as four magic bytes and a protobuf envelope around the object. Its
+//! field numbers never change. [`schema`] declares the fields that are read. [`node`], [`pod`],
+//! [`lease`] and [`secret`] interpret them, and make changes with `wire`. This file looks up
+//! objects, in the local store or through a client connection.
 //!
 //! # Invariants
 //!
-//! - A change leaves every other field as it is, also one that this release does not know.
+//! - A change preserves every other field, including those that this release does not know.
 //! - An object is written only if it has not changed since it was read.
-//! - What cannot be read, such as an encrypted object, is left alone.
+//! - An object that cannot be decoded, such as an encrypted one, is never changed.
 
 pub mod finalizer;
 pub mod lease;
@@ -38,46 +38,69 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_store::mvcc::{self, KeyRange, ReadTxn, StoreView as _};
 
-/// Objects that are read at once, and room for so many of the largest.
+/// The number of objects in one range request, and a response size that fits so many of the
+/// largest.
 const PAGE: i64 = 64;
 const PAGE_BYTES_MAX: usize = 128 << 20;
 
-/// A kind of object.
+/// A kind of Kubernetes object.
 pub trait Object: prost::Message + Default {
-    /// Its keys are this, then its namespace and a slash if it has one, then its name.
+    /// The key prefix. It is followed by `NAMESPACE/NAME`, or by `NAME` for a cluster-scoped
+    /// object.
     const PREFIX: &'static str;
 
-    /// The key of `NAME` or `NAMESPACE/NAME`.
+    /// Returns the key of `NAME` or `NAMESPACE/NAME`.
     fn key(path: &str) -> Bytes {
         format!("{}{path}", Self::PREFIX).into()
     }
 
-    /// From a stored value.
+    /// Decodes a stored value.
     fn read(value: &[u8]) -> Option<Self> {
         Self::decode(wire::object(value)?).ok()
     }
 
-    /// As the own store has it.
+    /// Reads an object from the local store.
     fn get(view: &ReadTxn, path: &str) -> Result<Option<Self>, mvcc::StoreError> {
         Ok(view.get(&Self::key(path), None)?.and_then(|found| Self::read(&found.value)))
     }
 }
 
-/// The first key after all that begin with a prefix that ends in a slash.
+/// Returns the first key after all keys under a prefix that ends in a slash.
 fn end_of(prefix: &str) -> Bytes {
     format!("{}0", prefix.trim_end_matches('/')).into()
 }
 
-/// Shows `see` every object of the own store below a prefix that has changed since a revision. One
-/// at a time, so that the others take no memory.
+/// Returns the range of all keys under a prefix that ends in a slash.
+pub fn range_of(prefix: &str) -> KeyRange {
+    KeyRange::Span(prefix.to_owned().into(), end_of(prefix))
+}
+
+/// Returns the first entry of the local store in `range` whose key satisfies `is_wanted`.
+pub fn find_stored(
+    view: &ReadTxn,
+    range: &KeyRange,
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> Result<Option<KeyValue>, mvcc::StoreError> {
+    let mut found = None;
+    view.visit(range, view.revision(), &mut |key, entry| {
+        if !is_wanted(key) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        found = Some(view.load(key, entry)?);
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(found)
+}
+
+/// Calls `see` for every object under a prefix in the local store that has changed since a
+/// revision. Objects are loaded one at a time to save memory.
 pub fn each_stored(
     view: &ReadTxn,
     prefix: &str,
     since: i64,
     see: &mut dyn FnMut(KeyValue),
 ) -> Result<(), mvcc::StoreError> {
-    let range = KeyRange::Span(prefix.to_owned().into(), end_of(prefix));
-    view.visit(&range, view.revision(), &mut |key, entry| {
+    view.visit(&range_of(prefix), view.revision(), &mut |key, entry| {
         if since < entry.at.main {
             see(view.load(key, entry)?);
         }
@@ -85,8 +108,8 @@ pub fn each_stored(
     })
 }
 
-/// Shows `see` every object below a prefix. With `local` as the server behind the connection has
-/// them, which needs no quorum.
+/// Calls `see` for every object under a prefix. With `local`, the read is serializable and needs no
+/// quorum.
 pub async fn each(
     connection: &ClientTarget,
     prefix: &str,
@@ -108,17 +131,18 @@ pub async fn each(
     }
 }
 
-/// What becomes of an object.
+/// A change to a stored object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObjectChange {
-    /// It gets this value.
+    /// Replaces the object with this value.
     Write(Vec<u8>),
-    /// It goes.
+    /// Deletes the object.
     Delete,
 }
 
-/// Changes one object as `decide` says of its value, and returns what `decide` has added to that.
-/// `None`: there is no such object, or nothing was to be done.
+/// Applies the change that `decide` computes from an object's value, and retries on a conflict.
+/// Returns the second result of `decide`, or `None` if the object does not exist or needs no
+/// change.
 pub async fn change<T>(
     connection: &ClientTarget,
     key: Bytes,
@@ -130,14 +154,15 @@ pub async fn change<T>(
         let Some(object) = client.range(range).await?.into_inner().kvs.pop() else {
             return Ok(None);
         };
-        let Some((change, said)) = decide(&object.value) else { return Ok(None) };
+        let Some((change, result)) = decide(&object.value) else { return Ok(None) };
         if client.txn(unless_changed(&object, change)).await?.into_inner().succeeded {
-            return Ok(Some(said));
+            return Ok(Some(result));
         }
     }
 }
 
-/// That a key still has this revision; with 0, that it is not there.
+/// Returns a comparison that holds if a key still has this revision. Revision 0 means that the key
+/// does not exist.
 pub fn unchanged(key: Bytes, revision: i64) -> Compare {
     Compare {
         key,
@@ -147,7 +172,7 @@ pub fn unchanged(key: Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Makes a change, if the key is as it was read.
+/// Returns a transaction that makes a change if the key has not changed since it was read.
 pub fn unless_changed(stored: &KeyValue, change: ObjectChange) -> TxnRequest {
     let key = stored.key.clone();
     let compare = vec![unchanged(key.clone(), stored.mod_revision)];

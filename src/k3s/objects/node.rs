@@ -1,4 +1,4 @@
-//! What a Node says of itself, which pods it takes, and its changes.
+//! Queries and changes Node objects.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,8 @@ const ANNOTATIONS: u32 = 12;
 const TAINTS: u32 = 5;
 const ADDRESSES: u32 = 5;
 
-/// What K3s and the kubelet tell the cloud controller of the address.
+/// The labels and annotations through which K3s and the kubelet pass the address to the cloud
+/// controller.
 const HINTS: [&str; 2] = ["k3s.io/internal-ip", "alpha.kubernetes.io/provided-node-ip"];
 
 pub(super) fn is_ready(conditions: &[ObjectCondition]) -> bool {
@@ -20,22 +21,29 @@ pub(super) fn is_ready(conditions: &[ObjectCondition]) -> bool {
 }
 
 impl NodeObject {
-    /// As its kubelet has said last, unless the controller manager has missed that.
+    /// Returns whether the Node's `Ready` condition is true.
     pub fn is_ready(&self) -> bool {
         is_ready(&self.status.conditions)
     }
 
-    /// Whether a K3s server has registered it.
+    /// Returns whether a K3s server registered the Node.
     pub fn is_server(&self) -> bool {
         self.metadata.labels.contains_key("node-role.kubernetes.io/control-plane")
     }
 
-    /// The first internal one, which K3s' network policy controller looks for.
+    /// Returns the first internal address, which K3s' network policy controller uses.
     pub fn address(&self) -> Option<IpAddr> {
         self.status.addresses.iter().find(|one| one.key == "InternalIP")?.value.parse().ok()
     }
 
-    /// Whether the scheduler would consider it for such a pod, by its taints and labels.
+    /// Returns all internal and external IP addresses.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let addresses = self.status.addresses.iter().filter(|one| one.key.ends_with("IP"));
+        addresses.filter_map(|one| one.value.parse().ok()).collect()
+    }
+
+    /// Returns whether the scheduler would consider the Node for a pod, judging by taints and
+    /// labels.
     pub fn takes(&self, pod: &PodSpec) -> bool {
         let is_tolerated = |taint: &Taint| {
             taint.effect == "PreferNoSchedule"
@@ -67,7 +75,8 @@ impl NodeObject {
     }
 }
 
-/// A Node with this taint, or none, in place of those whose keys have the prefix.
+/// Returns the Node with all taints under `prefix` replaced by `taint`, or `None` if nothing
+/// changes.
 pub fn tainted(node: &[u8], prefix: &str, taint: Option<&Taint>) -> Option<Vec<u8>> {
     wire::edited(node, |node| {
         node.each(SPEC, |spec| {
@@ -77,8 +86,8 @@ pub fn tainted(node: &[u8], prefix: &str, taint: Option<&Taint>) -> Option<Vec<u
     })
 }
 
-/// A Node as at its registration: without addresses, and without the hints from which the cloud
-/// controller would write them again.
+/// Returns the Node without its addresses, and without the hints from which the cloud controller
+/// would restore them.
 pub fn without_addresses(node: &[u8]) -> Option<Vec<u8>> {
     let is_hint = |entry: &[u8]| Pair::decode(entry).is_ok_and(|it| HINTS.contains(&&*it.key));
     wire::edited(node, |node| {

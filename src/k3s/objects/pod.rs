@@ -1,50 +1,64 @@
-//! What a Pod says of itself, and the changes that Kubernetes' own controllers make to one.
+//! Queries Pod objects, and changes them in the same way as Kubernetes' own controllers.
 
 use prost::Message as _;
 
 use super::Object as _;
 use super::node::is_ready;
-use super::schema::{ObjectCondition, OwnerReference, Pod, Taint, Time, Toleration};
+use super::schema::{ObjectCondition, OwnerReference, Pod, PodVolume, Taint, Time, Toleration};
 use super::wire::{self, METADATA, SPEC, STATUS};
 
-/// Of `ObjectMeta`.
+/// Field numbers of `ObjectMeta`.
 const GENERATION: u32 = 7;
 const DELETION_TIMESTAMP: u32 = 9;
 const DELETION_GRACE: u32 = 10;
 
-/// Of `PodSpec`, and of its `Toleration`.
+/// Field numbers of `PodSpec` and `Toleration`.
 const TOLERATIONS: u32 = 22;
 const SECONDS: u32 = 5;
 
-/// Of `PodStatus`, and of its `PodCondition`.
+/// Field numbers of `PodStatus` and `PodCondition`.
 const CONDITIONS: u32 = 2;
 const CONDITION_STATUS: u32 = 2;
 const TRANSITION_TIME: u32 = 4;
 
 impl Pod {
-    /// `NAMESPACE/NAME` of the pod, or of another object in its namespace.
+    /// Returns `NAMESPACE/NAME` for an object in the pod's namespace.
     pub fn path_of(&self, name: &str) -> String {
         format!("{}/{name}", self.metadata.namespace)
     }
 
-    /// What replaces it.
+    /// Returns the owner that controls the pod.
     pub fn controller(&self) -> Option<&OwnerReference> {
         self.metadata.owners.iter().find(|owner| owner.is_controller)
     }
 
-    /// Whether its Services send it requests.
+    /// Returns whether the pod is ready, and so receives requests from its Services.
     pub fn is_ready(&self) -> bool {
         is_ready(&self.status.conditions)
     }
 
-    /// Whether its containers have ended for good.
+    /// Returns whether the pod has terminated permanently.
     pub fn has_ended(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+    }
+
+    /// Returns whether any container may write to a claim or an NFS export.
+    pub fn has_writable_volume(&self) -> bool {
+        let containers = || self.spec.containers.iter().chain(&self.spec.init_containers);
+        self.spec.volumes.iter().any(|PodVolume { name, source }| {
+            let mounts = containers().flat_map(|container| &container.mounts);
+            let mut mounts = mounts.filter(|mount| mount.name == *name).peekable();
+            // A volume without a mount may be used as a raw block device.
+            let is_mounted_read_only = mounts.peek().is_some() && mounts.all(|it| it.read_only);
+            let is_writable = source.claim.as_ref().is_some_and(|claim| !claim.read_only)
+                || source.nfs.as_ref().is_some_and(|nfs| !nfs.read_only);
+            is_writable && !is_mounted_read_only
+        })
     }
 }
 
 impl Toleration {
-    /// Whether it is for this taint, for however long.
+    /// Returns whether the toleration matches a taint, regardless of its duration.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         (self.effect.is_empty() || self.effect == taint.effect)
             && (self.key.is_empty() || self.key == taint.key)
@@ -56,7 +70,8 @@ fn time(seconds: i64) -> Vec<u8> {
     Time { seconds, nanos: Some(0) }.encode_to_vec()
 }
 
-/// A Pod as the controller manager leaves one on a Node that is lost. `None`: it is not ready.
+/// Returns the pod set to not ready, as the controller manager does on an unreachable Node. Returns
+/// `None` if it is not ready already.
 pub fn not_ready(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     let mark = |condition: &mut wire::Fields| {
         if is_ready(&[condition.read::<ObjectCondition>()]) {
@@ -67,8 +82,9 @@ pub fn not_ready(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     wire::edited(pod, |pod| pod.each(STATUS, |status| status.each(CONDITIONS, mark)))
 }
 
-/// A Pod as the API server leaves one that is deleted: its controller replaces it, and its kubelet
-/// ends it when it is back. `None`: it is deleted already.
+/// Returns the pod with a deletion timestamp, as the API server sets it. The controller then
+/// replaces the pod, and the kubelet stops it when it reconnects. Returns `None` if the pod is
+/// already being deleted.
 pub fn deleted(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     let read = Pod::read(pod).filter(|read| read.metadata.deletion_timestamp.is_none())?;
     let grace = read.spec.grace_seconds.max(1);
@@ -81,7 +97,7 @@ pub fn deleted(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     })
 }
 
-/// A Pod in which some tolerations last so long.
+/// Returns the pod with the duration of the selected tolerations set to `seconds`.
 pub fn tolerating(
     pod: &[u8],
     which: impl Fn(&Toleration) -> bool,

@@ -1,5 +1,6 @@
-//! The fields of Kubernetes' objects that are read, with the numbers of its `generated.proto`.
-#![allow(missing_docs, reason = "they are Kubernetes' own, under its names")]
+//! The fields of Kubernetes objects that k3s-server reads, numbered as in Kubernetes'
+//! `generated.proto`.
+#![allow(missing_docs, reason = "the fields are documented by Kubernetes")]
 
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ pub struct Json {
     pub raw: String,
 }
 
-/// Of a Node or a Pod.
+/// A `NodeCondition` or a `PodCondition`.
 #[derive(Clone, PartialEq, Message)]
 pub struct ObjectCondition {
     #[prost(string, tag = "1")]
@@ -116,7 +117,7 @@ pub struct NodeObjectStatus {
     pub addresses: Vec<Pair>,
 }
 
-/// An entry of a map, or an address with its type.
+/// A map entry, or a `NodeAddress`.
 #[derive(Clone, PartialEq, Message)]
 pub struct Pair {
     #[prost(string, tag = "1")]
@@ -161,6 +162,8 @@ impl Object for Pod {
 pub struct PodSpec {
     #[prost(message, repeated, tag = "1")]
     pub volumes: Vec<PodVolume>,
+    #[prost(message, repeated, tag = "2")]
+    pub containers: Vec<Container>,
     #[prost(int64, tag = "4")]
     pub grace_seconds: i64,
     #[prost(btree_map = "string, string", tag = "7")]
@@ -169,8 +172,32 @@ pub struct PodSpec {
     pub node_name: String,
     #[prost(message, required, tag = "18")]
     pub affinity: Affinity,
+    #[prost(message, repeated, tag = "20")]
+    pub init_containers: Vec<Container>,
     #[prost(message, repeated, tag = "22")]
     pub tolerations: Vec<Toleration>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Container {
+    #[prost(message, repeated, tag = "9")]
+    pub mounts: Vec<NamedVolume>,
+}
+
+/// A `VolumeMount` or a `PersistentVolumeClaimVolumeSource`.
+#[derive(Clone, PartialEq, Message)]
+pub struct NamedVolume {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(bool, tag = "2")]
+    pub read_only: bool,
+}
+
+/// `NFSVolumeSource`
+#[derive(Clone, PartialEq, Message)]
+pub struct NfsVolume {
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -181,14 +208,16 @@ pub struct PodStatus {
     pub conditions: Vec<ObjectCondition>,
 }
 
-/// `PersistentVolume`
+/// `Volume`
 #[derive(Clone, PartialEq, Message)]
 pub struct PodVolume {
+    #[prost(string, tag = "1")]
+    pub name: String,
     #[prost(message, required, tag = "2")]
     pub source: PodVolumeSource,
 }
 
-/// `VolumeSource`, with the kinds that every node can give a pod.
+/// `VolumeSource`, limited to the kinds that may be available on every node.
 #[derive(Clone, PartialEq, Message)]
 pub struct PodVolumeSource {
     #[prost(message, optional, tag = "2")]
@@ -196,9 +225,9 @@ pub struct PodVolumeSource {
     #[prost(message, optional, tag = "6")]
     pub secret: Option<Present>,
     #[prost(message, optional, tag = "7")]
-    pub nfs: Option<Present>,
+    pub nfs: Option<NfsVolume>,
     #[prost(message, optional, tag = "10")]
-    pub claim: Option<NamedField>,
+    pub claim: Option<NamedVolume>,
     #[prost(message, optional, tag = "16")]
     pub downward_api: Option<Present>,
     #[prost(message, optional, tag = "19")]
@@ -209,11 +238,11 @@ pub struct PodVolumeSource {
     pub image: Option<Present>,
 }
 
-/// A message of which nothing is read.
+/// A message of which only the presence matters.
 #[derive(Clone, PartialEq, Message)]
 pub struct Present {}
 
-/// A message that begins with a name or a path.
+/// A message whose first field is a name or a path.
 #[derive(Clone, PartialEq, Message)]
 pub struct NamedField {
     #[prost(string, tag = "1")]
@@ -244,7 +273,7 @@ pub struct Affinity {
     pub pod_anti: PodAffinity,
 }
 
-/// Of a Pod or a volume.
+/// A `NodeAffinity` or a `VolumeNodeAffinity`.
 #[derive(Clone, PartialEq, Message)]
 pub struct NodeAffinity {
     #[prost(message, optional, tag = "1")]
@@ -296,6 +325,28 @@ impl Object for ReplicaSet {
 }
 
 #[derive(Clone, PartialEq, Message)]
+pub struct Deployment {
+    #[prost(message, required, tag = "2")]
+    pub spec: DeploymentSpec,
+}
+
+impl Object for Deployment {
+    const PREFIX: &'static str = "/registry/deployments/";
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DeploymentSpec {
+    #[prost(message, required, tag = "4")]
+    pub strategy: DeploymentStrategy,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DeploymentStrategy {
+    #[prost(string, tag = "1")]
+    pub kind: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
 pub struct StatefulSet {
     #[prost(message, required, tag = "2")]
     pub spec: SetSpec,
@@ -305,9 +356,11 @@ impl Object for StatefulSet {
     const PREFIX: &'static str = "/registry/statefulsets/";
 }
 
-/// Of a ReplicaSet or a StatefulSet.
+/// The spec of a ReplicaSet or a StatefulSet.
 #[derive(Clone, PartialEq, Message)]
 pub struct SetSpec {
+    #[prost(int32, optional, tag = "1")]
+    pub replicas: Option<i32>,
     #[prost(message, required, tag = "3")]
     pub template: Template,
 }

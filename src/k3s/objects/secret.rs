@@ -1,4 +1,4 @@
-//! Reads a Secret of `kube-system` from the datastore, where K3s' owners may keep what leads to S3.
+//! Reads K3s' S3 settings from a Secret in `kube-system`.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +10,28 @@ use super::Object;
 use super::schema::{ConfigMap, SecretObject};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// What K3s encrypts begins like this.
+/// The prefix of an encrypted value.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
-/// A certificate authority's text, and the name of a ConfigMap that has some.
+/// The keys for a CA certificate, and for the name of a ConfigMap with CA certificates.
 const AUTHORITY: &str = "etcd-s3-endpoint-ca";
 const AUTHORITY_NAME: &str = "etcd-s3-endpoint-ca-name";
 
-/// Why a Secret says nothing.
+/// The reason why the settings could not be read.
 #[derive(Debug, Error)]
 pub enum SecretError {
-    /// There is none.
+    /// The object does not exist.
     #[error("kube-system has no {0}")]
     Missing(String),
-    /// Its key is K3s' own business.
+    /// The object is encrypted with a key that only K3s has.
     #[error(
         "{0} is encrypted (secrets-encryption), so only K3s can read it: write its settings into the configuration instead"
     )]
     Encrypted(String),
-    /// Another form, or damage.
+    /// The object has an unknown encoding, or is corrupt.
     #[error("{0} cannot be read")]
     Unreadable(String),
-    /// The datastore's part.
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -46,10 +46,11 @@ fn object<T: Object>(view: &ReadTxn, kind: &str, name: &str) -> Result<T, Secret
     T::read(&found.value).ok_or_else(|| SecretError::Unreadable(shown()))
 }
 
-/// What the Secret of this name sets, as the configuration would.
+/// Returns the S3 settings in a Secret, with the keys and values that the configuration file would
+/// have.
 pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, SecretError> {
     let SecretObject { mut data } = object(view, "secret", name)?;
-    // K3s' template has all keys, and those that are not needed stay empty.
+    // K3s' template lists all keys, and leaves the unused ones empty.
     data.retain(|_, value| !value.trim_ascii().is_empty());
     let mut authorities: Vec<Vec<u8>> = data.remove(AUTHORITY).into_iter().collect();
     if let Some(name) = data.remove(AUTHORITY_NAME) {
@@ -99,7 +100,7 @@ mod tests {
         let found = s3(&view, "s3").unwrap();
         assert_eq!(found["etcd-s3-bucket"], "backups");
         assert_eq!(found[AUTHORITY], BASE64.encode("PEM"));
-        assert!(!found.contains_key("etcd-s3-region"), "empty fields name nothing");
+        assert!(!found.contains_key("etcd-s3-region"), "empty fields are ignored");
         let error = |name| s3(&view, name).unwrap_err().to_string();
         assert_eq!(error("other"), "kube-system has no secret other");
         assert!(error("hidden").contains("only K3s can read it"));

@@ -1,4 +1,4 @@
-//! Reads and changes objects as a real K3s has stored them.
+//! Tests reading and changing objects that a real K3s has stored.
 
 use super::schema::*;
 use super::stored::*;
@@ -49,7 +49,7 @@ fn node_takes_a_pod_by_its_labels_and_taints() {
 }
 
 #[test]
-fn pod_is_marked_deleted_or_given_time_once_and_keeps_all_else() {
+fn pod_changes_are_idempotent_and_preserve_other_fields() {
     let before: Pod = read(POD);
     assert_eq!((before.is_ready(), &*before.spec.node_name), (true, "pi-2"));
     assert_eq!(before.controller().unwrap().uid, read::<ReplicaSet>(REPLICA_SET).metadata.uid);
@@ -64,10 +64,10 @@ fn pod_is_marked_deleted_or_given_time_once_and_keeps_all_else() {
     expected.metadata.deletion_timestamp = Some(Time { seconds: 130, nanos: Some(0) });
     assert_eq!((read::<Pod>(&deleted), pod::deleted(&deleted, 200)), (expected, None));
 
-    let patient = pod::tolerating(POD, |it| it.key.ends_with("unreachable"), 300).unwrap();
-    let seconds = read::<Pod>(&patient).spec.tolerations.into_iter().map(|it| it.seconds);
+    let longer = pod::tolerating(POD, |it| it.key.ends_with("unreachable"), 300).unwrap();
+    let seconds = read::<Pod>(&longer).spec.tolerations.into_iter().map(|it| it.seconds);
     assert_eq!(seconds.collect::<Vec<_>>(), [Some(12), Some(300)]);
-    assert_eq!(pod::tolerating(&patient, |_| true, 12).as_deref(), Some(POD));
+    assert_eq!(pod::tolerating(&longer, |_| true, 12).as_deref(), Some(POD));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn templates_volumes_and_leases_are_read() {
 }
 
 #[test]
-fn object_loses_one_finalizer_and_goes_only_if_it_has_waited_for_it() {
+fn removing_the_last_finalizer_deletes_a_terminating_object() {
     let protection = "kubernetes.io/pv-protection";
     let Some(ObjectChange::Write(freed)) = finalizer::removed(VOLUME, protection) else { panic!() };
     assert_eq!(read::<PersistentVolume>(&freed).spec, read::<PersistentVolume>(VOLUME).spec);
@@ -111,7 +111,7 @@ fn object_loses_one_finalizer_and_goes_only_if_it_has_waited_for_it() {
 }
 
 #[test]
-fn what_cannot_be_read_is_left_alone() {
+fn undecodable_values_are_not_changed() {
     for value in [&POD[..POD.len() - 9], b"k8s:enc:aescbc:v1:key:", b"{}", b""] {
         assert_eq!((Pod::read(value), pod::not_ready(value, 1)), (None, None));
         assert_eq!(finalizer::removed(value, "a"), None);

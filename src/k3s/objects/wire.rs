@@ -1,22 +1,23 @@
-//! Changes protobuf field by field: a derived message would drop the fields that it does not know.
+//! Edits protobuf messages field by field, because a derived message type would drop unknown
+//! fields.
 
 use prost::encoding::{self, DecodeContext, WireType};
 
-/// What a stored object begins with.
+/// The first bytes of a stored object.
 const MAGIC: &[u8] = b"k8s\0";
 
-/// The envelope's field with the object.
+/// The field of the envelope that holds the object.
 const RAW: u32 = 2;
 
-/// The fields that every object has.
+/// The numbers of the fields that every object has.
 pub(super) const METADATA: u32 = 1;
 pub(super) const SPEC: u32 = 2;
 pub(super) const STATUS: u32 = 3;
 
-/// The number of each field, and its bytes as they are stored.
+/// A message as a list of field numbers, each with the encoded field.
 pub(super) struct Fields(Vec<(u32, Vec<u8>)>);
 
-/// The next field: its number, its bytes, and of those its content.
+/// Consumes the next field, and returns its number, its whole encoding and its content.
 fn next<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
     let whole = *rest;
     let (number, kind) = encoding::decode_key(rest).ok()?;
@@ -32,13 +33,14 @@ fn content(mut field: &[u8]) -> &[u8] {
     next(&mut field).map_or(&[], |(_, _, content)| content)
 }
 
-/// The object in a stored value. `None`: it is JSON, or encrypted.
+/// Returns the object inside a stored value, or `None` if the value is JSON or encrypted.
 pub(super) fn object(value: &[u8]) -> Option<&[u8]> {
     let mut rest = value.strip_prefix(MAGIC)?;
     std::iter::from_fn(|| next(&mut rest)).find(|field| field.0 == RAW).map(|field| field.2)
 }
 
-/// The stored value with its object changed. `None`: it cannot be read, or stays as it is.
+/// Returns the stored value with its object edited, or `None` if it cannot be decoded or does not
+/// change.
 pub(super) fn edited(value: &[u8], edit: impl Fn(&mut Fields)) -> Option<Vec<u8>> {
     let mut envelope = Fields::split(value.strip_prefix(MAGIC)?)?;
     envelope.each(RAW, edit);
@@ -58,12 +60,12 @@ impl Fields {
         self.0.iter().flat_map(|(_, whole)| whole).copied().collect()
     }
 
-    /// These fields as a message of the schema.
+    /// Decodes the fields as a message of the schema.
     pub(super) fn read<T: prost::Message + Default>(&self) -> T {
         T::decode(&self.joined()[..]).unwrap_or_default()
     }
 
-    /// Changes every message in the fields with this number.
+    /// Edits every nested message with this field number.
     pub(super) fn each(&mut self, number: u32, edit: impl Fn(&mut Self)) {
         for (_, whole) in self.0.iter_mut().filter(|field| field.0 == number) {
             let Some(mut inner) = Self::split(content(whole)) else { continue };
@@ -73,18 +75,18 @@ impl Fields {
         }
     }
 
-    /// Removes the fields with this number for whose content `goes` holds.
-    pub(super) fn remove(&mut self, number: u32, goes: impl Fn(&[u8]) -> bool) {
-        self.0.retain(|(found, whole)| *found != number || !goes(content(whole)));
+    /// Removes the fields with this number whose content satisfies `is_removed`.
+    pub(super) fn remove(&mut self, number: u32, is_removed: impl Fn(&[u8]) -> bool) {
+        self.0.retain(|(found, whole)| *found != number || !is_removed(content(whole)));
     }
 
-    /// Adds text or a message, in the API server's own order: it takes equal bytes for an update
-    /// that changes nothing.
+    /// Adds a string or message field in the order that the API server uses, because it detects a
+    /// no-op update by comparing bytes.
     pub(super) fn add(&mut self, number: u32, content: impl Into<Vec<u8>>) {
         encoding::bytes::encode(number, &content.into(), self.insert(number));
     }
 
-    /// The same in place of what is there.
+    /// Replaces all fields with this number by one string or message field.
     pub(super) fn set(&mut self, number: u32, content: impl Into<Vec<u8>>) {
         self.remove(number, |_| true);
         self.add(number, content);
