@@ -114,3 +114,30 @@ fn operator_settings_survive_the_removal() {
     assert_eq!(queue(&board, "mmcblk0"), "none 64 64 10000");
     assert_eq!(board.read("mounts"), "rw,lazytime /\n");
 }
+
+#[test]
+fn queue_length_follows_the_depth_of_the_device() {
+    for (device, file, value, requests) in [
+        ("mmcblk0", "device/cmdq_en", "0", "512"),
+        ("mmcblk0", "device/cmdq_en", "1", "8"),
+        ("sda", "device/queue_depth", "1", "512"),
+        ("sda", "device/queue_depth", "30", "8"),
+    ] {
+        let board = board(&[device]);
+        board.put(CONFIG, "storage-medium: sd\n");
+        board.put(&format!("sys/devices/{device}/mq/0/nr_tags"), "32\n");
+        board.put(&format!("sys/devices/{device}/{file}"), value);
+        board.run("card", &["apply"]);
+        assert_eq!(queue(&board, device), MADE.replace("512", requests), "{device} {value}");
+    }
+}
+
+#[test]
+fn write_back_throttling_is_turned_off_and_restored() {
+    let (board, file) = (board(&["mmcblk0"]), "sys/devices/mmcblk0/queue/wbt_lat_usec");
+    board.put(file, "2000\n");
+    board.run("card", &["apply"]);
+    assert_eq!(board.read(file), "0\n");
+    board.run("card", &["revert"]);
+    assert_eq!(board.read(file), "2000\n");
+}

@@ -16,6 +16,7 @@ use super::intake::Intake;
 use super::timeout::asked_timeout;
 use super::validate::Cost;
 use super::{ApiParts, ApiSettings};
+use k3s_server_base::env::io_priority;
 use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::Revision;
@@ -288,7 +289,8 @@ impl Api {
                 Extent::ManyKeys => {
                     let slot = self.scan_slot(call).await?;
                     let (view, read) = (self.view(freshness)?, read.clone());
-                    scan(slot, move || (read(&view, &meter), view.revision(), meter)).await?
+                    let read = move || (read(&view, &meter), view.revision(), meter);
+                    scan(slot, || io_priority::for_client(read)).await?
                 }
             };
             match found {
@@ -306,7 +308,7 @@ impl Api {
     /// Reads a few keys, in this task.
     pub(super) async fn look_up<T>(&self, read: impl FnOnce() -> T) -> T {
         let _turn = self.lookups.acquire().await;
-        self.parts.node.store().beside_writer(read)
+        self.parts.node.store().beside_writer(|| io_priority::for_client(read))
     }
 
     /// Reads much for an answer of a few bytes.

@@ -1,36 +1,36 @@
-//! The result of one test of the board, and the report that all of them make.
+//! The result of one `doctor` test, and the summary of all results.
 
 use std::fmt;
 
 use k3s_server_base::wrap::hanging;
 use serde::Serialize;
 
-/// How a test ended.
+/// The outcome of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TestResult {
-    /// A fact for the reader of a bug report.
+    /// Information for the reader of a bug report.
     Info,
-    /// In order.
+    /// The test passed.
     Ok,
-    /// The test cannot be made here.
+    /// The test cannot run on this host.
     Untested,
-    /// It works, and could cause trouble.
+    /// The board works, but may cause problems.
     Warning,
-    /// K3s or the data is in danger.
+    /// K3s or the data is at risk.
     Failed,
 }
 
 /// One line of the report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DoctorFinding {
-    /// What was tested.
+    /// The name of the test.
     pub test: &'static str,
-    /// How it ended.
+    /// The outcome of the test.
     pub verdict: TestResult,
-    /// What was found.
+    /// A description of what the test found.
     pub found: String,
-    /// What to do.
+    /// The action that fixes the problem.
     pub fix: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl fmt::Display for DoctorFinding {
     }
 }
 
-/// The last line of the report.
+/// Returns the last line of the report.
 pub fn summary(findings: &[DoctorFinding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
     format!(

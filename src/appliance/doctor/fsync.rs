@@ -1,9 +1,9 @@
-//! Measures how long the card takes for a block and its fsync, beside the cards that the
+//! Measures the time for writing and syncing one block, and compares it with the cards that the
 //! benchmarks emulate.
 //!
-//! Blocks in order are what the log writes, and even a bad card is quick at them. Scattered blocks
-//! are what the file system and containerd add, and tell cards apart. The files have no name,
-//! so nothing is left of them, even after a power cut.
+//! The log writes sequential blocks, which even a bad SD card handles quickly. The file system and
+//! containerd add scattered blocks, which distinguish good cards from bad ones. The test files are
+//! unnamed, so nothing is left behind, even after a power cut.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -19,20 +19,21 @@ use super::sharing::{beside_writer, sync};
 
 const BLOCK_BYTES: usize = 4096;
 
-/// A card's erase unit. No card keeps as many of them open as the test goes through.
+/// The size of a card's erase unit. The test cycles through more units than any card keeps open.
 const UNIT_BYTES: u64 = 4 << 20;
 const UNITS: u64 = 32;
 
-/// Of each kind: with the zeros before, the test writes 12 MiB on a quiet card.
+/// The most writes of each kind. Including the initial zeros, the test writes 12 MiB.
 const WRITES_MAX: u64 = UNIT_BYTES / BLOCK_BYTES as u64;
 
-/// The test must not be what fills the card of a running server.
+/// The free space that the test requires, so that it cannot fill the card of a running server.
 const FREE_BYTES_MIN: u64 = 4 * UNITS * UNIT_BYTES;
 
-/// Only the worst cards pause so long in so short a test.
+/// The longest acceptable stall. Only the worst cards exceed it in such a short test.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A card of `bench/profiles`: its name, and the median microseconds in order and scattered.
+/// A card from `bench/profiles`: its name, and its median sequential and scattered latency in
+/// microseconds.
 type Profile = (&'static str, u64, u64);
 
 const PROFILES: [Profile; 4] = [
@@ -42,7 +43,7 @@ const PROFILES: [Profile; 4] = [
     ("worn", 5_685, 45_685),
 ];
 
-/// Times of one kind of write.
+/// The latency statistics of one kind of write.
 #[derive(Clone, Copy, Debug)]
 struct Times {
     count: usize,
@@ -61,7 +62,7 @@ impl Times {
     }
 }
 
-/// Tests the file system that holds `directory`, or will hold it, for at most about `length`.
+/// Tests the file system that holds `directory`, or will hold it, for about `length` at most.
 pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorFinding> {
     let untested = |why: &str| vec![DoctorFinding::new("fsync", TestResult::Untested, why)];
     let directory = directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."));
@@ -72,7 +73,7 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
         Ok([in_order, scattered, beside]) => vec![judge(in_order, scattered), shared(beside)],
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => untested("needs root"),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            untested("the file system cannot make or reserve a file without a name")
+            untested("the file system cannot create or preallocate an unnamed file")
         }
         Err(error) => {
             vec![DoctorFinding::new(
@@ -90,7 +91,7 @@ fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[Times; 
     let file = options.open(directory)?;
     let bytes = (UNITS * UNIT_BYTES).try_into().map_err(io::Error::other)?;
     fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
-    // As in the log, each block was written before: a first write also commits ext4's journal.
+    // Write each block once beforehand, as the log does: a first write also commits ext4's journal.
     for offset in (0..UNIT_BYTES).step_by(BLOCK_BYTES).chain((1..UNITS).map(|at| at * UNIT_BYTES)) {
         file.write_all_at(&[0; BLOCK_BYTES], offset)?;
     }
@@ -118,7 +119,7 @@ fn ms(time: Duration) -> String {
     format!("{:.1}", time.as_secs_f64() * 1e3)
 }
 
-/// No verdict: whether the settings are in force is known without a clock.
+/// Reports the latency beside a writer as information only. The card settings are checked directly.
 fn shared(Times { count, median, slowest, .. }: Times) -> DoctorFinding {
     let (median, slowest) = (ms(median), ms(slowest));
     let found = format!("{count} fsyncs beside a writer: median {median} ms, slowest {slowest} ms");
@@ -135,12 +136,12 @@ fn judge(in_order: Times, scattered: Times) -> DoctorFinding {
     for (name, left, right) in PROFILES {
         table += &row(name, &ms(Duration::from_micros(left)), &ms(Duration::from_micros(right)));
     }
-    // Half of the time of the bad card is still five times that of the typical one.
+    // Half the latency of the bad card is still five times that of the typical one.
     let [.., (_, _, bad_scattered), (_, worn_in_order, _)] = PROFILES;
     let is_slow = Duration::from_micros(bad_scattered / 2) < scattered.median
         || Duration::from_micros(worn_in_order) < in_order.median;
     let slowest = in_order.slowest.max(scattered.slowest);
-    let trouble = if is_slow {
+    let problem = if is_slow {
         "as slow as an old or worn card".to_owned()
     } else if PAUSE_MAX < slowest {
         format!("the card paused for {} ms", ms(slowest))
@@ -148,8 +149,10 @@ fn judge(in_order: Times, scattered: Times) -> DoctorFinding {
         let found = format!("quick enough in {} writes{table}", in_order.count + scattered.count);
         return DoctorFinding::new("fsync", TestResult::Ok, found);
     };
-    DoctorFinding::new("fsync", TestResult::Warning, trouble + &table)
-        .fix("repeat the test while the board is idle; if it stays so, use an A1 or A2 card")
+    DoctorFinding::new("fsync", TestResult::Warning, problem + &table).fix(
+        "repeat the test while the board is idle; if the result is the same, use an A1 or \
+             A2 card",
+    )
 }
 
 #[cfg(test)]
@@ -160,7 +163,7 @@ mod tests {
         Times::of(vec![Duration::from_micros(micros); 10])
     }
 
-    /// As `bench/src/card/latency.rs` charges a block and a flush.
+    /// The expected values follow the model in `bench/src/card/latency.rs`.
     #[test]
     fn profiles_are_those_of_the_benchmarks() {
         for (name, in_order, scattered) in PROFILES {

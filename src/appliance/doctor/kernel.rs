@@ -1,4 +1,4 @@
-//! Whether the running kernel has what K3s needs. Nothing is loaded for that.
+//! Checks that the running kernel has the features that K3s needs, without loading any module.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -9,7 +9,8 @@ use flate2::read::GzDecoder;
 
 use super::finding::{DoctorFinding, TestResult};
 
-/// Each as its module and its option: for containerd, flannel, kube-proxy and network policies.
+/// The module name and configuration option of each feature that containerd, flannel, kube-proxy or
+/// network policies need.
 const FEATURES: [(&str, &str); 15] = [
     ("overlay", "OVERLAY_FS"),
     ("bridge", "BRIDGE"),
@@ -28,7 +29,7 @@ const FEATURES: [(&str, &str); 15] = [
     ("ip_set", "IP_SET"),
 ];
 
-/// K3s' iptables needs one of these pairs. It takes the first where the kernel has it.
+/// The two packet filters that K3s' iptables can use. It prefers the first.
 const FILTERS: [[(&str, &str); 2]; 2] = [
     [("nf_tables", "NF_TABLES"), ("nft_compat", "NFT_COMPAT")],
     [("ip_tables", "IP_NF_IPTABLES"), ("iptable_nat", "IP_NF_NAT")],
@@ -37,19 +38,20 @@ const FILTERS: [[(&str, &str); 2]; 2] = [
 /// The kubelet does not start without these controllers.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
-/// The release of the running kernel.
+/// Returns the release of the running kernel.
 pub(super) fn release(root: &Path) -> String {
     let release = fs::read_to_string(root.join("proc/sys/kernel/osrelease"));
     release.unwrap_or_default().trim().to_owned()
 }
 
-/// A feature counts if it is built in, loaded, or installed as a module of the running kernel. One
-/// that the configuration calls a module does not: an upgrade may have removed the file.
+/// Checks that each feature is built in, loaded, or installed as a module of the running kernel. An
+/// `=m` in the kernel configuration is not enough, because an upgrade may have removed the module
+/// file.
 pub(super) fn features(root: &Path) -> DoctorFinding {
     let release = release(root);
     let (modules, options) = (modules(root, &release), options(root, &release));
     if modules.is_none() && options.is_none() {
-        let found = format!("neither the modules nor the configuration of {release} are here");
+        let found = format!("cannot find the modules or the configuration of kernel {release}");
         return DoctorFinding::new("kernel", TestResult::Untested, found);
     }
     let (modules, options) = (modules.unwrap_or_default(), options.unwrap_or_default());
@@ -66,8 +68,10 @@ pub(super) fn features(root: &Path) -> DoctorFinding {
         let found = format!("has the {} modules that K3s needs", FEATURES.len() + filter.len());
         return DoctorFinding::new("kernel", TestResult::Ok, found);
     }
-    DoctorFinding::new("kernel", TestResult::Failed, format!("lacks {}", missing.join(", ")))
-        .fix("reboot if the kernel was upgraded; else install a kernel that has these modules")
+    DoctorFinding::new("kernel", TestResult::Failed, format!("lacks {}", missing.join(", "))).fix(
+        "reboot if the kernel was upgraded; otherwise install a kernel that has these \
+             modules",
+    )
 }
 
 fn modules(root: &Path, release: &str) -> Option<BTreeSet<String>> {
@@ -87,7 +91,8 @@ fn options(root: &Path, release: &str) -> Option<String> {
     own.or_else(|_| fs::read_to_string(root.join(format!("boot/config-{release}")))).ok()
 }
 
-/// `memory_fix`: how the memory controller is switched on, where it is known to be off.
+/// Checks the cgroup controllers. `memory_fix` says how to enable the memory controller, if it is
+/// known to be disabled.
 pub(super) fn cgroups(root: &Path, memory_fix: Option<&str>) -> DoctorFinding {
     let offered = fs::read_to_string(root.join("sys/fs/cgroup/cgroup.controllers"));
     let found = match offered {

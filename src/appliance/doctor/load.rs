@@ -1,4 +1,5 @@
-//! Tests the power supply and the cooling: a weak supply holds its voltage until all cores work.
+//! Tests the power supply and the cooling under load. A weak supply holds its voltage until all
+//! cores are busy.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,8 +15,8 @@ use k3s_server_host::undervoltage::{PowerSupply, REMEDY};
 
 const SAMPLE: Duration = Duration::from_millis(250);
 
-/// Keeps all cores busy for `length`, where the board has the alarm. The load ends at the first
-/// sign of trouble: a brown-out is what the test is there to prevent.
+/// Keeps all cores busy for `length`, if the board has an under-voltage alarm. The load stops at
+/// the first alarm or at the throttling temperature, so that the test does not cause a brown-out.
 pub(super) fn test(
     env: &Env,
     root: &Path,
@@ -29,24 +30,24 @@ pub(super) fn test(
         return vec![supply, temperature(hardware::temperature(root), "now")];
     };
     let is_hot = || hardware::temperature(root).is_some_and(|now| THROTTLING_CELSIUS <= now);
-    let (mut dipped, mut celsius) = (false, hardware::temperature(root));
+    let (mut had_under_voltage, mut celsius) = (false, hardware::temperature(root));
     let is_loaded = !supply.is_weak() && !is_hot();
     if is_loaded {
         let end = env.clock.now() + length;
         under_load(|| {
-            while !dipped && !is_hot() && env.clock.now() < end {
+            while !had_under_voltage && !is_hot() && env.clock.now() < end {
                 thread::sleep(SAMPLE);
-                dipped = alarm.is_raised() == Some(true);
+                had_under_voltage = alarm.is_raised() == Some(true);
             }
             celsius = hardware::temperature(root);
         });
     }
-    let found = match (dipped, is_loaded) {
+    let found = match (had_under_voltage, is_loaded) {
         (true, _) => "UNDER-VOLTAGE with all cores busy".to_owned(),
         (false, true) => format!("held with all cores busy; {}", supply.sentence()),
         (false, false) => supply.sentence(),
     };
-    let supply = if dipped || supply.is_weak() {
+    let supply = if had_under_voltage || supply.is_weak() {
         DoctorFinding::new("supply", TestResult::Failed, found).fix(REMEDY)
     } else {
         DoctorFinding::new("supply", TestResult::Ok, found)
@@ -76,7 +77,7 @@ fn temperature(celsius: Option<f64>, when: &str) -> DoctorFinding {
         None => DoctorFinding::new(
             "temperature",
             TestResult::Untested,
-            "this kernel does not report it",
+            "this kernel does not report the temperature",
         ),
         Some(celsius) if celsius < THROTTLING_CELSIUS => {
             DoctorFinding::new("temperature", TestResult::Ok, format!("{celsius:.0} °C {when}"))

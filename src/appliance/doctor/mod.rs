@@ -1,10 +1,12 @@
-//! Tests whether a board can carry K3s and its datastore, for its owner and for a bug report.
+//! Tests whether a board can run K3s and its datastore. The report is for the operator and for bug
+//! reports.
 //!
 //! # Invariants
 //!
-//! - The report holds nothing from the configuration, and no name, address or serial number.
-//! - Nothing is left behind but kernel modules that K3s loads anyway.
-//! - It ends within two minutes: a test that hangs, as on a dying card, is reported as failed.
+//! - The report contains no configuration value, host name, address or serial number.
+//! - The tests leave nothing behind, except kernel modules that K3s loads anyway.
+//! - The run takes at most two minutes. A test that hangs, for example on a failing card, is
+//!   reported as failed.
 
 mod finding;
 mod fsync;
@@ -28,19 +30,20 @@ pub use self::finding::{DoctorFinding, TestResult, summary};
 use k3s_server_base::run_dir;
 use k3s_server_k3s::program;
 
-/// Longest time for the card's test, and for the load.
+/// The longest duration of the card test, and of the load test.
 pub const LENGTH_MAX: Duration = Duration::from_secs(20);
 
-/// What each of the six steps may take beyond that.
-const PATIENCE: Duration = Duration::from_secs(12);
+/// The extra time that each of the six steps may take before it counts as hung.
+const GRACE: Duration = Duration::from_secs(12);
 
-/// Tests this board, for a datastore in `directory`, and tells each finding as it is made.
+/// Tests this board for a datastore in `directory`, and passes each finding to `report` as soon as
+/// it is made.
 pub fn run(
     env: &Env,
     directory: &Path,
     is_worker: bool,
     length: Duration,
-    tell: &mut dyn FnMut(DoctorFinding),
+    report: &mut dyn FnMut(DoctorFinding),
 ) {
     type Step = fn(&Env, &Path, Duration) -> Vec<DoctorFinding>;
     let steps: [(&str, Duration, Step); 6] = [
@@ -51,7 +54,8 @@ pub fn run(
         }),
         ("clock", Duration::ZERO, |env, _, _| vec![clock(env)]),
         ("fsync", length, fsync::test),
-        // After the card's test: a card should not be written to while the supply is strained.
+        // This runs after the card test, because a card should not be written to while the supply
+        // is under load.
         ("supply", length, |env, _, length| {
             load::test(env, Path::new("/"), Path::new(run_dir::DAEMON), length)
         }),
@@ -59,14 +63,14 @@ pub fn run(
     ];
     for (test, length, step) in steps {
         let (env, directory) = (env.clone(), PathBuf::from(directory));
-        let found = within(test, length + PATIENCE, move || step(&env, &directory, length));
-        // A worker has no datastore whose writes could go first.
+        let found = within(test, length + GRACE, move || step(&env, &directory, length));
+        // The card settings do not apply to a worker, which has no datastore.
         let applies = |finding: &DoctorFinding| !is_worker || finding.test != sharing::SETTINGS;
-        found.into_iter().filter(applies).for_each(&mut *tell);
+        found.into_iter().filter(applies).for_each(&mut *report);
     }
 }
 
-/// Runs a step on a thread of its own, which is abandoned when it takes too long.
+/// Runs a step on its own thread, and abandons the thread after `limit`.
 fn within(
     test: &'static str,
     limit: Duration,
@@ -75,12 +79,12 @@ fn within(
     let (done, found) = mpsc::channel();
     thread::spawn(move || done.send(step()));
     found.recv_timeout(limit).unwrap_or_else(|_| {
-        let found = format!("the test did not end within {} s", limit.as_secs());
+        let found = format!("the test did not finish within {} s", limit.as_secs());
         vec![DoctorFinding::new(test, TestResult::Failed, found)]
     })
 }
 
-/// What can be read without trying anything.
+/// Returns the findings that only require reading system files.
 fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
     let board = hardware::look(root, directory);
     let info = |test, found: String| DoctorFinding::new(test, TestResult::Info, found);
@@ -108,10 +112,12 @@ fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
         DoctorFinding::new("card", verdict, &missing.what).fix(&missing.fix)
     }));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
+    findings.extend(sharing::unconfined_priority());
     findings
 }
 
-/// Without the card's number, and without the mount's source, which may name a host.
+/// Describes the storage. Omits the card's serial number, and the mount source, which may name a
+/// host.
 fn storage(board: &BoardHardware) -> String {
     let card = board.card.as_ref().map_or("no block device".to_owned(), |card: &Card| {
         let name = card.name.as_deref().unwrap_or("unnamed");
@@ -128,38 +134,40 @@ fn clock(env: &Env) -> DoctorFinding {
         Some(true) => {
             DoctorFinding::new("clock", TestResult::Ok, format!("{now}, from a time server"))
         }
-        Some(false) => {
-            DoctorFinding::new("clock", TestResult::Warning, format!("{now}, from no time server"))
-                .fix("run `timedatectl set-ntp true`, and let the board reach a time server")
-        }
+        Some(false) => DoctorFinding::new(
+            "clock",
+            TestResult::Warning,
+            format!("{now}, not synchronized with a time server"),
+        )
+        .fix("run `timedatectl set-ntp true`, and let the board reach a time server"),
         None => DoctorFinding::new(
             "clock",
             TestResult::Untested,
-            format!("{now}; the kernel does not tell its source"),
+            format!("{now}; the kernel does not report whether it is synchronized"),
         ),
     }
 }
 
 fn kernel_log() -> DoctorFinding {
     match Command::new("dmesg").stdin(Stdio::null()).output() {
-        Ok(log) if log.status.success() => troubles_in(&String::from_utf8_lossy(&log.stdout)),
+        Ok(log) if log.status.success() => count_problems(&String::from_utf8_lossy(&log.stdout)),
         Ok(_) | Err(_) => {
             DoctorFinding::new("kernel log", TestResult::Untested, "needs root and `dmesg`")
         }
     }
 }
 
-/// Counts only: the lines may hold addresses. The log also has the dips of the boot, before the
-/// daemon counted.
-fn troubles_in(log: &str) -> DoctorFinding {
+/// Counts the problems in the kernel log without quoting it, because its lines may contain
+/// addresses. The log also covers under-voltage events from before the daemon started.
+fn count_problems(log: &str) -> DoctorFinding {
     let count = |words: &[&str]| {
         log.lines().filter(|line| words.iter().any(|word| line.contains(word))).count()
     };
-    let dips = count(&["Undervoltage detected", "Under-voltage detected"]);
+    let under_voltage_lines = count(&["Undervoltage detected", "Under-voltage detected"]);
     let errors =
         count(&["I/O error, dev mmc", "I/O error, dev sd", "I/O error, dev nvme", "EXT4-fs error"]);
-    let found = format!("{dips} lines on under-voltage, {errors} on disk errors");
-    if dips + errors == 0 {
+    let found = format!("{under_voltage_lines} lines on under-voltage, {errors} on disk errors");
+    if under_voltage_lines + errors == 0 {
         return DoctorFinding::new("kernel log", TestResult::Ok, found);
     }
     DoctorFinding::new("kernel log", TestResult::Warning, found).fix(
@@ -171,7 +179,7 @@ fn troubles_in(log: &str) -> DoctorFinding {
 mod tests {
     use super::*;
 
-    /// A root directory with the kernel's files.
+    /// A fake root directory for the kernel's files.
     pub(super) struct Tree(tempfile::TempDir);
 
     impl Tree {
@@ -191,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_hangs_fails_and_the_report_goes_on() {
+    fn hanging_test_fails_and_the_report_continues() {
         let (_never, hang) = mpsc::channel::<Vec<DoctorFinding>>();
         let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
         assert_eq!((found[0].test, found[0].verdict), ("fsync", TestResult::Failed));
@@ -200,8 +208,8 @@ mod tests {
     #[test]
     fn the_kernel_log_is_counted_and_not_quoted() {
         let quiet = "[1.0] eth0: address dc:a6:32:01:02:03\n[2.0] I/O error, dev loop0\n";
-        assert_eq!(troubles_in(quiet).verdict, TestResult::Ok);
-        let found = troubles_in(&format!(
+        assert_eq!(count_problems(quiet).verdict, TestResult::Ok);
+        let found = count_problems(&format!(
             "{quiet}[3.0] hwmon hwmon1: Undervoltage detected!\n[4.0] I/O error, dev mmcblk0\n"
         ));
         assert_eq!(found.verdict, TestResult::Warning);

@@ -1,7 +1,8 @@
-//! Whether pods can have a network: a packet between two of them, and the veths of those that run.
+//! Tests pod networking: sends a packet between two network namespaces, and checks the veths of
+//! running pods.
 //!
-//! The test's namespaces have no name and no link to the board's network. The kernel removes them
-//! with their last descriptor, however this process ends.
+//! The test's namespaces are unnamed and have no link to the board's network. The kernel removes
+//! them when their last descriptor is closed, however this process exits.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,14 +16,14 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use super::finding::{DoctorFinding, TestResult};
 
-/// Reserved for documentation.
+/// Addresses from the range that is reserved for documentation.
 const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 
-/// A bridge forwards some moments after its port has come up.
+/// A bridge starts forwarding only some time after its port comes up.
 const TRIES: u32 = 50;
 const TRY: Duration = Duration::from_millis(100);
 
-/// Moves the calling thread into another network namespace for good.
+/// Runs the packet test. The calling thread stays in another network namespace afterwards.
 pub(super) fn bridged_veth() -> DoctorFinding {
     let finding = |verdict, found: String| DoctorFinding::new("pod network", verdict, found);
     let Err(error) = send_through_a_bridge() else {
@@ -53,7 +54,7 @@ fn send_through_a_bridge() -> io::Result<()> {
     Err(io::Error::other("no packet passed from one veth through a bridge to another"))
 }
 
-/// A socket in a new namespace, whose veth is in the node's bridge.
+/// Returns a socket in a new namespace whose veth is attached to the node's bridge.
 fn pod(node: &File, number: usize) -> io::Result<UdpSocket> {
     let (own, address) = (enter_new_namespace()?, ADDRESSES[number]);
     let of_node = format!("/proc/{}/fd/{}", std::process::id(), node.as_raw_fd());
@@ -71,18 +72,19 @@ fn enter_new_namespace() -> io::Result<File> {
     File::open("/proc/thread-self/ns/net")
 }
 
-/// Runs in the namespace of the calling thread.
+/// Runs `ip` in the network namespace of the calling thread.
 fn ip(line: &str) -> io::Result<()> {
     let output = Command::new("ip").args(line.split(' ')).stdin(Stdio::null()).output()?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("`ip {line}`: {}", said.trim())))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("`ip {line}`: {}", stderr.trim())))
 }
 
-/// A network manager sees the board's own namespace only, so its claim on a veth shows only on
-/// those of real pods. `None` where flannel has no bridge yet.
+/// Checks that the veths of running pods are still attached to a bridge. A network manager sees
+/// only the board's own namespace, so the packet test cannot reveal that it detaches veths. Returns
+/// `None` if flannel has not created its bridge yet.
 pub(super) fn running_pods(root: &Path) -> Option<DoctorFinding> {
     let interfaces = root.join("sys/class/net");
     interfaces.join("cni0").exists().then_some(())?;
@@ -95,7 +97,8 @@ pub(super) fn running_pods(root: &Path) -> Option<DoctorFinding> {
         DoctorFinding::new("pods", TestResult::Ok, found)
     } else {
         DoctorFinding::new("pods", TestResult::Warning, found).fix(
-            "install k3s-server-board, which keeps NetworkManager and networkd off them, and reboot",
+            "install k3s-server-board, which stops NetworkManager and networkd from managing \
+             veths, and reboot",
         )
     })
 }

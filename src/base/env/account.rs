@@ -1,7 +1,7 @@
-//! User accounts of this host: whether one may read a file, and the commands that grant it access.
+//! Checks whether a user account may access a file, and builds the commands that grant access.
 //!
-//! `check` is often run as root, who reads everything, for a service that has an account of its
-//! own.
+//! `check` is often run as root, which can read everything, on behalf of a service with its own
+//! account.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -11,38 +11,38 @@ use std::process::Command;
 
 use nix::unistd::{Gid, Group, Uid, User, setgid, setgroups, setuid};
 
-/// Accounts of people begin here, on every distribution that K3s runs on.
-const FIRST_PERSON: u32 = 1000;
+/// The lowest UID of a regular user on every distribution that K3s supports.
+const FIRST_REGULAR_UID: u32 = 1000;
 
-/// What an account can do with a file.
+/// The access that an account has to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Read it.
+    /// The account can read the file.
     Reads,
-    /// Only see that it is there.
+    /// The account can see that the file exists, but cannot read it.
     Closed,
-    /// Not even that: a directory on the way is closed.
+    /// The account cannot enter one of the file's parent directories.
     Hidden,
 }
 
-/// One account.
+/// A user account on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// Its group's name.
+    /// The name of the primary group.
     pub group: String,
     user: Uid,
     group_id: Gid,
 }
 
 impl Account {
-    /// By its name, if there is one.
+    /// Looks up an account by its user name.
     pub fn named(name: &str) -> Option<Self> {
         User::from_name(name).ok().flatten().map(Self::of)
     }
 
-    /// The account that owns this file or directory.
+    /// Returns the account that owns a file or directory.
     pub fn owner(path: &Path) -> Option<Self> {
         let owner = std::fs::metadata(path).ok()?.uid();
         User::from_uid(Uid::from_raw(owner)).ok().flatten().map(Self::of)
@@ -54,54 +54,56 @@ impl Account {
         Self { name: user.name, group, user: user.uid, group_id: user.gid }
     }
 
-    /// Whether it is the one that runs this process, or reads as much.
+    /// Returns whether the account is root or the one that runs this process.
     pub fn is_own(&self) -> bool {
         self.user.is_root() || self.user == Uid::effective()
     }
 
-    /// Whether the file is its own.
+    /// Returns whether the account owns the file.
     pub fn owns(&self, path: &Path) -> bool {
         std::fs::metadata(path).is_ok_and(|file| file.uid() == self.user.as_raw())
     }
 
-    /// What it can do with the file. `None`: the file is not there, or this process may not find
-    /// out.
+    /// Returns the account's access to a file, or `None` if the file does not exist or this process
+    /// is not root.
     pub fn access(&self, path: &Path) -> Option<Access> {
         std::fs::metadata(path).ok()?;
         if !Uid::effective().is_root() {
             return None;
         }
-        Some(if self.finds(path, "-r")? {
+        Some(if self.test(path, "-r")? {
             Access::Reads
-        } else if self.finds(path, "-e")? {
+        } else if self.test(path, "-e")? {
             Access::Closed
         } else {
             Access::Hidden
         })
     }
 
-    /// Whether it can make files in a directory. `None`: this process may not find out.
+    /// Returns whether the account can create files in a directory, or `None` if this process is
+    /// not root.
     pub fn writes_in(&self, directory: &Path) -> Option<bool> {
-        // Looking up `.` in it needs the right to enter.
-        self.finds(&directory.join("."), "-w").filter(|_| Uid::effective().is_root())
+        // Looking up `.` also checks the permission to enter the directory.
+        self.test(&directory.join("."), "-w").filter(|_| Uid::effective().is_root())
     }
 
-    /// Asks the kernel, in a process of that account: it knows access lists, too.
-    fn finds(&self, path: &Path, what: &str) -> Option<bool> {
+    /// Runs `test` as the account, so that the kernel also applies access control lists.
+    fn test(&self, path: &Path, what: &str) -> Option<bool> {
         let mut test = Command::new("test");
         test.arg(what).arg(path).uid(self.user.as_raw()).gid(self.group_id.as_raw());
         test.current_dir("/").status().ok().map(|status| status.success())
     }
 
-    /// The commands that give this account, and no other, access to a file of root's.
+    /// Returns the commands that give only this account access to a file that root owns.
     pub fn admission(&self, path: &Path, mode: &str) -> String {
         let path = path.display();
         format!("chgrp {} {path} && chmod {mode} {path}", self.group)
     }
 }
 
-/// Goes on as the owner of a directory, if that is not root and this process is. What a command of
-/// root's leaves there the server could not read, and its user could lead root astray there.
+/// Switches to the user that owns a directory, if this process is root and the owner is not.
+/// Otherwise root would leave files there that the server cannot read, and could be misled by links
+/// that the server's user has placed.
 pub fn become_owner(of: &Path) -> io::Result<()> {
     let owner = match std::fs::metadata(of) {
         Ok(found) => found,
@@ -117,13 +119,13 @@ pub fn become_owner(of: &Path) -> io::Result<()> {
     Ok(setuid(Uid::from_raw(owner.uid()))?)
 }
 
-/// What to do when this process may not read a file: a service needs the right to, a person is root
-/// when it counts.
+/// Returns the fix for a file that this process may not read: a service account needs permission,
+/// and a regular user should use `sudo`.
 pub fn remedy_to_read(path: &Path) -> String {
     remedy(path, "640")
 }
 
-/// The same for a directory.
+/// Returns the fix for a directory that this process may not enter. See [`remedy_to_read`].
 pub fn remedy_to_enter(path: &Path) -> String {
     remedy(path, "750")
 }
@@ -131,7 +133,7 @@ pub fn remedy_to_enter(path: &Path) -> String {
 fn remedy(path: &Path, mode: &str) -> String {
     let own = User::from_uid(Uid::effective()).ok().flatten().map(Account::of);
     match own {
-        Some(own) if own.user.as_raw() < FIRST_PERSON => {
+        Some(own) if own.user.as_raw() < FIRST_REGULAR_UID => {
             format!("run `{}`", own.admission(path, mode))
         }
         Some(_) | None => "run this with `sudo`".to_owned(),

@@ -1,9 +1,9 @@
-//! The real world: the kernel's files, clocks and random numbers.
+//! Implements the environment with the kernel's files, clocks and random numbers.
 //!
-//! No call that may wait for a card holds up other tasks: see [`super::threads`].
+//! A call that may wait for the SD card does not block other tasks; see [`super::threads`].
 #![allow(
     clippy::disallowed_methods,
-    reason = "this is the one file that may sync and read clocks; everyone else goes through env"
+    reason = "only this file may sync and read clocks; all other code goes through env"
 )]
 
 use std::fs::{self, File, OpenOptions};
@@ -24,10 +24,11 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
 use rustix::io::{ReadWriteFlags, preadv2};
 
+use super::io_priority;
 use super::threads::{BlockingDrop, blocking};
 use super::{BoxFuture, Clock, Disk, DiskFile, Entropy, Env, Open};
 
-/// The environment a production node runs in.
+/// Returns the environment of a production node.
 pub fn env() -> Env {
     Env { disk: Arc::new(HostDisk), clock: Arc::new(HostClock), entropy: Arc::new(HostEntropy) }
 }
@@ -35,8 +36,9 @@ pub fn env() -> Env {
 /// See [`written_bytes`].
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 
-/// Bytes that this process has written to files: what its card wears by. Not the kernel's own count
-/// for a process: since Linux 6.16 ext4 counts up to 1 MiB there for a block of 4 KiB.
+/// Returns the number of bytes that this process has written to files, as a measure of card wear.
+/// The kernel's per-process counter is not used, because since Linux 6.16 ext4 charges up to 1 MiB
+/// to it for a 4 KiB block.
 pub fn written_bytes() -> u64 {
     WRITTEN.load(Ordering::Relaxed)
 }
@@ -45,17 +47,17 @@ pub fn written_bytes() -> u64 {
 #[derive(Debug)]
 pub struct HostDisk;
 
-/// The process that closes a removed file gives its blocks back, and may wait for the file system's
-/// journal.
+/// An open file. Closing a removed file frees its blocks and may wait for the file system's
+/// journal, so it is dropped in [`blocking`].
 #[derive(Debug)]
 struct HostFile {
     file: BlockingDrop<File>,
-    /// The same file, for reading past the page cache. Opened when first needed; `None` where that
-    /// is not to be had.
+    /// The file opened with `O_DIRECT`, on first use. `None` if the file system does not support
+    /// that.
     direct: OnceLock<Option<BlockingDrop<File>>>,
 }
 
-/// What direct reads are aligned to, in the file and in memory: no block device has larger sectors.
+/// The alignment of direct reads, in the file and in memory. No block device has larger sectors.
 const DIRECT_ALIGNMENT: usize = 4096;
 
 impl Disk for HostDisk {
@@ -139,7 +141,7 @@ impl Disk for HostDisk {
 }
 
 impl HostFile {
-    /// Opened by its descriptor, because another file may have its name by now.
+    /// Reopens the file through its descriptor, because its name may now belong to another file.
     fn direct(&self) -> Option<&File> {
         let open = || {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -148,8 +150,8 @@ impl HostFile {
         self.direct.get_or_init(|| open().map(BlockingDrop::new)).as_deref()
     }
 
-    /// `None` if that is not possible here: not every file system knows direct reads, and not every
-    /// range fits them.
+    /// Reads with `O_DIRECT`. Returns `None` if the file system does not support that, or if the
+    /// range is not aligned.
     fn read_direct_at(&self, buffer: &mut [u8], offset: u64) -> Option<io::Result<()>> {
         let is_aligned = offset.is_multiple_of(DIRECT_ALIGNMENT as u64)
             && buffer.len().is_multiple_of(DIRECT_ALIGNMENT);
@@ -166,25 +168,59 @@ impl HostFile {
             Err(error) => Some(Err(error)),
         }
     }
+
+    /// Reads in the realtime class if a client is waiting. Returns `None` if no client is, or if
+    /// the read did not succeed; the caller then makes an ordinary read.
+    ///
+    /// The read is direct for two reasons. The cache lookup that preceded it may have started
+    /// read-ahead in the normal class, which a buffered read would wait for. And read-ahead in the
+    /// realtime class would keep all other requests from the card during a long scan.
+    fn read_with_priority(&self, buffer: &mut [u8], offset: u64) -> Option<()> {
+        let direct = io_priority::is_wanted().then(|| self.direct())??.try_clone().ok()?;
+        let skipped = usize::try_from(offset % DIRECT_ALIGNMENT as u64).ok()?;
+        let end = skipped + buffer.len();
+        let (memory, start) = io_priority::run(move || {
+            let length = end.next_multiple_of(DIRECT_ALIGNMENT);
+            let mut memory = vec![0; length + DIRECT_ALIGNMENT];
+            let start = memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
+            let aligned = memory.get_mut(start..start + length)?;
+            let read = direct.read_at(aligned, offset - skipped as u64).ok()?;
+            (end <= read).then_some((memory, start))
+        })??;
+        buffer.copy_from_slice(&memory[start + skipped..start + end]);
+        Some(())
+    }
+
+    /// Runs a sync, in the realtime class if a client is waiting.
+    fn flush(&self, flush: fn(&File) -> io::Result<()>) -> io::Result<()> {
+        blocking(|| {
+            let file = io_priority::is_wanted().then(|| self.file.try_clone().ok()).flatten();
+            let result = file.and_then(|file| io_priority::run(move || flush(&file)));
+            result.unwrap_or_else(|| flush(&self.file))
+        })
+    }
 }
 
 impl DiskFile for HostFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        // Nearly always the page cache has it, and to leave the thread would cost more than the
-        // read. Whatever is wrong, the second read says it.
+        // The data is nearly always in the page cache, and leaving the thread would cost more than
+        // the read. Any error is reported by the second read.
         let slices = &mut [IoSliceMut::new(buffer)];
         let cached = preadv2(&*self.file, slices, offset, ReadWriteFlags::NOWAIT).unwrap_or(0);
         match &mut buffer[cached..] {
             [] => Ok(()),
-            rest => blocking(|| self.file.read_exact_at(rest, offset + cached as u64)),
+            rest => blocking(|| match self.read_with_priority(rest, offset + cached as u64) {
+                Some(()) => Ok(()),
+                None => self.file.read_exact_at(rest, offset + cached as u64),
+            }),
         }
     }
 
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         blocking(|| {
-            // So that the next read does not find what was wrong; clean pages only, hence harmless.
+            // Evict the cached pages, which may be the corrupt copy. Only clean pages are dropped.
             if let (Ok(start), Ok(len)) = (offset.try_into(), buffer.len().try_into()) {
-                // Only advice. Where it is not taken, the direct read below makes up for it.
+                // The kernel may ignore the advice. The direct read below does not depend on it.
                 posix_fadvise(&*self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
                     .ok();
             }
@@ -210,11 +246,11 @@ impl DiskFile for HostFile {
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(blocking(|| self.file.sync_data())))
+        Box::pin(std::future::ready(self.flush(File::sync_data)))
     }
 
     fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(blocking(|| write_out(&self.file))))
+        Box::pin(std::future::ready(self.flush(write_out)))
     }
 }
 
@@ -223,8 +259,8 @@ fn write_out(file: &File) -> io::Result<()> {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: it takes numbers, and the descriptor is open while `file` is borrowed. A length of 0
-    // means the whole file.
+    // SAFETY: the call takes only integers, and the descriptor is open while `file` is borrowed. A
+    // length of 0 means the whole file.
     match Errno::result(unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) }) {
         Ok(_) => Ok(()),
         // Some sandboxes lack the call.
@@ -247,12 +283,12 @@ impl Clock for HostClock {
         SystemTime::now()
     }
 
-    /// As timedated judges it, whichever program sets the clock: the kernel raises its estimate of
-    /// the error to 16 s unless a time server keeps it down.
+    /// Uses the same test as timedated, which works with any time daemon: the kernel raises its
+    /// error estimate to 16 s unless a time server keeps it low.
     #[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
     fn is_synchronized(&self) -> Option<bool> {
         const UNSYNCHRONIZED_MICROS: libc::c_long = 16_000_000;
-        // SAFETY: `timex` holds only integers, so zeros are a value of it.
+        // SAFETY: `timex` holds only integers, so all zeros are a valid value.
         let mut state: libc::timex = unsafe { std::mem::zeroed() };
         // SAFETY: the pointer is valid for the call. With `modes` zero, the kernel only reads.
         Errno::result(unsafe { libc::adjtimex(&raw mut state) }).ok()?;
@@ -264,15 +300,15 @@ impl Clock for HostClock {
     }
 }
 
-/// The kernel's random numbers.
+/// The kernel's random number generator.
 #[derive(Debug)]
 pub struct HostEntropy;
 
 impl Entropy for HostEntropy {
     fn fill(&self, buffer: &mut [u8]) {
-        // Fails only where the kernel has no getrandom at all, in which case no key would be safe.
+        // This fails only on a kernel without getrandom, where no key would be safe.
         if let Err(error) = getrandom::fill(buffer) {
-            panic!("the kernel gives no random numbers: {error}");
+            panic!("cannot get random numbers from the kernel: {error}");
         }
     }
 }
@@ -281,9 +317,9 @@ impl Entropy for HostEntropy {
 mod tests {
     use super::*;
 
-    /// A pipe is opened as a file on a card that pauses: when another thread allows it.
+    /// Opening a FIFO blocks until another thread opens it too, like a file on a stalled card.
     #[test]
-    fn tasks_that_wait_for_files_hold_up_no_other_task() {
+    fn tasks_that_wait_for_files_do_not_block_other_tasks() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -299,17 +335,17 @@ mod tests {
         let all = (0..32).all(|_| begun.recv_timeout(Duration::from_secs(60)).is_ok());
         let _writer = HostDisk.open(&pipe, Open::Write).unwrap();
         drop(runtime);
-        assert!(all, "a task that waits keeps the thread of the others");
+        assert!(all, "a waiting task blocked the runtime's thread");
     }
 
     #[tokio::test]
-    async fn what_is_partly_in_the_page_cache_is_read_whole() {
+    async fn partly_cached_range_is_read_completely() {
         let dir = tempfile::tempdir().unwrap();
         let file = HostDisk.open(&dir.path().join("file"), Open::Create).unwrap();
         let content: Vec<u8> = (0..2 << 20_u32).flat_map(u32::to_le_bytes).collect();
         file.write_at(&content, 0).unwrap();
         file.sync().await.unwrap();
-        // The second half leaves the cache.
+        // Evict the second half from the page cache.
         file.read_uncached_at(&mut vec![0; 4 << 20], 4 << 20).unwrap();
         let mut read = vec![0; content.len() - 7];
         file.read_at(&mut read, 7).unwrap();
@@ -318,11 +354,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_past_the_cache_is_what_was_written_aligned_or_not() {
+    fn uncached_read_returns_the_written_data_whether_aligned_or_not() {
         let dir = tempfile::tempdir().unwrap();
         let file = HostDisk.open(&dir.path().join("file"), Open::Create).unwrap();
         let content: Vec<u8> = (0..5 * 4096_u32).map(|at| at.to_le_bytes()[1]).collect();
-        // Not even synced: a write that returned is seen by every reader.
+        // No sync is needed: a completed write is visible to every reader.
         file.write_at(&content, 0).unwrap();
         for (offset, len) in [(0, 4096), (4096, 8192), (16384, 4096), (1, 4096), (512, 100)] {
             let mut read = vec![0; len];

@@ -1,18 +1,19 @@
-//! The seam between decisions and the world: files, time and randomness, each behind a trait.
+//! Abstracts files, time and randomness behind traits.
 //!
-//! Everything that could make two runs differ comes through here, so that a test can tear, delay,
-//! fail and lie, and a simulation can run a whole cluster from one seed. [`host`] is the only code
-//! in the project that opens a file for the datastore, or syncs one.
+//! Every source of nondeterminism goes through this module, so that tests can inject torn writes,
+//! delays and errors, and the simulator can run a whole cluster from one seed. [`host`] is the only
+//! code that opens or syncs a file for the datastore.
 //!
 //! # Invariants
 //!
-//! - Nothing above this module calls `std::fs` or the kernel's random numbers for the datastore.
-//!   Only the network code (`raft`, `peers`, `listen`) reads a clock itself, for its timeouts.
-//! - An fsync that failed is reported once and never retried: after a failed `fdatasync` the page
-//!   cache says "clean" about data that is not on the card.
+//! - No other module calls `std::fs` or the kernel's random number generator for the datastore.
+//!   Only the network code (`raft`, `peers`, `listen`) reads a clock directly, for its timeouts.
+//! - A failed fsync is reported once and never retried, because after a failed `fdatasync` the page
+//!   cache marks data as clean that never reached the card.
 
 pub mod account;
 pub mod host;
+pub mod io_priority;
 pub mod small_file;
 pub mod threads;
 
@@ -27,14 +28,14 @@ use std::time::{Duration, Instant, SystemTime};
 /// A boxed future, for traits that are used as `dyn`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The world a node lives in.
+/// The files, clocks and random numbers that a node uses.
 #[derive(Clone)]
 pub struct Env {
-    /// Files.
+    /// The file system.
     pub disk: Arc<dyn Disk>,
-    /// Time.
+    /// The monotonic and wall clocks.
     pub clock: Arc<dyn Clock>,
-    /// Random numbers.
+    /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -44,14 +45,14 @@ impl fmt::Debug for Env {
     }
 }
 
-/// How to open a file.
+/// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// It must exist; only reading is allowed.
+    /// Opens an existing file for reading.
     Read,
-    /// It must exist.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// It must not exist; it is created empty with mode 0600.
+    /// Creates an empty file with mode 0600, and fails if it exists.
     Create,
 }
 
@@ -59,13 +60,14 @@ pub enum Open {
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
-    /// Names in a directory, sorted, without `.` and `..`.
+    /// Lists the entries of a directory in sorted order, without `.` and `..`.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
-    /// Creates a directory and its parents with mode 0700. An existing one is fine.
+    /// Creates a directory and its parents with mode 0700. Succeeds if the directory exists.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file, replacing the target. Durable after [`Disk::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Swaps the names of two files at once. Durable after [`Disk::sync_dir`]. Not every disk can.
+    /// Atomically swaps two files. Durable after [`Disk::sync_dir`]. Not every file system supports
+    /// this.
     fn exchange(&self, _one: &Path, _other: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -73,67 +75,71 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes the directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Whether a file or directory exists.
+    /// Returns whether a file or directory exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    /// Bytes an unprivileged process may still allocate on the file system that holds `path`.
+    /// Returns the bytes that an unprivileged process may still allocate on the file system of
+    /// `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
-    /// When a file was last changed; `None` for a directory, and on a disk that does not keep it.
+    /// Returns a file's modification time, or `None` for a directory or if the disk does not record
+    /// it.
     fn changed(&self, _path: &Path) -> io::Result<Option<SystemTime>> {
         Ok(None)
     }
-    /// Permission bits of a file or directory; `None` on a disk that has none.
+    /// Returns the permission bits of a file or directory, or `None` if the disk has none.
     fn mode(&self, _path: &Path) -> io::Result<Option<u32>> {
         Ok(None)
     }
-    /// The user that a file or directory belongs to, if it is not root and this process is.
+    /// Returns the owner of a file or directory, if this process is root and the owner is not.
     fn other_owner(&self, _path: &Path) -> io::Result<Option<String>> {
         Ok(None)
     }
-    /// Takes the exclusive lock that says "a node runs on this directory". Held until dropped.
+    /// Takes the exclusive lock that marks a directory as used by a node. The lock is held until
+    /// the result is dropped.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Send + Sync>>;
 }
 
-/// One open file. Positions are explicit: there is no cursor to share by accident.
+/// An open file. Every access names its offset, so there is no shared cursor.
 pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
-    /// Fills `buffer` from `offset`; a short file is `UnexpectedEof`.
+    /// Fills `buffer` from `offset`. Fails with `UnexpectedEof` if the file is too short.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// The same from the card itself, past the page cache as far as the system allows: for what was
-    /// read wrong, because the cache may be what is wrong; and for a scrub, which is about the
-    /// card. Whole 4 KiB blocks are read best.
+    /// Reads like [`DiskFile::read_at`], but bypasses the page cache where the system allows that.
+    /// Used after a checksum error, because the cached copy may be the corrupt one, and for a
+    /// scrub. Whole 4 KiB blocks are the most efficient.
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_at(buffer, offset)
     }
-    /// Writes all of `bytes` at `offset`. In the page cache when it returns, not durable.
+    /// Writes all of `bytes` at `offset`. The data is then in the page cache, but not yet durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// The file's length.
+    /// Returns the length of the file.
     fn len(&self) -> io::Result<u64>;
-    /// Whether the file has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts or extends with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// The fsync: returns when everything written before the call survives a power cut.
+    /// Syncs the file. Completes when everything written before the call would survive a power cut.
     ///
-    /// A future, because a simulated card takes simulated time. On the host it blocks the calling
-    /// task.
+    /// The result is a future because a simulated card takes simulated time. On the host, the call
+    /// itself blocks the calling task.
     fn sync(&self) -> BoxFuture<'_, io::Result<()>>;
-    /// Returns when the card has taken what was written, which need not survive a power cut yet.
-    /// For a long write in pieces: in a file that grows, an fsync after each would also commit the
-    /// file system's journal. An error means what it means for [`DiskFile::sync`], which will not
-    /// report it again.
+    /// Completes when the card has received the written data, which may not be durable yet. This
+    /// paces a long write without an fsync after each piece, which in a growing file would also
+    /// commit the file system's journal. An error is as final as one of [`DiskFile::sync`], which
+    /// will not report it again.
     fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
         self.sync()
     }
 }
 
-/// Time. Timers and leases use only `now`; `wall` is for people and certificates.
+/// A clock. Timers and leases use only `now`; `wall` is for display and for certificates.
 pub trait Clock: Send + Sync + 'static {
-    /// Monotonic time.
+    /// Returns the monotonic time.
     fn now(&self) -> Instant;
-    /// Wall-clock time; may jump, and starts anywhere on a board without a clock chip.
+    /// Returns the wall-clock time, which may jump, and is arbitrary at boot on a board without an
+    /// RTC.
     fn wall(&self) -> SystemTime;
-    /// Whether wall-clock time follows a time server; `None` where that cannot be told.
+    /// Returns whether the wall clock follows a time server, or `None` if that is unknown.
     fn is_synchronized(&self) -> Option<bool> {
         None
     }
@@ -141,19 +147,19 @@ pub trait Clock: Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }
 
-/// Random numbers.
+/// A source of random numbers.
 pub trait Entropy: Send + Sync + 'static {
-    /// Fills `buffer` with random bytes fit for keys.
+    /// Fills `buffer` with cryptographically secure random bytes.
     fn fill(&self, buffer: &mut [u8]);
 
-    /// A random number.
+    /// Returns a random number.
     fn next_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
 
-    /// Between half and one and a half of a pause, so that servers do not keep step.
+    /// Returns 50 % to 150 % of `pause`, so that servers do not act in lockstep.
     fn about(&self, pause: Duration) -> Duration {
         pause.mul_f64(0.5 + self.next_u64() as f64 / u64::MAX as f64)
     }

@@ -1,4 +1,4 @@
-//! Reads and atomically replaces the small files: those of a data directory, of K3s, and below
+//! Reads and atomically replaces small files: in the data directory, in K3s' directories, and under
 //! `/run`.
 
 use std::fs;
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use crate::env::{Disk, Env, Open};
 
-/// Far more than any of these files ever holds; a larger one is not ours.
+/// The size limit for reading. Every file that k3s-server writes is far smaller.
 pub const BYTES_MAX: u64 = 64 * 1024;
 
-/// Length of a new spare: one block, too much for a file system to keep it in the inode.
+/// The length of a new spare file: one block, which is too large to be stored in the inode.
 const SPARE_BYTES: usize = 4096;
 
 fn beside(path: &Path, ending: &str) -> PathBuf {
@@ -32,10 +32,10 @@ fn dir_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("."))
 }
 
-/// Keeps a block with which [`replace`] works for this file on a full card, any number of times.
+/// Reserves a block with which [`replace`] keeps working for this file on a full card.
 ///
-/// Giving room back would not do: where root has filled the card into ext4's reserve, a freed block
-/// is no other user's.
+/// Freeing space on demand would not work: once root has filled the card into ext4's reserve, a
+/// freed block is not available to other users.
 pub async fn keep_spare(env: &Env, path: &Path) -> io::Result<()> {
     let spare = spare(path);
     if env.disk.exists(&spare)? {
@@ -44,24 +44,24 @@ pub async fn keep_spare(env: &Env, path: &Path) -> io::Result<()> {
     replace_by_new(env, &spare, &[b'\n'; SPARE_BYTES]).await
 }
 
-/// Writes the file with mode 0600: durable under its name when this returns, or not there at all.
+/// Atomically replaces a file, with mode 0600. The new content is durable when this returns.
 pub async fn replace(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     match replace_by_new(env, path, bytes).await {
         Err(full) if matches!(full.kind(), StorageFull | QuotaExceeded) => {
-            // Without a spare, the full card is what the operator has to hear of.
+            // If there is no spare, report the full card rather than the missing file.
             replace_by_spare(env, path, bytes).await.map_err(|_no_spare| full)
         }
         replaced => replaced,
     }
 }
 
-/// Allocates nothing: the spare is overwritten in place, and the old file becomes the spare.
+/// Replaces a file without allocating: the spare is overwritten in place and swapped with the file.
 async fn replace_by_spare(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let spare = spare(path);
     let file = env.disk.open(&spare, Open::Write)?;
     remove_unfinished(&*env.disk, path)?;
-    // A process that crashed may have left an exchange that a power cut would still undo.
+    // A crashed process may have left an exchange that is not durable yet.
     env.disk.sync_dir(dir_of(path))?;
     file.write_at(bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
@@ -74,8 +74,8 @@ async fn replace_by_new(env: &Env, path: &Path, bytes: &[u8]) -> io::Result<()> 
     replace_with(&*env.disk, path, bytes, |_| Ok(())).await
 }
 
-/// As [`replace`], without a spare. `prepare` gives the new file another owner or mode before it is
-/// made durable.
+/// Works like [`replace`], but without a spare. `prepare` can change the owner or mode of the new
+/// file before it is synced.
 pub async fn replace_with(
     disk: &dyn Disk,
     path: &Path,
@@ -92,18 +92,18 @@ pub async fn replace_with(
     disk.sync_dir(dir_of(path))
 }
 
-/// Replaces a file in memory, such as one below `/run`, at once and without an fsync.
+/// Atomically replaces a file on a tmpfs, such as one under `/run`, without an fsync.
 pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let temporary = unfinished(path);
     let mut options = fs::OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
     file.write_all(bytes)?;
-    // The unit's umask must not hide it from the other side.
+    // The unit's umask must not make the file unreadable for its reader.
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     fs::rename(temporary, path)
 }
 
-/// Removes such a file. Returns whether it was there.
+/// Removes a file that [`publish`] wrote. Returns whether it existed.
 pub fn withdraw(path: &Path) -> io::Result<bool> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -111,7 +111,7 @@ pub fn withdraw(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// The file's bytes; `None` if there is no such file.
+/// Reads a whole file. Returns `None` if it does not exist.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(path, Open::Read) {
         Ok(file) => file,
@@ -128,14 +128,14 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Removes the file, if it is there, and what an interrupted [`replace`] left. Durable after a sync
-/// of its directory.
+/// Removes a file, if it exists, and the temporary file of an interrupted [`replace`]. Durable
+/// after a sync of the directory.
 pub fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     remove_unfinished(disk, path)?;
     if disk.exists(path)? { disk.remove(path) } else { Ok(()) }
 }
 
-/// Removes what an interrupted [`replace`] left.
+/// Removes the temporary file of an interrupted [`replace`].
 pub fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     let temporary = unfinished(path);
     if disk.exists(&temporary)? { disk.remove(&temporary) } else { Ok(()) }
@@ -172,9 +172,9 @@ mod tests {
         assert_eq!(read(&disk, Path::new(PATH)).unwrap(), Some(version(0)));
     }
 
-    /// First the process dies at some step, then the power goes at some step of the next one.
+    /// The process crashes at one step, and then the power fails at one step of the next process.
     #[test]
-    fn file_with_a_spare_is_whole_on_a_full_card_wherever_it_is_cut() {
+    fn file_with_a_spare_survives_every_crash_point_on_a_full_card() {
         let path = Path::new(PATH);
         for (crash, cut, seed) in (1..12).flat_map(|crash| {
             (1..12).flat_map(move |cut| (0..4).map(move |seed| (crash, cut, seed)))

@@ -1,16 +1,18 @@
-//! The threading model: one thread runs all tasks, and a task that blocks or computes for long
-//! leaves it.
+//! The threading model: one thread runs all tasks, and hands them to another thread before it
+//! blocks or computes for long.
 //!
-//! A write passes a dozen tasks, each for some microseconds. With several workers each of these
-//! steps wakes another thread, which costs more than the step. And a few workers are no protection
-//! from a card that pauses: as many reads hold them all, and with them the heartbeats.
+//! A write passes through a dozen tasks, each for a few microseconds. With several workers, each of
+//! these steps wakes another thread, which costs more than the step itself. A few workers would not
+//! protect against a stalled card either: as many reads would block them all, and stop the
+//! heartbeats.
 //!
 //! # Invariants
 //!
-//! - Whatever may wait for a card, or computes for longer than a millisecond, runs in [`blocking`]
-//!   or on a thread of its own. For files `host` sees to that.
-//! - A lock that is held during such work is also waited for in [`blocking`].
-//! - What clients can have many of takes turns before: with no thread left, no task would run.
+//! - Work that may wait for the card, or computes for longer than a millisecond, runs in
+//!   [`blocking`] or on its own thread. `host` does this for file operations.
+//! - A lock that is held during such work is also acquired in [`blocking`].
+//! - Blocking work that clients can request in quantity is limited by a semaphore, because no task
+//!   would run once all threads are in use.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,14 +23,14 @@ use std::task::ready;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Semaphore, oneshot};
 
-/// Threads that may wait or work beside the one that runs the tasks; well below the unit's
-/// `TasksMax`. They are made when needed, and end after ten seconds without work.
+/// The limit for blocking threads, well below the unit's `TasksMax`. They are created on demand,
+/// and exit after ten idle seconds.
 const BLOCKING_MAX: usize = 128;
 
-/// The runtime of a server.
+/// Builds the runtime of a server.
 pub fn runtime() -> io::Result<Runtime> {
     use_one_arena();
-    // Not tokio's runtime for one thread: that cannot pass its tasks on.
+    // Tokio's current-thread runtime cannot hand its tasks to another thread.
     Builder::new_multi_thread()
         .worker_threads(1)
         .max_blocking_threads(BLOCKING_MAX)
@@ -37,18 +39,18 @@ pub fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
-/// glibc gives each thread an arena, and keeps in it what was freed. As the tasks move from thread
-/// to thread, each arena would grow to the size of the whole.
+/// Limits glibc to one malloc arena. By default each thread has its own, which keeps freed memory.
+/// As the tasks move between threads, every arena would grow to the size of the whole heap.
 #[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
 fn use_one_arena() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes two numbers, and sets a limit under the allocator's own lock.
+    // SAFETY: the call takes two integers, and sets a limit under the allocator's own lock.
     unsafe {
         nix::libc::mallopt(nix::libc::M_ARENA_MAX, 1);
     }
 }
 
-/// Does what may take long, while another thread runs the other tasks.
+/// Runs slow work on the current thread, while another thread takes over the other tasks.
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {
@@ -58,8 +60,8 @@ pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Does what may wait for another host, on a thread with this name. The process does not wait for
-/// it when it ends, as it would for [`blocking`].
+/// Runs work that may wait for another host on a new thread with this name. Unlike with
+/// [`blocking`], the process does not wait for the work when it exits.
 pub async fn apart<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -69,8 +71,8 @@ pub async fn apart<T: Send + 'static>(
     answer.await.map_err(io::Error::other)
 }
 
-/// As [`blocking`], for each step of a future. No more steps run at a time than there are `turns`;
-/// between its steps a future holds none.
+/// Polls a future in [`blocking`]. Each poll holds a permit of `turns`; between polls the future
+/// holds none.
 pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>) -> T {
     let (mut work, mut turn) = (pin!(work), pin!(turns.acquire()));
     poll_fn(|cx| {
@@ -81,12 +83,12 @@ pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>)
     .await
 }
 
-/// A value whose end may take long, whichever task lets go of it last.
+/// A wrapper for a value whose drop may block, whichever task drops it.
 #[derive(Debug)]
 pub struct BlockingDrop<T>(Option<T>);
 
 impl<T> BlockingDrop<T> {
-    /// From now on `value` is dropped in [`blocking`].
+    /// Wraps `value`, so that it is dropped in [`blocking`].
     pub const fn new(value: T) -> Self {
         Self(Some(value))
     }
@@ -117,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_tasks_run_while_a_value_ends_and_the_end_of_the_runtime_ends_it_too() {
-        /// Tells whether a task ran during its end.
+    fn other_tasks_run_during_a_drop_and_runtime_shutdown_drops_the_value() {
+        /// A value that reports whether another task ran while it was being dropped.
         struct Slow(mpsc::Sender<bool>);
         impl Drop for Slow {
             fn drop(&mut self) {
@@ -127,17 +129,18 @@ mod tests {
                 self.0.send(ran.recv_timeout(Duration::from_secs(60)).is_ok()).unwrap();
             }
         }
-        let (runtime, (tells, told)) = (runtime().unwrap(), mpsc::channel());
-        let [kept, dropped] = [tells.clone(), tells].map(|tells| BlockingDrop::new(Slow(tells)));
+        let (runtime, (sender, receiver)) = (runtime().unwrap(), mpsc::channel());
+        let [kept, dropped] =
+            [sender.clone(), sender].map(|sender| BlockingDrop::new(Slow(sender)));
         runtime.spawn(std::future::pending().map(|()| drop(kept)));
         runtime.spawn(async { drop(dropped) });
-        assert_eq!(told.recv(), Ok(true));
+        assert_eq!(receiver.recv(), Ok(true));
         drop(runtime);
-        assert_eq!(told.recv(), Ok(false));
+        assert_eq!(receiver.recv(), Ok(false));
     }
 
     #[tokio::test]
-    async fn each_step_needs_a_turn_and_a_future_that_waits_holds_none() {
+    async fn each_poll_needs_a_permit_and_a_pending_future_holds_none() {
         let (turns, (go, goes)) = (Semaphore::new(1), oneshot::channel());
         let mut work =
             pin!(blocking_steps(&turns, async { (goes.await, turns.available_permits()) }));

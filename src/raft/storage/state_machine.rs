@@ -27,6 +27,7 @@ use crate::types::{
 };
 use crate::{AppliedBatch, Follow};
 use k3s_server_base::announce;
+use k3s_server_base::env::io_priority;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -173,7 +174,7 @@ impl StateMachine {
                 Ok(done)
             })
         };
-        if is_long { blocking(write) } else { write() }
+        io_priority::for_client(|| if is_long { blocking(write) } else { write() })
     }
 
     /// Writes, then shows the batch to followers, then answers.
@@ -181,7 +182,9 @@ impl StateMachine {
         if batch.is_empty() {
             return Ok(());
         }
+        let blocked = io_priority::BlockedClient::enter();
         self.store.eased().await?;
+        drop(blocked);
         let (start, entries) = (self.counters.now(), batch.len() as u64);
         let done = self.write(batch)?;
         if done.cluster {

@@ -6,6 +6,7 @@ use std::thread;
 use bytes::Bytes;
 
 use crate::mvcc::{ReadTxn, StoredValue};
+use k3s_server_base::env::io_priority;
 use k3s_server_base::proto::etcdserverpb as pb;
 
 use super::range::{Chosen, Found, choose, known};
@@ -75,7 +76,9 @@ struct Encoded {
 /// Does both at the same time, or one after the other where no thread can be had.
 fn both<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T) {
     thread::scope(|scope| {
-        let helper = thread::Builder::new().name("list".to_owned()).spawn_scoped(scope, &other);
+        let helper = thread::Builder::new()
+            .name("list".to_owned())
+            .spawn_scoped(scope, || io_priority::for_client(&other));
         let one = one();
         let other = match helper {
             Ok(helper) => helper.join().unwrap_or_else(|panic| resume_unwind(panic)),

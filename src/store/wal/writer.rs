@@ -25,6 +25,7 @@ use super::log::FrameAt;
 use super::prepare::Filler;
 use super::segment::{self, Segment, Slot};
 use super::{Failed, HardState, LogIdentity, LogRecord};
+use k3s_server_base::env::io_priority;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::SegmentNo;
 
@@ -212,10 +213,9 @@ impl Writer {
         let Self { core, filler } = self;
         let core_runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let filler_runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-        let filler = thread::Builder::new()
-            .name("wal-filler".to_owned())
-            .spawn(move || filler_runtime.block_on(filler.run()))?;
-        thread::Builder::new().name("wal-writer".to_owned()).spawn(move || {
+        let filler =
+            io_priority::spawn("wal-filler", move || filler_runtime.block_on(filler.run()))?;
+        io_priority::spawn("wal-writer", move || {
             core_runtime.block_on(core.run());
             // A panic of the filler has been reported by then; the log no longer needs it.
             drop(filler.join());

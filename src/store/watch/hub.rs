@@ -13,6 +13,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use super::core::{Core, Replay, Replayed, Step, StreamKey};
 use super::{Create, Limits, WatchMessage};
 use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError};
+use k3s_server_base::env::io_priority;
 use k3s_server_base::types::Revision;
 
 /// Pieces of history that are read at a time: each holds a thread and some megabytes.
@@ -271,7 +272,7 @@ impl<H: History> WatchStream<H> {
         let turn = Arc::clone(&self.hub.replays).acquire_owned().await;
         let read = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            history.replay(from, &range, bytes_max)
+            io_priority::for_client(|| history.replay(from, &range, bytes_max))
         });
         let read = read.await.map_err(|_| WatchError::Stopped)??;
         self.hub

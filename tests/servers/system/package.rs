@@ -167,15 +167,16 @@ fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
     host.shell("systemctl is-active k3s-server-adopt && systemctl is-active k3s-server-name");
     host.shell("grep -q mine /etc/k3s/config.yaml; systemctl start k3s-server-report");
     host.shell("grep -q '^server     active' /boot/firmware/k3s-server.status.txt");
-    let class = "ionice -p $(systemctl show --value --property=MainPID k3s-server)";
-    assert!(host.shell(class).starts_with("realtime"));
+    let realtime = "cd /proc/$(systemctl show --value --property=MainPID k3s-server)/task; \
+        for id in *; do ionice -p $id 2>&1 | grep -q ^realtime && cat $id/comm; done | grep -v client-io | sort";
+    assert_eq!(host.shell(realtime), "io-priority\nwal-filler\nwal-writer\n");
     // These hosts have no card, so its script only takes back what it finds noted.
     let noted = "touch /root/queue; echo write $$ /root/queue >/run/k3s-server-board.card";
     let is_taken_back = "grep -qx $$ /root/queue";
     host.shell(&format!("set -e; {noted}; systemctl restart k3s-server; {is_taken_back}"));
 
     host.shell(&format!("set -e; {noted}; dpkg --remove k3s-server-board; {is_taken_back}"));
-    assert!(!host.shell(class).starts_with("realtime"));
+    assert_eq!(host.shell(realtime), "");
     assert_eq!(host.shell(SETTINGS), before);
     host.shell("test ! -L /etc/systemd/system/sysinit.target.wants/k3s-server-adopt.service");
     assert_eq!(host.value("kept"), "1");

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use k3s_server_base::env::Env;
+use k3s_server_base::env::io_priority;
 
 use super::map::{self, COPIES, MapRecord, Root};
 use super::overlay::EpochWrites;
@@ -380,18 +381,14 @@ impl WriteBehind {
     }
 
     async fn write_out(&self) -> Result<(), BackendFailure> {
-        self.shared
-            .file
-            .write_out()
+        io_priority::if_client_is_blocked(|| self.shared.file.write_out())
             .await
             .map_err(|error| BackendFailure::io(BackendOperation::Sync, error))
     }
 
     async fn sync(&self) -> Result<(), BackendFailure> {
         self.shared.lock().stats.barriers += 1;
-        self.shared
-            .file
-            .sync()
+        io_priority::if_client_is_blocked(|| self.shared.file.sync())
             .await
             .map_err(|error| BackendFailure::io(BackendOperation::Sync, error))
     }
