@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -129,6 +129,11 @@ bench-k3s: setup
 bench-shared: setup
 	cargo build --workspace --bins --examples
 	target/debug/examples/bench-sd shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=target/debug/k3s-server
+
+# A pod's reads and fsyncs during a backup, an upload, an import, a snapshot and a scrub. Needs root.
+bench-bulk: setup
+	cargo build --workspace --bins --examples
+	target/debug/examples/bench-sd bulk rounds=$(ROUNDS) cards=$(CARDS) ours=target/debug/k3s-server
 
 # The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
 # etcd streams ranges only from 3.7 on, and splits them differently.

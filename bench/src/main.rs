@@ -2,6 +2,7 @@
 //! `docs/performance.md` says how to use it.
 
 mod bench;
+mod bulk;
 mod card;
 mod cluster;
 mod cold_stall;
@@ -13,9 +14,11 @@ mod measures;
 mod neighbour;
 mod plan;
 mod plot;
+mod pod;
 mod power_cut;
 mod report;
 mod rig;
+mod s3_sink;
 mod share;
 mod shared_card;
 mod subject;
@@ -37,6 +40,7 @@ const USAGE: &str = "\
 bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=DIRECTORY] [results=DIRECTORY] [etcd=PROGRAM] [kine=PROGRAM] [ours=PROGRAM] [other=PROGRAM,PROGRAM]
 bench-sd k3s k3s=PROGRAM [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N] [idle=SECONDS] [results=DIRECTORY]
 bench-sd shared [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N]
+bench-sd bulk [ours=PROGRAM] [other=PROGRAM] [cards=CARD,CARD] [rounds=N] [seconds=N] [megabytes=N]
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
 
@@ -58,6 +62,9 @@ fn main() -> ExitCode {
         Some((first, rest)) if first == "shared" => options(rest, shared_card::OPTIONS)
             .map_err(Into::into)
             .and_then(|options| shared_card::measure(&options)),
+        Some((first, rest)) if first == "bulk" => options(rest, bulk::OPTIONS)
+            .map_err(Into::into)
+            .and_then(|options| bulk::measure(&options)),
         _ => measure(&arguments),
     };
     match ended {

@@ -42,6 +42,18 @@ impl Medium {
         Emulated::make(name, profile, bytes, seed).map(Self::Emulated)
     }
 
+    /// Creates a card that the datastore shares with other programs. The suffix `-deep` after the
+    /// name of a profile gives the card a deep queue.
+    pub fn shared(name: &str, profile: &str, seed: u64) -> Result<Self, Box<dyn Error>> {
+        let plain = profile.trim_end_matches("-deep");
+        let mut card = Self::emulated(name, plain, 2 << 30, seed)?;
+        card.flush_only_a_cache(plain)?;
+        if plain != profile {
+            card.change_queue(Queue::deepen)?;
+        }
+        Ok(card)
+    }
+
     /// A new directory below `parent`.
     pub fn directory(parent: &Path, name: &str) -> Result<Self, Box<dyn Error>> {
         let path = parent.join(format!("bench-sd-{}-{name}", std::process::id()));
@@ -94,7 +106,7 @@ impl Medium {
     /// Changes settings of the card's queue.
     pub fn change_queue(
         &mut self,
-        change: impl FnOnce(&Queue) -> Result<(), Box<dyn Error>>,
+        change: impl FnOnce(&mut Queue) -> Result<(), Box<dyn Error>>,
     ) -> Result<(), Box<dyn Error>> {
         let Self::Emulated(Emulated { queue: Some(queue), .. }) = self else {
             return Err("the queue of a real card is its owner's".into());
@@ -118,11 +130,12 @@ impl Medium {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
         let [config, notes] = ["yaml", "notes"].map(|end| self.path().with_extension(end));
         let settings = format!("db-dir: {}\nstorage-medium: sd\n", text(&self.path()));
-        self.change_queue(|_| {
+        self.change_queue(|queue| {
             fs::write(&config, settings)?;
             let mut command = Command::new(script);
             command.arg(verb).env("ADOPT_PROGRAM", ours).env_remove("K3S_DB_DIR");
             command.env("K3S_CONFIG_FILE", config).env("CARD_NOTES", &notes);
+            command.env("CARD_QUEUE_DEPTH", queue.depth().to_string());
             if !command.status()?.success() || notes.exists() != (verb == "apply") {
                 return Err(format!("{command:?} has not done it").into());
             }

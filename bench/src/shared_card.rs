@@ -11,16 +11,17 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::machine;
 use crate::measures::median;
 use crate::neighbour::{Neighbour, make_home};
+use crate::pod::{percentile_ms, timed};
 use crate::rig::{self, Medium, run, text};
-use crate::{machine, sys};
 
 /// The options.
 pub const OPTIONS: &[&str] = &["ours", "cards", "only", "rounds", "seconds"];
 
-/// Writes a second.
-const RATE: u32 = 30;
+/// The value of `wbt_lat_usec` that Debian's kernel gives an SD card.
+const THROTTLED: &str = "2000";
 
 const BLOCK: [u8; 4096] = [5; 4096];
 const LOG_BLOCKS: u64 = 2048;
@@ -33,18 +34,23 @@ enum Row {
     /// What a program without the realtime class feels.
     WithoutClass,
     WithoutLazytime,
+    /// All settings, on a card that never pauses for garbage collection.
+    WithoutCardPauses,
     /// This setting of the queue has its stock value.
     Without(&'static str, &'static str),
 }
 
-const ROWS: [(&str, Row); 7] = [
+const ROWS: [(&str, Row); 10] = [
     ("stock", Row::Stock),
     ("all", Row::All),
     ("without-realtime", Row::WithoutClass),
     ("without-max_sectors_kb", Row::Without("max_sectors_kb", "512")),
     ("without-nr_requests", Row::Without("nr_requests", "128")),
     ("without-prio_aging_expire", Row::Without("iosched/prio_aging_expire", "10000")),
+    ("without-wbt_lat_usec", Row::Without("wbt_lat_usec", THROTTLED)),
     ("without-lazytime", Row::WithoutLazytime),
+    ("without-card-pauses", Row::WithoutCardPauses),
+    ("with-nr_requests-512", Row::Without("nr_requests", "512")),
 ];
 
 /// Prints the table.
@@ -76,9 +82,10 @@ pub fn measure(options: &BTreeMap<String, String>) -> Result<(), Box<dyn Error>>
 }
 
 fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<dyn Error>> {
-    let mut card = Medium::emulated("shared", profile, 2 << 30, seed)?;
-    card.flush_only_a_cache(profile)?;
+    let mut card = Medium::shared("shared", profile, seed)?;
     if row != Row::Stock {
+        // Only the package's script may turn throttling off. Some kernels do not have it.
+        card.change_queue(|queue| queue.set("wbt_lat_usec", THROTTLED).or(Ok(())))?;
         card.board_settings("apply", ours)?;
     }
     match row {
@@ -86,6 +93,7 @@ fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<d
         Row::WithoutLazytime => {
             run("mount", &["-o", "remount,nolazytime", text(&card.path())]).map(drop)?;
         }
+        Row::WithoutCardPauses => card.tidy(false)?,
         Row::Stock | Row::All | Row::WithoutClass => {}
     }
     Ok(card)
@@ -101,28 +109,21 @@ fn round(
 ) -> Result<[f64; 5], Box<dyn Error>> {
     let log = File::create(card.path().join("log"))?;
     (0..LOG_BLOCKS).try_for_each(|at| log.write_all_at(&BLOCK, at * BLOCK.len() as u64))?;
-    let (home, mut waits, mut longest) = (make_home(card)?, Vec::new(), Duration::ZERO);
-    let speed = thread::scope(|scope| {
-        // First, because a thread inherits the class.
+    let (home, mut longest) = (make_home(card)?, Duration::ZERO);
+    let (waits, speed) = thread::scope(|scope| {
+        // The neighbour starts first, because a thread inherits the I/O class.
         let other = scope.spawn(|| neighbour.run(&home, length));
         rig::set_realtime(std::process::id(), !matches!(row, Row::Stock | Row::WithoutClass))?;
-        let began = Instant::now();
-        let due = |number: usize| began + Duration::from_secs(1) * number as u32 / RATE;
-        for at in (0..LOG_BLOCKS).cycle().take_while(|_| !other.is_finished()) {
-            sys::sleep_until(due(waits.len()));
+        let write = |number: u64| {
             let start = Instant::now();
-            log.write_all_at(&BLOCK, at * BLOCK.len() as u64)?;
+            log.write_all_at(&BLOCK, number % LOG_BLOCKS * BLOCK.len() as u64)?;
             longest = longest.max(start.elapsed());
-            log.sync_data()?;
-            while due(waits.len()) <= start {
-                waits.push(due(waits.len()).elapsed());
-            }
-        }
+            log.sync_data()
+        };
+        let waits = timed(|| other.is_finished(), write)?;
         rig::set_realtime(std::process::id(), false)?;
-        Ok::<_, Box<dyn Error>>(other.join().map_err(|_| "the neighbour failed")??)
+        Ok::<_, Box<dyn Error>>((waits, other.join().map_err(|_| "the neighbour failed")??))
     })?;
-    waits.sort_unstable();
-    let ms = |time: &Duration| time.as_secs_f64() * 1e3;
-    let at = |percent: usize| waits.get(waits.len() * percent / 100).map_or(f64::NAN, ms);
-    Ok([at(50), at(90), at(99), ms(&longest), speed])
+    let [p50, p90, p99] = [50, 90, 99].map(|percent| percentile_ms(&waits, percent));
+    Ok([p50, p90, p99, longest.as_secs_f64() * 1e3, speed])
 }

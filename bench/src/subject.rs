@@ -20,6 +20,8 @@ pub struct Subject {
     pub settings: Vec<String>,
     /// What systemd sets for it.
     pub environment: Vec<(String, String)>,
+    /// Whether k3s-server is started in the realtime I/O class, as under the board package.
+    pub is_realtime: bool,
 }
 
 /// The variables that a unit file sets.
@@ -77,6 +79,7 @@ impl Subject {
             program,
             settings: Vec::new(),
             environment: Vec::new(),
+            is_realtime: false,
         }
     }
 
@@ -100,6 +103,7 @@ impl Subject {
             program,
             settings: Vec::new(),
             environment: environment_of(&unit),
+            is_realtime: false,
         })
     }
 
@@ -261,7 +265,8 @@ impl Subject {
         lines.extend(self.settings.iter().cloned());
         let file = data.join("config.yaml");
         fs::write(&file, lines.join("\n") + "\n")?;
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new("ionice");
+        command.args(["-c", if self.is_realtime { "realtime" } else { "none" }]).arg(&self.program);
         command.arg("server").arg("--config").arg(file);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         Ok(command)

@@ -28,6 +28,9 @@ const DEPTH: usize = 4;
 
 const PLUGS: usize = DEPTH - 1;
 
+/// The depth of a device with command queueing, such as an eMMC or a UAS card reader.
+const DEEP: usize = 32;
+
 /// Above the devices that `losetup --find` hands to other programs.
 const NUMBERS: std::ops::Range<u32> = 200..456;
 
@@ -37,6 +40,7 @@ pub struct Queue {
     /// The card's control socket.
     control: PathBuf,
     plugs: Option<Child>,
+    is_deep: bool,
 }
 
 impl Queue {
@@ -44,18 +48,34 @@ impl Queue {
     pub fn attach(file: &Path, control: &Path) -> Result<Self, Box<dyn Error>> {
         let number = NUMBERS.into_iter().find(|number| sys::add_loop_device(*number).is_ok());
         let number = number.ok_or("no loop device can be made")?;
-        let queue = Self { number, control: control.to_owned(), plugs: None };
+        let queue = Self { number, control: control.to_owned(), plugs: None, is_deep: false };
         // direct I/O: one request of the file system is one command of the card.
         run("losetup", &["--direct-io=on", &queue.device(), text(file)])?;
-        queue.set("scheduler", "none")?;
-        queue.set("nr_requests", &DEPTH.to_string())?;
-        queue.set("scheduler", "mq-deadline")?;
-        queue.set("nr_requests", "128")?;
+        queue.set_depth(DEPTH)?;
         queue.set("max_sectors_kb", "512")?;
         queue.set("write_cache", "write back")?;
         // A Pi's kernel does not throttle write-back, and another may not either.
         drop(queue.set("wbt_lat_usec", "0"));
         Ok(queue)
+    }
+
+    fn set_depth(&self, depth: usize) -> Result<(), Box<dyn Error>> {
+        self.set("scheduler", "none")?;
+        self.set("nr_requests", &depth.to_string())?;
+        self.set("scheduler", "mq-deadline")?;
+        self.set("nr_requests", "128")
+    }
+
+    /// Lets the card accept many requests at once, which it serves in order of arrival.
+    pub fn deepen(&mut self) -> Result<(), Box<dyn Error>> {
+        self.is_deep = true;
+        self.set_depth(DEEP)
+    }
+
+    /// Returns how many requests the card accepts at once. sysfs does not show this for a loop
+    /// device.
+    pub const fn depth(&self) -> usize {
+        if self.is_deep { DEEP } else { DEPTH - PLUGS }
     }
 
     pub fn device(&self) -> String {
@@ -70,6 +90,9 @@ impl Queue {
 
     /// From now on the card gets one request at a time.
     pub fn plug(&mut self) -> Result<(), Box<dyn Error>> {
+        if self.is_deep {
+            return Ok(());
+        }
         // In the idle class: mq-deadline serves no class while a higher one has a request out.
         let mut holder = Command::new("ionice");
         holder.args(["-c", "idle"]).arg(std::env::current_exe()?);

@@ -262,14 +262,15 @@ impl Servers {
     pub fn board_settings(&mut self, are_on: bool) -> Result<(), Box<dyn Error>> {
         let verb = if are_on { "apply" } else { "revert" };
         self.cards.iter_mut().try_for_each(|card| card.board_settings(verb, &self.ours))?;
-        // Twice, for the threads that began meanwhile.
+        // The server would have to be restarted to choose the class itself. Of its threads, only
+        // those of the log matter here, because all reads are served from the page cache.
         let stores = self.servers.iter().filter_map(|server| server.store.as_ref());
-        for store in stores.flat_map(|store| [store, store]) {
+        for store in stores {
             for thread in fs::read_dir(format!("/proc/{}/task", store.0.id()))? {
                 let thread = thread?;
-                let set = rig::set_realtime(thread.file_name().to_string_lossy().parse()?, are_on);
-                if thread.path().exists() {
-                    set?;
+                let name = fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
+                if name.starts_with("wal-") {
+                    rig::set_realtime(thread.file_name().to_string_lossy().parse()?, are_on)?;
                 }
             }
         }
