@@ -99,6 +99,11 @@ impl Api {
         let path = format!("{collection}/{}?fieldManager=home&force=true", name(object));
         self.must("PATCH", &path, object);
     }
+
+    /// Deletes an object, if it exists.
+    pub fn delete(&self, collection: &str, name: &str) {
+        self.must("DELETE", &format!("{collection}/{name}"), &Json::Null);
+    }
 }
 
 pub fn items(list: &Json) -> &[Json] {

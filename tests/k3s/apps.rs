@@ -18,6 +18,9 @@ use crate::home::{BOARDS, eventually};
 pub const IMAGE: &str = "lab.invalid/app:1";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+pub const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+pub const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+pub const WEB_BUDGET: &str = "keep-web";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const KINDS: usize = 5;
 
@@ -83,12 +86,73 @@ pub fn controller(kind: &str, name: &str, template: &Json) -> Json {
     object("apps/v1", kind, name, &json!({ "selector": selector, "template": template }))
 }
 
-/// So many pods of `web` have to stay.
+/// Sets how many pods of `web` must stay available.
 pub fn budget(api: &Api, available: usize) {
-    let spec =
-        json!({ "minAvailable": available, "selector": { "matchLabels": { "app": "web" } } });
-    let budget = object("policy/v1", "PodDisruptionBudget", "web", &spec);
-    api.apply("/apis/policy/v1/namespaces/default/poddisruptionbudgets", &budget);
+    guard(api, WEB_BUDGET, &json!({ "app": "web" }), available);
+}
+
+/// Creates or changes a PodDisruptionBudget for the pods with these labels.
+pub fn guard(api: &Api, name: &str, labels: &Json, available: usize) {
+    let spec = json!({ "minAvailable": available, "selector": { "matchLabels": labels } });
+    api.apply(BUDGETS, &object("policy/v1", "PodDisruptionBudget", name, &spec));
+}
+
+pub fn is_cordoned(api: &Api, node: &str) -> bool {
+    api.get(&format!("/api/v1/nodes/{node}"))["spec"]["unschedulable"] == true
+}
+
+/// A Deployment with one replica that exists only during one event.
+pub struct ExtraApp {
+    api: Api,
+    app: &'static str,
+    uid: Json,
+}
+
+impl ExtraApp {
+    /// Starts the app with an optional volume source, and waits until it is ready on `board`.
+    pub fn start(
+        api: &Api,
+        app: &'static str,
+        board: &str,
+        strategy: &str,
+        volume: Option<Json>,
+    ) -> Self {
+        let mut pod = template(app, board);
+        pod["metadata"]["labels"] = json!({ "app": app });
+        if let Some(mut volume) = volume {
+            volume["name"] = "data".into();
+            pod["spec"]["volumes"] = json!([volume]);
+            pod["spec"]["containers"][0]["volumeMounts"] =
+                json!([{ "name": "data", "mountPath": "/data" }]);
+        }
+        let mut deployment = controller("Deployment", app, &pod);
+        deployment["spec"]["strategy"] = json!({ "type": strategy });
+        api.apply(DEPLOYMENTS, &deployment);
+        let uid = eventually(app, || {
+            let pods = api.list(&format!("{PODS}?labelSelector=app={app}"));
+            for pod in &pods {
+                match pod["spec"]["nodeName"].as_str() {
+                    Some(node) if node != board => api.delete(PODS, name(pod)),
+                    Some(_) if is_ready(pod) => return Ok(pod["metadata"]["uid"].clone()),
+                    _ => {}
+                }
+            }
+            Err(pods)
+        });
+        Self { api: api.clone(), app, uid }
+    }
+
+    /// Asserts that the first pod was never deleted, waits until it is ready, and removes the app.
+    pub fn assert_kept_and_remove(self) {
+        eventually(self.app, || {
+            let pods = self.api.list(&format!("{PODS}?labelSelector=app={}", self.app));
+            let first = pods.iter().find(|pod| pod["metadata"]["uid"] == self.uid);
+            let kept = first.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+            let kept = kept.unwrap_or_else(|| panic!("the pod of {} was deleted", self.app));
+            if is_ready(kept) { Ok(()) } else { Err(kept["status"].clone()) }
+        });
+        self.api.delete(DEPLOYMENTS, self.app);
+    }
 }
 
 /// The Service and its budget.
@@ -119,7 +183,7 @@ fn with_volume(api: &Api, board: &str) -> Json {
     api.apply("/api/v1/persistentvolumes", &object("v1", "PersistentVolume", &name, &volume));
     let claim = json!({ "accessModes": ["ReadWriteOnce"], "storageClassName": name, "resources": { "requests": size } });
     let claim = object("v1", "PersistentVolumeClaim", &name, &claim);
-    api.apply("/api/v1/namespaces/default/persistentvolumeclaims", &claim);
+    api.apply(CLAIMS, &claim);
     let mut files = template("files", board);
     files["spec"]["volumes"] =
         json!([{ "name": "data", "persistentVolumeClaim": { "claimName": name } }]);

@@ -96,10 +96,10 @@ impl Clients {
 }
 
 fn call_app(address: &str) -> std::io::Result<()> {
-    let patience = Duration::from_secs(1);
+    let timeout = Duration::from_secs(1);
     let mut stream =
-        TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), patience)?;
-    stream.set_read_timeout(Some(patience))?;
+        TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = [0; 12];
     stream.read_exact(&mut answer)?;

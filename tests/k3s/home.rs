@@ -22,10 +22,11 @@ pub const CONFIG: &str = "/etc/k3s/config.yaml";
 const CLUSTER_ADDRESS: &str = "10.88.0.50";
 
 /// Stock K3s evicts after 350 s, and a machine may be slow.
-const PATIENCE: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The hosts reach no registry.
+/// The hosts cannot reach a registry, so K3s' add-ons run only if [`Setup::images`] has them.
 const DISABLED: &str = "disable: [coredns, local-storage, metrics-server, traefik]\n";
+const DISABLED_WITH_IMAGES: &str = "disable: [metrics-server, traefik]\n";
 
 /// A host may neither size the machine's table of connections, nor rely on its cgroups being new.
 const IN_A_CONTAINER: &str = "kubelet-arg: [fail-cgroupv1=false]\n\
@@ -41,7 +42,7 @@ const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType
 
 /// Tries until it succeeds, and fails with the last error.
 pub fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
-    crate::support::wait::until_within(PATIENCE, what, attempt)
+    crate::support::wait::until_within(TIMEOUT, what, attempt)
 }
 
 /// Waits until something holds.
@@ -61,6 +62,8 @@ pub struct Setup {
     /// The one that is installed at first.
     pub first: String,
     pub is_stock: bool,
+    /// A directory of image archives with CoreDNS, local-path-provisioner and its helper.
+    pub images: Option<String>,
 }
 
 pub struct Home {
@@ -77,15 +80,15 @@ pub struct Home {
 
 impl Home {
     /// Installs the boards as the manual says, and waits until the apps run.
-    pub fn found(setup: Setup) -> Self {
+    pub fn bootstrap(setup: Setup) -> Self {
         let lab = Lab::boot_for_kubelets(BOARDS.len());
         // This thread and those that it starts are on the switch from now on.
         let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
         setns(switch, CloneFlags::CLONE_NEWNET).unwrap();
         let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
         for (at, host) in lab.hosts.iter().enumerate() {
-            install(host, &setup.first, setup.is_stock, &images);
-            configure(host, at, setup.is_stock, &first_lines(at, setup.is_stock));
+            install(host, &setup.first, &setup, &images);
+            configure(host, at, setup.is_stock, &first_lines(at, &setup));
             // K3s' etcd takes one new member at a time.
             until("K3s starts", || host.command(&["systemctl", "is-active", unit(at)]).0 == 0);
         }
@@ -99,6 +102,10 @@ impl Home {
         home.images.push(apps::image_of_service_lb(&home.api));
         home.lab.hosts.iter().for_each(|host| add_image(host, &home.images[1]));
         home.wait_for_nodes();
+        for addon in home.setup.images.iter().flat_map(|_| ["coredns", "local-path-provisioner"]) {
+            let path = format!("/apis/apps/v1/namespaces/kube-system/deployments/{addon}");
+            until(addon, || home.api.get(&path)["status"]["readyReplicas"] == 1);
+        }
         home
     }
 
@@ -126,7 +133,7 @@ impl Home {
     }
 
     /// Waits until a board that shuts down for a reboot is off.
-    pub fn goes_down(&mut self, at: usize) {
+    pub fn wait_for_shutdown(&mut self, at: usize) {
         self.lab.hosts[at].goes_down();
         self.lab.unplug(at);
     }
@@ -149,7 +156,26 @@ impl Home {
         self.lab.hosts[at] = Host::new(parts);
         self.power_on(at);
         self.lab.hosts[at].booted();
-        install(self.host(at), &self.setup.k3s, false, &self.images);
+        install(self.host(at), &self.setup.k3s, &self.setup, &self.images);
+    }
+
+    /// Boots one more board, with the packages and no configuration. Returns its index.
+    pub fn add_board(&mut self, name: &str) -> usize {
+        let (at, mut parts) = (self.lab.hosts.len(), self.host(0).parts.clone());
+        parts.cgroup = parts.cgroup.replace(BOARDS[0], name);
+        parts.disk.set_file_name(name);
+        (parts.name, parts.address) = (name.to_owned(), format!("10.88.0.{}", at + 1));
+        self.lab.hosts.push(Host::new(parts));
+        self.new_card(at);
+        at
+    }
+
+    /// Waits until `status` reports no problem. Its words "All is well" are a stable interface.
+    pub fn wait_until_well(&self) {
+        eventually("all is well", || {
+            let (_, output) = self.command(&["status"]);
+            if output.contains("All is well") { Ok(()) } else { Err(output) }
+        });
     }
 
     /// How often K3s has ended without being told to.
@@ -195,12 +221,17 @@ fn add_image(host: &Host, name: &str) {
     host.run(&["sh", "-c", include_str!("image"), "image", name]);
 }
 
-fn install(host: &Host, k3s: &str, is_stock: bool, images: &[String]) {
+fn install(host: &Host, k3s: &str, setup: &Setup, images: &[String]) {
     let dropin = "/var/lib/rancher/k3s/agent/etc/containerd/config-v3.toml.d/lab.toml";
     host.write(dropin, CONTAINERD);
     images.iter().for_each(|name| add_image(host, name));
+    for archive in setup.images.iter().flat_map(|directory| fs::read_dir(directory).unwrap()) {
+        let archive = archive.unwrap();
+        let path = format!("/var/lib/rancher/k3s/agent/images/{}", archive.file_name().display());
+        host.write(&path, fs::read(archive.path()).unwrap());
+    }
     host.write("/root/k3s", fs::read(k3s).unwrap());
-    if is_stock {
+    if setup.is_stock {
         host.shell("install /root/k3s /usr/local/bin/");
         return;
     }
@@ -217,15 +248,16 @@ fn install(host: &Host, k3s: &str, is_stock: bool, images: &[String]) {
     host.shell("dpkg -i /root/*.deb && k3s-server k3s install --no-start --file /root/k3s");
 }
 
-fn first_lines(at: usize, is_stock: bool) -> String {
-    let role = match (at, is_stock) {
+fn first_lines(at: usize, setup: &Setup) -> String {
+    let disabled = if setup.images.is_some() { DISABLED_WITH_IMAGES } else { DISABLED };
+    let role = match (at, setup.is_stock) {
         (0, true) => "cluster-init: true".to_owned(),
         (0, false) => format!("cluster-init: true\ncluster-address: {CLUSTER_ADDRESS}"),
         (_, true) => "server: https://10.88.0.1:6443".to_owned(),
         (WORKER, false) => format!("agent: true\nserver: https://{CLUSTER_ADDRESS}:6443"),
         (_, false) => format!("server: https://{CLUSTER_ADDRESS}:6443"),
     };
-    format!("{role}\ntoken: a-long-random-text\n{}", if at == WORKER { "" } else { DISABLED })
+    format!("{role}\ntoken: a-long-random-text\n{}", if at == WORKER { "" } else { disabled })
 }
 
 /// Writes a board's one file, with what the lab adds to these lines, and starts the board.

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `K3S=FILE` | K3s' program, in place of a download |
 //! | `K3S_BEFORE=FILE` | an older one, from which `upgrade` starts; else that installs the same again |
+//! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | the events with these names |
 //! | `STOCK=1` | K3s' embedded etcd with its defaults, in place of our packages |
 //!
@@ -36,6 +37,7 @@ mod clients;
 mod events;
 mod home;
 mod scene;
+mod storage_operator;
 mod table;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -65,13 +67,23 @@ fn main() -> ExitCode {
     let (mut home, mut failed) = (None, Vec::new());
     for event in chosen(is_stock) {
         println!("=== {}: {}", event.name, event.what);
+        let images = variable("IMAGES");
+        if event.needs_images && images.is_none() {
+            println!("  NOT RUN: this event needs IMAGES=DIRECTORY with K3s' air-gap images");
+            failed.extend(variable("ONLY").map(|_| event.name));
+            continue;
+        }
         let before = variable("K3S_BEFORE").filter(|_| event.name == "upgrade");
-        let setup =
-            Setup { first: before.unwrap_or_else(|| k3s.clone()), k3s: k3s.clone(), is_stock };
+        let setup = Setup {
+            first: before.unwrap_or_else(|| k3s.clone()),
+            k3s: k3s.clone(),
+            is_stock,
+            images,
+        };
         let ran = catch_unwind(AssertUnwindSafe(|| {
             // A home in which an event has failed ends with it, and prints its journals.
             let fitting = home.take().filter(|_| setup.first == setup.k3s);
-            let mut here = fitting.unwrap_or_else(|| Home::found(setup));
+            let mut here = fitting.unwrap_or_else(|| Home::bootstrap(setup));
             let mut scene = Scene::begin(&mut here);
             (event.happens)(&mut scene);
             table::keep(event, is_stock, &scene.end());

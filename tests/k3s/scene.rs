@@ -76,13 +76,18 @@ impl<'a> Scene<'a> {
         self.outcome.notes.push(text);
     }
 
+    /// Notes how long the event has taken so far.
+    pub fn note_duration(&mut self) {
+        self.note(format!("{} s in all", self.began.elapsed().as_secs()));
+    }
+
     /// Waits until so many seconds after the beginning.
     pub fn wait_until(&self, seconds: u64) {
         thread::sleep(Duration::from_secs(seconds).saturating_sub(self.began.elapsed()));
     }
 
     /// Asks `status`, and notes its conditions. Returns them as `status` has them.
-    pub fn look(&mut self) -> Vec<Json> {
+    pub fn conditions(&mut self) -> Vec<Json> {
         if self.setup.is_stock {
             return Vec::new();
         }
@@ -114,14 +119,11 @@ impl<'a> Scene<'a> {
 
     /// Waits until all is well again, and asks the questions.
     pub fn end(mut self) -> Outcome {
-        self.look();
+        self.conditions();
         self.wait_for_nodes();
         answers(&self);
         if !self.setup.is_stock {
-            eventually("all is well", || {
-                let (_, said) = self.command(&["status"]);
-                if said.contains("All is well") { Ok(()) } else { Err(said) }
-            });
+            self.wait_until_well();
         }
         let seconds = |(count, last): (usize, Duration)| (count, last.as_secs());
         let outcome = Outcome {

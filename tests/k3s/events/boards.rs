@@ -34,16 +34,16 @@ pub fn slow_k3s(scene: &mut Scene<'_>) {
 pub fn worker_k3s_away(scene: &mut Scene<'_>) {
     scene.host(WORKER).run(&["systemctl", "stop", unit(WORKER)]);
     scene.wait_until(43);
-    scene.look();
+    scene.conditions();
     scene.host(WORKER).run(&["systemctl", "start", unit(WORKER)]);
 }
 
 pub fn reboot(scene: &mut Scene<'_>) {
     let at = with_controllers(scene);
     scene.host(at).shell("systemctl --no-block reboot");
-    scene.goes_down(at);
+    scene.wait_for_shutdown(at);
     scene.wait_until(55);
-    scene.look();
+    scene.conditions();
     scene.power_on(at);
     let mut seen = scene.clients.endpoints.since(scene.began).into_iter();
     let left = seen.find(|(_, nodes)| !nodes.iter().any(|node| node == BOARDS[at]));
@@ -61,7 +61,7 @@ fn dies(scene: &mut Scene<'_>, at: usize) {
     let is_elsewhere = |node: &String| node != BOARDS[at];
     scene.time("replaced", |nodes| nodes.len() == BOARDS.len() && nodes.iter().all(is_elsewhere));
     scene.wait_until(75);
-    scene.look();
+    scene.conditions();
 }
 
 pub fn dead_server(scene: &mut Scene<'_>) {
@@ -101,7 +101,11 @@ pub fn out_of_service(scene: &mut Scene<'_>) {
     let at = 2;
     dies(scene, at);
     let waiting: Json = eventually("the pods that wait are named", || {
-        scene.look().into_iter().find(|one| one["id"] == "pods-waiting").ok_or("no such condition")
+        scene
+            .conditions()
+            .into_iter()
+            .find(|one| one["id"] == "pods-waiting")
+            .ok_or("no such condition")
     });
     for name in ["db-pi-3-0", "files-pi-3-"] {
         assert!(waiting["sentence"].to_string().contains(name), "{waiting}");

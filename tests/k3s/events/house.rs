@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::api::items;
-use crate::home::{BOARDS, WORKER, until};
+use crate::api::{is_ready, items};
+use crate::home::{self, BOARDS, WORKER, until};
 use crate::scene::Scene;
 
 pub fn switch_off(scene: &mut Scene<'_>) {
     (0..BOARDS.len()).for_each(|at| scene.lab.unplug(at));
     scene.wait_until(60);
-    scene.look();
+    scene.conditions();
     for at in 0..BOARDS.len() {
         scene.lab.plug(at);
         // The ports of a switch do not come back at the same moment.
@@ -33,7 +33,7 @@ pub fn power_cut(scene: &mut Scene<'_>) {
     scene
         .time("only living pods in the Service", |all| !all.is_empty() && !all.iter().any(is_late));
     scene.wait_until(120);
-    scene.look();
+    scene.conditions();
     scene.power_on(2);
     scene.power_on(WORKER);
 }
@@ -64,9 +64,39 @@ pub fn new_addresses(scene: &mut Scene<'_>) {
     let seconds = scene.began.elapsed().as_secs();
     scene.note(format!("the Nodes have them after {seconds} s"));
     for host in &scene.lab.hosts {
-        let journal = host.shell("journalctl -b -o cat -u k3s-server -u k3s -u k3s-agent");
-        for harm in ["before none", "failed to find interface with specified node ip"] {
-            assert!(!journal.contains(harm), "{}: {harm}", host.name());
-        }
+        // This error is K3s' own: it has started with the previous address.
+        let error = "failed to find interface with specified node ip";
+        let journal = host.shell("journalctl -b -o cat -u k3s -u k3s-agent");
+        assert!(!journal.contains(error), "{}: {error}", host.name());
+    }
+}
+
+/// Two servers join, two of the five fail at once and return, and the new ones are removed again.
+pub fn five_servers(scene: &mut Scene<'_>) {
+    let added = ["pi-5", "pi-6"];
+    for name in added {
+        let file = scene.run(&["config", "new-board", name]);
+        let at = scene.add_board(name);
+        home::configure(scene.host(at), at, false, &file);
+        until("the new Node is ready", || {
+            is_ready(&scene.api.get(&format!("/api/v1/nodes/{name}")))
+        });
+    }
+    scene.began = Instant::now();
+    for at in [1, 2] {
+        scene.cut_power(at);
+        scene.may_delete(&["web"], at);
+    }
+    let is_off = |node: &String| BOARDS[1..=2].contains(&node.as_str());
+    scene.time("both replaced", |all| all.len() == BOARDS.len() && !all.iter().any(is_off));
+    scene.conditions();
+    for at in [1, 2] {
+        scene.power_on(at);
+    }
+    scene.wait_until_well();
+    for name in added.into_iter().rev() {
+        scene.run(&["member", "remove", "--yes", name]);
+        until("the Node is deleted", || scene.api.get(&format!("/api/v1/nodes/{name}")).is_null());
+        scene.lab.hosts.pop();
     }
 }

@@ -110,12 +110,12 @@ pub fn restore(scene: &mut Scene<'_>) {
         scene.host(0).shell("ls -t $(find /var/lib/k3s-server -name 'year-pi-1-*') | head -n 1");
     scene.api.apply("/api/v1/namespaces", &namespace("after"));
     scene.host(2).shell("systemctl --no-block reboot");
-    scene.goes_down(2);
+    scene.wait_for_shutdown(2);
 
     scene.run(&["restore", "--yes", backup.trim()]);
 
     until("the backup's data", || has(scene, "before") && !has(scene, "after"));
-    scene.look();
+    scene.conditions();
     scene.power_on(2);
     until("the late server follows", || {
         let (status, said) = scene.host(2).command(&["kubectl", "get", "namespaces"]);
@@ -134,7 +134,7 @@ pub fn new_card(scene: &mut Scene<'_>) {
     scene.new_card(at);
     home::configure(scene.host(at), at, false, &file);
     until("K3s runs", || scene.host(at).command(&["pgrep", "-x", "containerd"]).0 == 0);
-    scene.look();
+    scene.conditions();
     // What the cut does to these depends on the kernel's timing, so the worst is made certain.
     scene.host(at).shell(&format!("cd /var/lib/rancher/k3s; truncate -cs 0 {KEYS}; sync {KEYS}"));
 

@@ -1,6 +1,8 @@
 //! What happens to a cluster in a year.
 
 mod boards;
+mod drains;
+mod false_alarms;
 mod house;
 mod jobs;
 mod rollouts;
@@ -12,16 +14,22 @@ pub struct Event {
     pub what: &'static str,
     /// Stock K3s has it, too.
     pub on_stock: bool,
+    /// Whether the event needs K3s' add-ons, and therefore `IMAGES`.
+    pub needs_images: bool,
     /// When it returns, every board is on.
     pub happens: fn(&mut Scene<'_>),
 }
 
 const fn both(name: &'static str, what: &'static str, happens: fn(&mut Scene<'_>)) -> Event {
-    Event { name, what, on_stock: true, happens }
+    Event { name, what, on_stock: true, needs_images: false, happens }
 }
 
 const fn ours(name: &'static str, what: &'static str, happens: fn(&mut Scene<'_>)) -> Event {
-    Event { name, what, on_stock: false, happens }
+    Event { name, what, on_stock: false, needs_images: false, happens }
+}
+
+const fn with_addons(name: &'static str, what: &'static str, happens: fn(&mut Scene<'_>)) -> Event {
+    Event { needs_images: true, ..ours(name, what, happens) }
 }
 
 /// In the order of a whole run.
@@ -38,8 +46,28 @@ pub const EVENTS: &[Event] = &[
     both("switch-off", "the switch is off for 60 s", house::switch_off),
     both("power-cut", "no power; boards return after 0, 30 and 120 s", house::power_cut),
     ours("new-addresses", "no power; all get new addresses", house::new_addresses),
-    ours("budget", "`reboot` against a budget", rollouts::budget),
-    ours("drain", "`reboot` of a server and the worker", rollouts::drain),
+    ours(
+        "recreate",
+        "a cable is out for 21 s; apps must not run twice",
+        false_alarms::single_writers,
+    ),
+    ours("firewall", "a server's port 2380 is blocked", false_alarms::firewalled_peer_port),
+    ours(
+        "worker-address",
+        "the running worker changes its address",
+        false_alarms::worker_changes_address,
+    ),
+    both("flapping", "a cable is out for 5 s, again and again", false_alarms::flapping_cable),
+    both("frozen", "a board's processes are frozen for 20 s", false_alarms::frozen_board),
+    ours("unreadable-nodes", "the API servers store JSON", false_alarms::unreadable_nodes),
+    ours("five-servers", "two of five servers lose power", house::five_servers),
+    ours("budget", "`reboot` against an app's budget", drains::budget),
+    ours("bare-budget", "`reboot` against the budget of a bare pod", drains::bare_pod_budget),
+    ours("storage-budget", "`reboot` with a budget like Longhorn's", drains::storage_budget),
+    ours("last-replica", "`reboot` while that budget is never lifted", drains::last_replica),
+    ours("drain", "`reboot` of a server and the worker", drains::drain),
+    with_addons("local-path", "`reboot` of a node with a `local-path` volume", drains::local_path),
+    ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),
     ours("certificates", "K3s' certificates are renewed", rollouts::certificates),
     ours("token", "`token rotate`", rollouts::token),
     ours("tolerations", "pods with the former 12 s", jobs::tolerations),

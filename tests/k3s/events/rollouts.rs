@@ -1,24 +1,11 @@
 //! What goes through the boards one at a time.
 
 use std::fs;
-use std::time::Instant;
 
 use serde_json::{Value as Json, json};
 
-use crate::apps;
-use crate::home::{BOARDS, WORKER, eventually, unit, until};
+use crate::home::{eventually, unit, until};
 use crate::scene::Scene;
-
-const KINDS_WITH_A_CONTROLLER: [&str; 4] = ["web", "files", "db", "job"];
-
-fn progress(scene: &Scene<'_>) -> String {
-    scene.command(&["rollout", "status"]).1
-}
-
-fn note_length(scene: &mut Scene<'_>) {
-    let seconds = scene.began.elapsed().as_secs();
-    scene.note(format!("{seconds} s in all"));
-}
 
 pub fn upgrade(scene: &mut Scene<'_>) {
     let line = scene.run(&["upgrade", "trust"]);
@@ -33,51 +20,10 @@ pub fn upgrade(scene: &mut Scene<'_>) {
 
     scene.run(&["upgrade", "--k3s", "/root/new"]);
 
-    note_length(scene);
+    scene.note_duration();
     for node in scene.api.list("/api/v1/nodes") {
         assert_eq!(node["status"]["nodeInfo"]["kubeletVersion"], version.trim());
     }
-}
-
-pub fn budget(scene: &mut Scene<'_>) {
-    let is_cordoned =
-        |scene: &Scene<'_>| scene.api.get("/api/v1/nodes/pi-2")["spec"]["unschedulable"] == true;
-    let is_named = |said: &str| said.contains("default/web-pi-2-") && said.contains("budget web");
-    apps::budget(&scene.api, BOARDS.len());
-    scene.run(&["reboot", "pi-2", "--no-wait"]);
-    until("the progress names pod and budget", || is_named(&progress(scene)));
-    let cancelled = Instant::now();
-    scene.run(&["rollout", "cancel"]);
-    until("the cordon goes", || !is_cordoned(scene));
-    scene.note(format!("`cancel` ends it in {} s", cancelled.elapsed().as_secs()));
-
-    let (status, said) = scene.command(&["reboot", "pi-2"]);
-    assert!(
-        status == 1 && is_named(&said) && said.contains("rollout resume --ignore-budgets"),
-        "{said}"
-    );
-    until("the cordon goes", || !is_cordoned(scene));
-    scene.look();
-    assert_eq!(Vec::from_iter(scene.deleted()), [""; 0], "no app went down");
-    scene.note("stops after 5 minutes with no pod deleted, and goes on with the flag".to_owned());
-
-    scene.may_delete(&KINDS_WITH_A_CONTROLLER, 1);
-    scene.run(&["rollout", "resume", "--ignore-budgets", "--no-wait"]);
-    scene.goes_down(1);
-    scene.power_on(1);
-    scene.run(&["rollout", "status", "--watch"]);
-    apps::budget(&scene.api, 1);
-}
-
-pub fn drain(scene: &mut Scene<'_>) {
-    scene.run(&["reboot", "pi-3", "pi-4", "--no-wait"]);
-    for at in [2, WORKER] {
-        scene.may_delete(&KINDS_WITH_A_CONTROLLER, at);
-        scene.goes_down(at);
-        scene.power_on(at);
-    }
-    scene.run(&["rollout", "status", "--watch"]);
-    note_length(scene);
 }
 
 /// K3s makes certificates of 60 days, once: as those of a year ago are now.
@@ -96,13 +42,17 @@ pub fn certificates(scene: &mut Scene<'_>) {
          systemctl start {k3s}; rm {short}; systemctl daemon-reload"
     ));
     assert!(!is_far(scene));
-    until("the renewal", || is_far(scene) && progress(scene).contains("certificates: 1 of 1 done"));
+    until("the certificates are renewed", || {
+        let (_, output) = scene.command(&["rollout", "status", "-o", "json"]);
+        let rollout = &serde_json::from_str::<Json>(&output).unwrap_or_default()["rollout"];
+        is_far(scene) && rollout["name"] == "certificates" && rollout["state"] == "done"
+    });
 }
 
 pub fn token(scene: &mut Scene<'_>) {
     let before = scene.run(&["token", "--show"]);
     scene.run(&["token", "rotate"]);
-    note_length(scene);
+    scene.note_duration();
     assert_ne!(scene.run(&["token", "--show"]), before);
 }
 
@@ -112,7 +62,7 @@ pub fn encryption(scene: &mut Scene<'_>) {
 
     scene.run(&["flags", "set", "secrets-encryption", "true"]);
 
-    note_length(scene);
+    scene.note_duration();
     assert!(scene.host(0).value("/registry/secrets/default/one").starts_with("k8s:enc:"));
     let read: Json = eventually("the Secret", || {
         scene.api.call("GET", "/api/v1/namespaces/default/secrets/one", &Json::Null)
