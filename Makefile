@@ -46,6 +46,7 @@ test-system: setup
 # The events of a year on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
 #   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s takes that one
 #   make test-k3s ONLY=reboot,dead-worker  some events
+#   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for the table's other rows
 test-k3s: setup
 	tests/k3s/run

@@ -1,9 +1,9 @@
 # shellcheck shell=sh disable=SC2034 # the variables are for the scripts that source this file
-# Sourced by the scripts of k3s-server-board: where things are, and how a file is replaced.
+# Paths and helper functions for the scripts of k3s-server-board.
 
-# Tests give a directory that stands for the board.
+# Tests set this to a fake root directory.
 ROOT=${BOARD_ROOT:-}
-# What this package has changed outside its own files, so that removal can take it back.
+# The record of changes outside the package's own files, which its removal reverts.
 STATE=$ROOT/var/lib/k3s-server-board
 CLOUD_NAME=$ROOT/etc/cloud/cloud.cfg.d/90-k3s-server-board.cfg
 
@@ -19,7 +19,7 @@ trap 'rm -rf "$WORK"' EXIT
 
 say() { printf '%s\n' "$*"; }
 
-# Replaces a file so that a power cut leaves the old one or the new one. Writes nothing if both are equal.
+# Replaces a file atomically, so that a power cut leaves either version. Writes nothing if the content is equal.
 replace() { # from, to, mode, group
     ! cmp -s "$1" "$2" || return 0
     mkdir -p "${2%/*}" && (umask 077 && cat "$1" >"$2.new") || return
@@ -29,6 +29,6 @@ replace() { # from, to, mode, group
     sync "$2.new" && mv "$2.new" "$2" && sync "${2%/*}"
 }
 
-# The value of a key in a configuration file and its drop-ins; on a second line, where it is written.
+# Prints the value of a key in a configuration file and its drop-ins, and on a second line the place where it is set.
 written() { "$PROGRAM" config get "$1" --config "$2" 2>/dev/null || true; } # key, file
 setting() { written "$@" | head -n 1; }
