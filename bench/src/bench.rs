@@ -1,4 +1,5 @@
-//! Runs the plan: the same work on every subject in turn, round after round, so that a busy machine disturbs all alike.
+//! Runs the plan. The subjects take turns with each workload, so that a busy machine disturbs them
+//! equally.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,17 +20,17 @@ use crate::{cold_stall, power_cut, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
-/// Sparse; only what is written takes memory.
+/// The size of a card. The image is sparse, so only written data takes memory.
 const CARD_BYTES: u64 = 3 << 30;
-/// Client calls wait longer than any stall.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// Far enough apart that each write is alone.
+/// The timeout of client calls, which is longer than any stall.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A rate that is low enough for writes never to share a batch.
 const ISOLATED_WRITES_S: f64 = 5.0;
 
-/// How long and where.
+/// The duration and location of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Pairs per case.
+    /// The number of rounds per case.
     pub rounds: usize,
     /// Length of one run of most workloads.
     pub seconds: f64,
@@ -39,15 +40,16 @@ pub struct Settings {
     pub directory: Option<PathBuf>,
 }
 
-/// What came of one case: each subject's rounds.
+/// The results of one case: the rounds of each subject.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Case {
     pub name: String,
-    /// The day it was measured on.
+    /// The date of the measurement.
     #[serde(default)]
     pub date: String,
     pub rounds: BTreeMap<String, Vec<Measures>>,
-    /// Seconds and ms of every write in the last round, where a plot wants them. The plot is kept, they are not.
+    /// The start time in seconds and the latency in ms of every write in the last round, for a
+    /// plot. They are not stored.
     #[serde(skip)]
     pub points: BTreeMap<String, Vec<(f64, f64)>>,
 }
@@ -92,7 +94,7 @@ pub async fn run_group(
     Ok(())
 }
 
-/// etcd and ours as they are; variants take part only in the idle trace.
+/// Returns etcd and the default k3s-server. Variants take part only in the idle trace.
 fn compared(subjects: &[Subject]) -> impl Iterator<Item = &Subject> {
     subjects.iter().filter(|subject| subject.settings.is_empty())
 }
@@ -114,13 +116,13 @@ async fn start(
     let mut media = Vec::new();
     for server in 1..=group.servers + later {
         let name = format!("{}-{server}", subject.name);
-        // The same seed for both: the same stalls.
+        // Every subject gets the same seed, and so the same stalls.
         media.push(medium(group, settings, &name, server as u64)?);
     }
     Cluster::start(subject, media, later, network as u8).await
 }
 
-/// Preparations took no time; from now on the cards are cards.
+/// Turns the cards' latency on, after a preparation without it.
 fn slow(clusters: &[Cluster], limits: &[Medium]) -> Result<(), Failure> {
     let all = clusters.iter().flat_map(|cluster| &cluster.media);
     for medium in all.chain(limits) {
@@ -147,7 +149,7 @@ async fn rounds(
         if let Some(found) = physical(limits, work, settings)? {
             case.rounds.entry("limit".into()).or_default().push(found);
         }
-        // Turn and turn about: neither is always first.
+        // Rotate the order, so that no subject is always first.
         let mut order: Vec<usize> = (0..clusters.len()).collect();
         order.rotate_left(round % clusters.len());
         order.retain(|index| does(&clusters[*index].subject, group, work));
@@ -167,7 +169,7 @@ async fn rounds(
     Ok(case)
 }
 
-/// kine is a single server, and takes nothing but updates.
+/// Returns whether a subject runs a workload. kine is a single server, and accepts only updates.
 fn does(subject: &Subject, group: &Group, work: Work) -> bool {
     let updates = matches!(work, Work::Update { .. } | Work::PowerCut);
     subject.kind != Kind::Kine || (group.servers == 1 && updates)
@@ -175,18 +177,19 @@ fn does(subject: &Subject, group: &Group, work: Work) -> bool {
 
 fn report_failure(case: &str, subject: &str, recorder: &Recorder) {
     let tally = recorder.tally();
-    if let Some(said) = &tally.first_failure {
-        eprintln!("{case} {subject}: {} calls failed, the first: {said}", tally.failed);
+    if let Some(output) = &tally.first_failure {
+        eprintln!("{case} {subject}: {} calls failed, the first: {output}", tally.failed);
     }
 }
 
-/// How long one run takes. When the cards are looked at ext4 writes two blocks of its own: among few writes they would count.
+/// Returns the duration of one run. Reading the counters makes ext4 write two blocks, which would
+/// distort a run with few writes.
 fn length(work: Work, settings: &Settings) -> Duration {
     let least = if work == Work::Isolated { 30.0 } else { 0.0 };
     Duration::from_secs_f64(settings.seconds.max(least))
 }
 
-/// How far apart the writes of a lone client begin; zero if each follows the one before.
+/// Returns the interval between the writes of a single client, or zero for a closed loop.
 fn rhythm(work: Work) -> Option<Duration> {
     match work {
         Work::Put { clients: 1, .. } => Some(Duration::ZERO),
@@ -222,7 +225,7 @@ fn physical(
     Ok(Some(measures))
 }
 
-/// One run of one workload on one cluster.
+/// Runs one workload once on one cluster.
 async fn run(
     work: Work,
     cluster: &mut Cluster,
@@ -240,10 +243,10 @@ async fn run(
         Work::Put { clients, .. } | Work::Update { clients } => clients.min(9),
         _ => 9,
     };
-    let connections = cluster.connections(count, PATIENCE).await?;
+    let connections = cluster.connections(count, CALL_TIMEOUT).await?;
     let updaters = if let Work::Update { clients } = work { clients } else { 0 };
     let revisions = updates::revisions(&connections[0], updaters).await?;
-    let before = cluster.look().await?;
+    let before = cluster.sample().await?;
     let recorder = match work {
         Work::Put { clients, size } => puts::closed_loop(&connections, clients, size, length).await,
         Work::Update { .. } => updates::closed_loop(&connections, revisions, 1_024, length).await,
@@ -252,13 +255,13 @@ async fn run(
         _ => burst::churn(&connections, (settings.seconds * 20.0) as usize).await,
     };
     let end = Instant::now();
-    let after = cluster.look().await?;
+    let after = cluster.sample().await?;
     let mut measures = between(&before, &after, &recorder);
     if let Some(rhythm) = rhythm {
         let call = puts::bare_call(&connections[0], rhythm, length / 4).await?;
         measures.insert("call_ms".into(), call.as_secs_f64() * 1e3);
     }
-    // The look itself takes its time.
+    // Do not count the time that reading the counters takes.
     let writes = measures["writes"];
     measures.insert("writes_s".into(), writes / (end - before.at).as_secs_f64());
     if work == Work::Churn {
@@ -272,17 +275,17 @@ async fn watch(
     count: usize,
     length: Duration,
 ) -> Result<(Measures, Recorder), Failure> {
-    let mut connections = cluster.connections(9, PATIENCE).await?;
-    let idle = cluster.look().await?;
+    let mut connections = cluster.connections(9, CALL_TIMEOUT).await?;
+    let idle = cluster.sample().await?;
     let watchers = Watchers::open(&mut connections, count).await?;
-    let before = cluster.look().await?;
+    let before = cluster.sample().await?;
     let (recorder, delivered, seconds) = watchers.deliver(&connections, 8, length).await;
-    let after = cluster.look().await?;
+    let after = cluster.sample().await?;
     let mut measures = between(&before, &after, &recorder);
     let cpu = |from: usize| after.processes[from].cpu_s - before.processes[from].cpu_s;
     let all: f64 = (0..cluster.len()).map(cpu).sum();
-    let rss = |look: &crate::cluster::Look| {
-        look.processes.iter().map(|process| process.rss_mib).fold(0.0, f64::max)
+    let rss = |sample: &crate::cluster::Sample| {
+        sample.processes.iter().map(|process| process.rss_mib).fold(0.0, f64::max)
     };
     measures.insert("events_s".into(), delivered as f64 / seconds);
     measures.insert("cpu_us_per_event".into(), all * 1e6 / (delivered as f64).max(1.0));
@@ -290,17 +293,17 @@ async fn watch(
     Ok((measures, recorder))
 }
 
-/// 50 writes a second, a third of them through each server; after 5 s cards stall.
+/// Writes 50 times a second through all servers, and stalls cards after 5 s.
 async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, Recorder), Failure> {
-    let connections = cluster.connections(cluster.len(), PATIENCE).await?;
-    let before = cluster.look().await?;
+    let connections = cluster.connections(cluster.len(), CALL_TIMEOUT).await?;
+    let before = cluster.sample().await?;
     let stalled: Vec<usize> = match who {
         Who::Leader => vec![before.leader],
         Who::Follower => vec![(before.leader + 1) % cluster.len()],
         Who::All => (0..cluster.len()).collect(),
     };
-    // Should a second of three cards pause, no server could acknowledge anything: that is the case
-    // `all`.
+    // If a second card stalled by itself, no server could acknowledge a write. The case `all`
+    // covers that.
     for medium in &cluster.media {
         medium.tidy(false)?;
     }
@@ -317,7 +320,7 @@ async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, R
     for medium in &cluster.media {
         medium.tidy(true)?;
     }
-    let after = cluster.look().await?;
+    let after = cluster.sample().await?;
     let mut measures = between(&before, &after, &recorder);
     let attached = stalled
         .iter()
@@ -327,13 +330,14 @@ async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, R
     Ok((measures, recorder))
 }
 
-/// 50 writes a second through the two that stay; after 5 s the leader is killed, and comes back later.
+/// Writes 50 times a second through the followers. The leader is killed after 5 s, and restarted
+/// later.
 async fn leader_kill(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
-    let before = cluster.look().await?;
+    let before = cluster.sample().await?;
     let leader = before.leader;
     let mut connections = Vec::new();
     for index in (0..cluster.len()).filter(|index| *index != leader) {
-        connections.push(cluster.connect(index, PATIENCE).await?);
+        connections.push(cluster.connect(index, CALL_TIMEOUT).await?);
     }
     let writing =
         tokio::spawn(
@@ -344,20 +348,20 @@ async fn leader_kill(cluster: &mut Cluster) -> Result<(Measures, Recorder), Fail
     let recorder = writing.await?;
     cluster.launch(leader)?;
     cluster.wait_until_serves(leader).await?;
-    let after = cluster.look().await?;
+    let after = cluster.sample().await?;
     Ok((between(&before, &after, &recorder), recorder))
 }
 
-/// 50 writes a second through all servers. Each in turn is stopped in good order after 2 s, and started again at once. What matters is
-/// how long clients of the others wait, and those of the one that restarts.
+/// Writes 50 times a second through all servers, while each in turn is stopped gracefully and
+/// restarted. Measures the gaps separately for clients of the restarting server and of the others.
 async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
     const LENGTH: Duration = Duration::from_secs(15);
-    let before = cluster.look().await?;
+    let before = cluster.sample().await?;
     let (mut others, mut own, mut last) = (0.0_f64, 0.0_f64, None);
-    // The leader last: the next leader has seen no restart yet.
+    // The leader goes last.
     let order = (1..=cluster.len()).map(|step| (before.leader + step) % cluster.len());
     for restarts in order.collect::<Vec<_>>() {
-        let connections = cluster.connections(cluster.len(), PATIENCE).await?;
+        let connections = cluster.connections(cluster.len(), CALL_TIMEOUT).await?;
         let writing =
             tokio::spawn(async move { puts::open_loop(&connections, 50.0, LENGTH).await });
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -372,7 +376,7 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
         }
         last = Some(recorder);
     }
-    let after = cluster.look().await?;
+    let after = cluster.sample().await?;
     let recorder = last.ok_or("no servers")?;
     let mut measures = between(&before, &after, &recorder);
     measures.insert("others_gap_ms".into(), others);
@@ -380,16 +384,17 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
     Ok((measures, recorder))
 }
 
-/// The idle trace, on all subjects at once: it uses a hundredth of the machine, and bytes are exact.
+/// Runs the idle trace on all subjects at once. It uses 1 % of the machine, and byte counts are
+/// exact.
 async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Result<Case, Failure> {
     let mut clusters = Vec::new();
     for subject in subjects.iter().filter(|subject| does(subject, group, Work::Idle)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
         // As many objects as a small cluster has.
-        let connections = cluster.connections(3, PATIENCE).await?;
+        let connections = cluster.connections(3, CALL_TIMEOUT).await?;
         puts::fill(&connections, 1_500, 1_500).await;
         drop(connections);
-        // What filling left in memory would be written later and look like the cost of idling.
+        // Data that the fill left in memory would be written later, and would count as idle writes.
         cluster.restart_all().await?;
         cluster.wait_until_quiet().await?;
         for medium in &cluster.media {
@@ -398,20 +403,20 @@ async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Resul
         }
         clusters.push(cluster);
     }
-    // What a start leaves behind is not idle: an election, segments that are filled ahead.
+    // Let the election and the preallocation of log segments finish first.
     tokio::time::sleep(Duration::from_secs_f64(settings.idle_seconds.min(30.0))).await;
     let length = Duration::from_secs_f64(settings.idle_seconds);
     let mut before = Vec::new();
     let mut tasks = Vec::new();
     for cluster in &clusters {
-        let connections = cluster.connections(3, PATIENCE).await?;
-        before.push(cluster.look().await?);
+        let connections = cluster.connections(3, CALL_TIMEOUT).await?;
+        before.push(cluster.sample().await?);
         tasks.push(tokio::spawn(async move { kubernetes::idle(&connections, length).await }));
     }
     let mut case = Case { name: group.case(Work::Idle), ..Case::default() };
     for ((cluster, before), task) in clusters.iter().zip(before).zip(tasks) {
         let recorder = task.await?;
-        let after = cluster.look().await?;
+        let after = cluster.sample().await?;
         report_failure(&case.name, &cluster.subject.name, &recorder);
         let measures = between(&before, &after, &recorder);
         case.rounds.insert(cluster.subject.name.clone(), vec![measures]);
@@ -419,7 +424,7 @@ async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Resul
     Ok(case)
 }
 
-/// Work that begins with a new cluster of each subject, one after the other.
+/// Runs a workload that needs a new cluster, for one subject after the other.
 async fn alone(
     group: &Group,
     work: Work,
@@ -427,7 +432,7 @@ async fn alone(
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut case = Case { name: group.case(work), ..Case::default() };
-    // Where in its work a cut finds a server is a matter of chance.
+    // The state in which a power cut catches a server is random, so it is repeated.
     let rounds = if work == Work::PowerCut { settings.rounds } else { 1 };
     let subjects = compared(subjects).filter(|subject| does(subject, group, work));
     for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
@@ -460,7 +465,7 @@ async fn memory(cluster: &Cluster) -> Result<Measures, Failure> {
     };
     tokio::time::sleep(Duration::from_secs(5)).await;
     measures.insert("rss_idle_mib".into(), largest()?);
-    let mut connections = cluster.connections(9, PATIENCE).await?;
+    let mut connections = cluster.connections(9, CALL_TIMEOUT).await?;
     puts::fill(&connections, 48_828, 2_048).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     let filled = largest()?;
@@ -472,9 +477,10 @@ async fn memory(cluster: &Cluster) -> Result<Measures, Failure> {
     Ok(measures)
 }
 
-/// From the start of the process to its first answer to a write, with 256 MB of data and nothing of it in memory.
+/// Measures the time from process start to the first completed write, with 256 MB of data and a
+/// cold page cache.
 async fn restart(cluster: &mut Cluster) -> Result<Measures, Failure> {
-    let connections = cluster.connections(9, PATIENCE).await?;
+    let connections = cluster.connections(9, CALL_TIMEOUT).await?;
     let recorder = puts::fill(&connections, 125_000, 2_048).await;
     report_failure("restart", &cluster.subject.name, &recorder);
     drop(connections);

@@ -1,4 +1,4 @@
-//! Servers of one subject that form a cluster, each with its data on a medium of its own.
+//! A cluster of servers of one subject, each with its data on its own medium.
 
 use std::error::Error;
 use std::fs;
@@ -16,36 +16,36 @@ use crate::share::Share;
 use crate::subject::{ClientFiles, Kind, Subject};
 use crate::sys;
 
-/// How long a server may take to come up, on the slowest card.
+/// The timeout for a server's start, on the slowest card.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// A running cluster. Dropping it stops the servers and takes the cards away.
+/// A running cluster. Dropping it stops the servers and removes the cards.
 pub struct Cluster {
     pub subject: Subject,
     addresses: Vec<String>,
-    /// How many servers it begins with. The others join later.
-    founders: usize,
+    /// The number of initial members. The others join later.
+    initial_members: usize,
     files: ClientFiles,
     shared: PathBuf,
     processes: Vec<Option<Child>>,
-    /// Processor seconds of the processes that each server had before.
+    /// The CPU seconds of each server's previous processes.
     spent: Vec<f64>,
     pub media: Vec<Medium>,
-    /// What each server may use of the processor, once it is limited.
+    /// The CPU quota of each server, if it is limited.
     shares: Vec<Share>,
 }
 
-/// What the system counts for one server.
+/// The resource usage of one server.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Process {
     /// Processor seconds used since the cluster began.
     pub cpu_s: f64,
-    /// Memory held.
+    /// The resident memory.
     pub rss_mib: f64,
 }
 
 impl Process {
-    /// Of one that runs, since its start.
+    /// Reads the usage of a running process since its start.
     pub fn of(pid: u32) -> Result<Self, Box<dyn Error>> {
         let dir = Path::new("/proc").join(pid.to_string());
         let stat = fs::read_to_string(dir.join("stat"))?;
@@ -65,9 +65,9 @@ impl Process {
     }
 }
 
-/// One look at everything that is counted.
+/// A sample of all counters.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct Sample {
     pub at: Instant,
     pub cards: Vec<Counters>,
     pub processes: Vec<Process>,
@@ -76,7 +76,8 @@ pub struct Look {
 }
 
 impl Cluster {
-    /// Starts one server on each medium but the last `later` ones, and waits until they serve. `network` keeps clusters apart.
+    /// Starts one server on each medium except the last `later` ones, and waits until they serve.
+    /// `network` separates clusters.
     pub async fn start(
         subject: &Subject,
         media: Vec<Medium>,
@@ -92,7 +93,7 @@ impl Cluster {
         let mut cluster = Self {
             subject: subject.clone(),
             addresses,
-            founders: media.len() - later,
+            initial_members: media.len() - later,
             files,
             shared,
             processes,
@@ -100,14 +101,14 @@ impl Cluster {
             media,
             shares: Vec::new(),
         };
-        for index in 0..cluster.founders {
+        for index in 0..cluster.initial_members {
             cluster.launch(index)?;
             if index == 0 && cluster.subject.kind == Kind::Ours {
                 // The others join the first; etcd's members wait for each other instead.
                 cluster.wait_until_serves(0).await?;
             }
         }
-        for index in 0..cluster.founders {
+        for index in 0..cluster.initial_members {
             cluster.wait_until_serves(index).await?;
         }
         Ok(cluster)
@@ -120,7 +121,7 @@ impl Cluster {
         let mut command = self.subject.command(
             index + 1,
             &self.addresses,
-            self.founders,
+            self.initial_members,
             &data,
             &self.shared,
             &first,
@@ -131,12 +132,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Adds server `index` to the running cluster, and waits until it has all that was written before.
+    /// Adds server `index` to the running cluster, and waits until it has caught up.
     pub async fn join(&mut self, index: usize) -> Result<(), Box<dyn Error>> {
         let mut client = self.connect(self.term_and_leader().await?.1, START_LIMIT).await?;
         let there = client.status().await?.raft_index();
         if self.subject.kind == Kind::Etcd {
-            // As K3s does it.
+            // K3s also adds a member as a learner.
             let url = format!("https://{}:2380", self.addresses[index]);
             client.member_add([url], Some(MemberAddOptions::new().with_is_learner())).await?;
         }
@@ -179,7 +180,7 @@ impl Cluster {
         Ok(fs::remove_dir_all(data.join("db/backups"))?)
     }
 
-    /// From now on each server has only this share of one core.
+    /// Limits each server to this share of one core.
     pub fn share(&mut self, cores: f64) -> Result<(), Box<dyn Error>> {
         for (index, process) in self.processes.iter().enumerate() {
             if let Some(process) = process {
@@ -190,7 +191,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether requests take the cards' time, or none, while something is prepared.
+    /// Turns the cards' latency on, or off for a preparation.
     pub fn slow(&self, slow: bool) -> Result<(), Box<dyn Error>> {
         self.media.iter().try_for_each(|medium| medium.slow(slow))
     }
@@ -199,7 +200,7 @@ impl Cluster {
         self.shared.join(format!("{}.log", index + 1))
     }
 
-    /// Ends server `index`, as systemd or as a power cut would.
+    /// Stops server `index` with a signal.
     pub fn end(&mut self, index: usize, signal: i32) {
         self.spent[index] = self.process(index).map_or(0.0, |process| process.cpu_s);
         if let Some(mut process) = self.processes[index].take() {
@@ -213,7 +214,7 @@ impl Cluster {
         }
     }
 
-    /// Stops every server in an orderly way and starts it again, one after the other, as an upgrade does.
+    /// Restarts the servers gracefully, one after the other, as an upgrade does.
     pub async fn restart_all(&mut self) -> Result<(), Box<dyn Error>> {
         for index in 0..self.len() {
             self.end(index, sys::SIGTERM);
@@ -223,7 +224,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a write through server `index` succeeds; how long that took.
+    /// Waits until a write through server `index` succeeds, and returns how long that took.
     pub async fn wait_until_serves(&mut self, index: usize) -> Result<Duration, Box<dyn Error>> {
         let begin = Instant::now();
         loop {
@@ -257,7 +258,8 @@ impl Cluster {
         let limit = Duration::from_secs(5);
         tokio::time::timeout(limit, async {
             let client = self.connect(index, limit).await?;
-            // Whatever was there: a write, or a read that a writer answers.
+            // The update may be refused if the key exists; any response shows that the server can
+            // write.
             let _revision =
                 updates::replace(&mut client.kv_client(), "/registry/started", b"yes".to_vec(), 0)
                     .await?;
@@ -272,12 +274,12 @@ impl Cluster {
         lines[lines.len().saturating_sub(15)..].join("\n")
     }
 
-    /// How many servers there are.
+    /// Returns the number of servers.
     pub fn len(&self) -> usize {
         self.media.len()
     }
 
-    /// A client of server `index` only.
+    /// Connects to server `index` only.
     pub async fn connect(&self, index: usize, timeout: Duration) -> Result<Client, Box<dyn Error>> {
         let tls = TlsOptions::new()
             .ca_certificate(Certificate::from_pem(fs::read(&self.files.ca)?))
@@ -293,7 +295,7 @@ impl Cluster {
         Ok(Client::connect([url], Some(options)).await?)
     }
 
-    /// `count` connections, taking turns over the servers that run.
+    /// Opens `count` connections, spread over the running servers.
     pub async fn connections(
         &self,
         count: usize,
@@ -308,7 +310,7 @@ impl Cluster {
         Ok(clients)
     }
 
-    /// Waits until the cards are: after a start, servers fill and preallocate files for a while.
+    /// Waits until the cards are idle. After a start, servers preallocate files for a while.
     pub async fn wait_until_quiet(&self) -> Result<(), Box<dyn Error>> {
         const QUIET_BYTES: u64 = 64 << 10;
         let end = Instant::now() + START_LIMIT;
@@ -327,7 +329,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The highest term that any server knows, and the leader.
+    /// Returns the highest term that any server knows, and the index of the leader.
     pub async fn term_and_leader(&self) -> Result<(u64, usize), Box<dyn Error>> {
         let (mut term, mut leader) = (0, 0);
         for index in 0..self.len() {
@@ -345,8 +347,8 @@ impl Cluster {
         Ok((term, leader))
     }
 
-    /// Looks at everything that is counted, after writing what the kernel still holds.
-    pub async fn look(&self) -> Result<Look, Box<dyn Error>> {
+    /// Syncs the file systems, and samples all counters.
+    pub async fn sample(&self) -> Result<Sample, Box<dyn Error>> {
         for medium in &self.media {
             sys::sync_file_system(&medium.path())?;
         }
@@ -354,10 +356,10 @@ impl Cluster {
         let cards = self.media.iter().map(Medium::counters).collect::<Result<_, _>>()?;
         let processes =
             (0..self.len()).map(|index| self.process(index)).collect::<Result<_, _>>()?;
-        Ok(Look { at: Instant::now(), cards, processes, term, leader })
+        Ok(Sample { at: Instant::now(), cards, processes, term, leader })
     }
 
-    /// What server `index` uses of the machine; nothing if it does not run.
+    /// Returns the resource usage of server `index`. A stopped server has no memory.
     pub fn process(&self, index: usize) -> Result<Process, Box<dyn Error>> {
         let spent = self.spent[index];
         let Some(process) = &self.processes[index] else {

@@ -1,4 +1,5 @@
-//! The leader's card pauses while clients read what no cache has. Their reads must wait; the leader must stay.
+//! Stalls the leader's card during uncached reads. The reads must wait, and the leader must not
+//! change.
 
 use std::error::Error;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use crate::measures::Measures;
 const OBJECTS: u64 = 20_000;
 const READERS: u64 = 500;
 const PAUSE: Duration = Duration::from_secs(12);
-/// Client calls wait longer than the pause.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout of client calls, which is longer than the stall.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `elections` during the pause, and reads that `failed`.
+/// Counts the `elections` during the stall, and the reads that `failed`.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Box<dyn Error>> {
-    puts::fill(&cluster.connections(9, PATIENCE).await?, OBJECTS, 2_048).await;
-    // Each start begins without the caches of the process, and without those of the kernel.
+    puts::fill(&cluster.connections(9, CALL_TIMEOUT).await?, OBJECTS, 2_048).await;
+    // Restart each server, so that neither the process nor the kernel has anything cached.
     for index in 0..cluster.len() {
         cluster.end(index, crate::sys::SIGTERM);
         cluster.media[index].forget_cache()?;
@@ -28,7 +29,7 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Box<dyn Error>> 
     cluster.wait_until_quiet().await?;
     cluster.slow(true)?;
     let (term, leader) = cluster.term_and_leader().await?;
-    let client = cluster.connect(leader, PATIENCE).await?;
+    let client = cluster.connect(leader, CALL_TIMEOUT).await?;
     cluster.media[leader].stall(PAUSE)?;
     let mut reads = JoinSet::new();
     for reader in 0..READERS {

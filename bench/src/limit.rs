@@ -1,7 +1,8 @@
-//! The physical limit: what one program gets from the card that does nothing but write blocks and wait for them.
+//! Measures the physical limit of a card, with a program that only writes blocks and syncs them.
 //!
-//! The file is written with zeros once, so that no file metadata changes, and each batch is whole 4 KiB blocks in ascending order. Nothing
-//! that survives a power cut can be cheaper; a batch holds as many writes as there are clients.
+//! The file is filled with zeros first, so that no metadata changes, and each batch consists of
+//! whole 4 KiB blocks in ascending order. No durable write can be cheaper. A batch holds as many
+//! writes as there are clients.
 
 use std::error::Error;
 use std::fs::File;
@@ -15,10 +16,10 @@ use crate::load::histogram;
 use crate::sys;
 
 const FILE_BYTES: u64 = 64 << 20;
-/// What a log adds to a key and a value.
+/// The overhead that a log adds to a key and a value.
 const ENVELOPE_BYTES: usize = 60;
 
-/// Longer than any pause of a card.
+/// A timeout that is longer than any stall of a card.
 const SILENCE: Duration = Duration::from_secs(15);
 
 /// A file of zeros on the card.
@@ -26,14 +27,14 @@ pub struct Limit {
     file: File,
 }
 
-/// What the card can do.
+/// The measured limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Found {
-    /// Writes in a second.
+    /// Writes per second.
     pub writes_s: f64,
-    /// Median of a batch.
+    /// The median latency of a batch.
     pub p50_ms: f64,
-    /// The slowest of a hundred.
+    /// The 99th percentile of the latency of a batch.
     pub p99_ms: f64,
 }
 
@@ -49,9 +50,11 @@ impl Limit {
         Ok(Self { file })
     }
 
-    /// Writes batches of `writes` values of `size` bytes for `length`, one every `rhythm`, or one after the other if that is zero.
+    /// Writes batches of `writes` values of `size` bytes for `length`, one every `rhythm`, or in a
+    /// closed loop if that is zero.
     ///
-    /// A processor that slept takes its time to wake, for the card's driver as for us: a lone write is compared with a lone write.
+    /// An idle CPU takes time to wake up, so an isolated write must be compared with an isolated
+    /// write.
     pub fn measure(
         &self,
         writes: usize,
@@ -83,8 +86,8 @@ impl Limit {
         })
     }
 
-    /// Writes a block for each number that comes, or one for all that have come meanwhile, and
-    /// answers with the last of them. Ends at 0.
+    /// Writes one block for all numbers that have arrived, and replies with the last of them.
+    /// Returns on receiving 0.
     fn follow(&self, socket: &UdpSocket) -> io::Result<()> {
         let (block, mut number) = ([0xa5; 4096], [0; 8]);
         for offset in (0..FILE_BYTES).step_by(block.len()).cycle() {
@@ -103,9 +106,9 @@ impl Limit {
     }
 }
 
-/// The median time until a majority of these cards has a block, one block after the other: what is
-/// left of replication without a protocol, TLS, a state and a client. Each card has a thread, which
-/// a datagram on loopback wakes.
+/// Returns the median time until a majority of the cards has a block. This is replication without a
+/// protocol, TLS, a state machine or a client. Each card has a thread that a datagram on loopback
+/// wakes.
 pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
     let bind = || {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
@@ -119,14 +122,14 @@ pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
             socket.connect(leader.local_addr()?)?;
             followers.push((socket.local_addr()?, scope.spawn(move || card.follow(&socket))));
         }
-        let tell = |number: u64| {
+        let send = |number: u64| {
             let send = |to| leader.send_to(&number.to_le_bytes(), to).map(drop);
             followers.iter().map(|(to, _)| to).try_for_each(send)
         };
         let (begin, mut latencies, mut answer) = (Instant::now(), histogram(), [0; 8]);
         while begin.elapsed() < length {
             let (asked, number, mut have) = (Instant::now(), latencies.len() + 1, 0);
-            tell(number)?;
+            send(number)?;
             while have <= cards.len() / 2 {
                 leader.recv(&mut answer)?;
                 have += usize::from(u64::from_le_bytes(answer) == number);
@@ -135,7 +138,7 @@ pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
         }
         // The socket of a card that pauses may be full.
         while !followers.iter().all(|(_, follower)| follower.is_finished()) {
-            tell(0)?;
+            send(0)?;
             std::thread::sleep(Duration::from_millis(10));
         }
         for (_, follower) in followers {

@@ -1,16 +1,16 @@
-//! Where and when a run took place.
+//! Describes the machine and the time of a run.
 
 use std::fs;
 
 use crate::rig;
 
-/// The time in UTC, as `date` formats it; empty where it is not known.
+/// Returns the time in UTC in a format of `date`, or an empty string if that fails.
 pub fn now(format: &str) -> String {
-    let said = rig::run("date", &["-u", &format!("+{format}")]).unwrap_or_default();
-    said.trim().to_owned()
+    let output = rig::run("date", &["-u", &format!("+{format}")]).unwrap_or_default();
+    output.trim().to_owned()
 }
 
-/// Processor, kernel and load.
+/// Describes the processor, the kernel and the load.
 pub fn description() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpu = read("/proc/cpuinfo");

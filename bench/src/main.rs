@@ -84,7 +84,7 @@ fn list() {
     }
 }
 
-/// `key=value` words; those without a value are as if not there.
+/// Parses `key=value` arguments, ignoring those with an empty value.
 fn options(arguments: &[String], known: &[&str]) -> Result<BTreeMap<String, String>, String> {
     let mut options = BTreeMap::new();
     for argument in arguments {
@@ -108,7 +108,7 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let settings = Settings {
         rounds: number("rounds", 1.0, 3.0)? as usize,
         seconds: number("seconds", 4.0, 10.0)?,
-        // Less than a whole period between checkpoints would flatter.
+        // A run shorter than the checkpoint period would under-report the bytes written.
         idle_seconds: number("idle", 60.0, 1800.0)?,
         directory: options.get("dir").map(PathBuf::from),
     };
@@ -158,7 +158,7 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     runtime.block_on(async {
         tokio::select! {
             ended = everything => ended,
-            // Dropping what runs takes servers and cards away.
+            // Dropping the future stops the servers and removes the cards.
             _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
         }
     })?;
@@ -177,7 +177,7 @@ fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
     options.get("results").map_or_else(usual, PathBuf::from)
 }
 
-/// Writes what is made from the results again, under the heading that is there.
+/// Regenerates the table and the plots from the stored results, keeping the heading.
 fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let results = results_directory(&options(arguments, OPTIONS)?);
     let text = fs::read_to_string(results.join("table.md"))?;
@@ -185,13 +185,13 @@ fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     report::present(&results, heading, &earlier(&results))
 }
 
-/// Cases that earlier runs left in the same directory, so that a few can be measured again.
+/// Loads the cases of earlier runs, so that a run can repeat only some of them.
 fn earlier(results: &Path) -> BTreeMap<String, Case> {
     let text = fs::read_to_string(results.join("results.json")).unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }
 
-/// Machine and versions.
+/// Returns the heading, with the machine and the versions.
 fn heading(subjects: &[&Subject], settings: &Settings, arguments: &[String]) -> String {
     let card = settings.directory.as_ref().map_or_else(
         || "emulated cards, each server on its own".to_owned(),

@@ -1,20 +1,21 @@
-//! Named numbers of one run: what clients saw, what the cards and the system counted.
+//! The named results of one run, from the clients, the cards and the system.
 
 use std::collections::BTreeMap;
 
-use crate::cluster::Look;
+use crate::cluster::Sample;
 use crate::load::{Recorder, histogram, is_write};
 
 /// Numbers by name.
 pub type Measures = BTreeMap<String, f64>;
 
-/// Everything between two looks. Costs are per write, as a mean over the servers; processor time is the leader's.
-pub fn between(before: &Look, after: &Look, recorder: &Recorder) -> Measures {
+/// Computes the results between two samples. Costs are per write and averaged over the servers; CPU
+/// time is the leader's.
+pub fn between(before: &Sample, after: &Sample, recorder: &Recorder) -> Measures {
     let mut measures = clients(recorder, (after.at - before.at).as_secs_f64());
     let writes = measures["writes"].max(1.0);
     let servers = before.cards.len() as f64;
     let total = |count: fn(&crate::card::Counters) -> u64| {
-        let sum = |look: &Look| look.cards.iter().map(count).sum::<u64>();
+        let sum = |sample: &Sample| sample.cards.iter().map(count).sum::<u64>();
         (sum(after) - sum(before)) as f64 / servers
     };
     let (bytes, flushes) = (total(|card| card.bytes), total(|card| card.flushes));
@@ -42,7 +43,7 @@ pub fn between(before: &Look, after: &Look, recorder: &Recorder) -> Measures {
     measures
 }
 
-/// What clients saw in `seconds`.
+/// Computes the clients' results for a run of `seconds`.
 pub fn clients(recorder: &Recorder, seconds: f64) -> Measures {
     let tally = recorder.tally();
     let mut writes = histogram();
@@ -74,7 +75,7 @@ pub fn clients(recorder: &Recorder, seconds: f64) -> Measures {
     measures
 }
 
-/// The middle one; the mean of two in the middle.
+/// Returns the median.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     match values.len() {

@@ -1,4 +1,4 @@
-//! What else uses a board's card: an image pull, a database, a reader.
+//! Other workloads on a board's card: an image pull, a database and a reader.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -14,7 +14,8 @@ use crate::sys;
 
 const MIB: usize = 1 << 20;
 
-/// What the database changes and the reader reads, in pages of PostgreSQL's size.
+/// The size of the file that the database changes and the reader reads, in pages of PostgreSQL's
+/// size.
 const TABLE_BYTES: u64 = 64 << 20;
 const PAGE_BYTES: usize = 8192;
 
@@ -28,8 +29,7 @@ pub enum Neighbour {
     Reader,
 }
 
-/// Makes a neighbour's directory on a card, in place of the one before. That takes none of the
-/// card's time.
+/// Recreates a neighbour's directory on a card, with the card's latency turned off.
 pub fn make_home(card: &Medium) -> Result<PathBuf, Box<dyn Error>> {
     let home = card.path().join("neighbour");
     card.slow(false)?;
@@ -38,7 +38,8 @@ pub fn make_home(card: &Medium) -> Result<PathBuf, Box<dyn Error>> {
     }
     fs::create_dir(&home)?;
     let table = File::create(home.join("table"))?;
-    // Page by page: the kernel writes back whole pieces of the size in which they came.
+    // Write page by page, because the kernel writes back whole folios of the size in which they
+    // were created.
     for offset in (0..TABLE_BYTES).step_by(PAGE_BYTES) {
         table.write_all_at(&[1; PAGE_BYTES], offset)?;
     }
@@ -58,7 +59,7 @@ impl Neighbour {
         }
     }
 
-    /// What [`Self::run`] returns.
+    /// Returns the unit of the result of [`Self::run`].
     pub const fn unit(self) -> &'static str {
         match self {
             Self::Pull | Self::Reader => "MB/s",
@@ -66,8 +67,8 @@ impl Neighbour {
         }
     }
 
-    /// Works in its home for `length`, and says at what speed. A pull takes what it takes, for
-    /// 34 MB to each second of `length`.
+    /// Runs in `home` for `length`, and returns its speed. A pull instead transfers 34 MB for each
+    /// second of `length`.
     pub fn run(self, home: &Path, length: Duration) -> io::Result<f64> {
         let began = Instant::now();
         let done = match self {
@@ -79,8 +80,8 @@ impl Neighbour {
     }
 }
 
-/// As containerd does it with the board's drop-in: it downloads a layer and syncs it, unpacks many
-/// small files and a few programs, and syncs the file system.
+/// Imitates containerd with the board's drop-in: downloads and syncs a layer, unpacks many small
+/// files and a few large ones, and syncs the file system.
 fn pull(home: &Path, scale: usize) -> io::Result<usize> {
     let bytes = vec![2; 16 * MIB];
     let mut layer = File::create(home.join("layer"))?;
@@ -100,7 +101,8 @@ fn pull(home: &Path, scale: usize) -> io::Result<usize> {
     Ok(total)
 }
 
-/// Each commit syncs a log that grows, and changes four pages, which every 200th syncs.
+/// Imitates a database. Each commit syncs a growing log and changes four pages, which are synced
+/// every 200 commits.
 fn commit(home: &Path, end: Instant) -> io::Result<u64> {
     let table = File::options().write(true).open(home.join("table"))?;
     let (mut log, random) = (File::create(home.join("log"))?, RandomState::new());
@@ -121,7 +123,7 @@ fn commit(home: &Path, end: Instant) -> io::Result<u64> {
     Ok(commits)
 }
 
-/// Each thread reads its part of the table again and again, as if it were too large for memory.
+/// Reads the table repeatedly from several threads, as if it were too large for memory.
 fn read(home: &Path, end: Instant) -> io::Result<u64> {
     const PART: u64 = TABLE_BYTES / READERS;
     let reader = |start: u64| {

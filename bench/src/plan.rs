@@ -1,8 +1,8 @@
-//! What is run: cases, each a workload on a kind of card with a number of servers.
+//! The cases to run. Each is a workload on a kind of card with a number of servers.
 
 use std::fmt;
 
-/// Whose card stalls.
+/// The server whose card stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     Leader,
@@ -10,14 +10,14 @@ pub enum Who {
     All,
 }
 
-/// What the clients do.
+/// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Closed loop of so many clients with values of so many bytes.
     Put { clients: usize, size: usize },
     /// Closed loop of so many clients that update objects of 1 KiB as an API server does.
     Update { clients: usize },
-    /// Five writes a second, far apart: what a write costs alone.
+    /// Five writes a second, to measure the cost of an isolated write.
     Isolated,
     /// 32 clients that read and write.
     Mixed,
@@ -29,14 +29,13 @@ pub enum Work {
     Stall { who: Who, seconds: u64 },
     /// 50 writes a second while the leader is killed.
     LeaderKill,
-    /// 50 writes a second while each server in turn is stopped in good order and started again.
+    /// 50 writes a second while each server in turn is stopped gracefully and restarted.
     Roll,
     /// An idle Kubernetes cluster. On clusters of its own, all at the same time.
     Idle,
     /// Memory when idle, with 100 MB of data, with 10,000 watchers. On clusters of its own.
     Memory,
-    /// What clients notice of checkpoints, compactions, backups and resynchronised servers. On
-    /// clusters of its own.
+    /// The effect on clients of checkpoints, compactions, backups and resyncs. Needs a new cluster.
     Upkeep,
     /// Start with 256 MB of data, after a clean stop and after a kill. On clusters of its own.
     Restart,
@@ -47,7 +46,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Whether it wants a cluster that has done nothing before.
+    /// Returns whether the workload needs a new cluster.
     pub fn wants_fresh_cluster(self) -> bool {
         matches!(
             self,
@@ -86,18 +85,18 @@ impl fmt::Display for Work {
     }
 }
 
-/// One card profile and number of servers, and what is done there in order.
+/// One card profile and number of servers, with the workloads that run there in order.
 #[derive(Clone, Debug)]
 pub struct Group {
     pub profile: String,
     pub servers: usize,
-    /// What each server may use of the processor, in cores; everything if there is no number.
+    /// The CPU quota of each server in cores, or `None` for no limit.
     pub cores: Option<f64>,
     pub works: Vec<Work>,
 }
 
 impl Group {
-    /// The name of a case: `typical-a1/3/put-64`.
+    /// Returns the name of a case, such as `typical-a1/3/put-64`.
     pub fn case(&self, work: Work) -> String {
         let cores = self.cores.map_or(String::new(), |cores| format!("-{cores}-core"));
         format!("{}{cores}/{}/{work}", self.profile, self.servers)
@@ -110,7 +109,7 @@ fn puts(size: usize) -> impl Iterator<Item = Work> {
     CLIENTS.into_iter().map(move |clients| Work::Put { clients, size })
 }
 
-/// Everything on emulated cards.
+/// Returns all cases for emulated cards.
 pub fn everything() -> Vec<Group> {
     let mut main: Vec<Work> = vec![Work::Isolated];
     main.extend(puts(256).chain(puts(2048)));
@@ -154,7 +153,7 @@ pub fn everything() -> Vec<Group> {
     ]
 }
 
-/// What a real card can be asked: one server, because all servers of one machine would share its card.
+/// Returns the cases for a real card. They have one server, because several would share the card.
 pub fn on_a_real_card() -> Vec<Group> {
     let mut works = vec![Work::Isolated];
     works.extend(puts(256).chain(puts(2048)));
@@ -163,7 +162,7 @@ pub fn on_a_real_card() -> Vec<Group> {
     vec![Group { profile: "real".into(), servers: 1, cores: None, works }]
 }
 
-/// Those whose case name contains one of the words; all without words.
+/// Keeps the cases whose name contains one of the words, or all cases if there are no words.
 pub fn only(groups: Vec<Group>, words: &[String]) -> Vec<Group> {
     let wanted = |group: &Group, work: Work| {
         let case = format!("{}/", group.case(work));

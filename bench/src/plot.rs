@@ -1,4 +1,4 @@
-//! Plots as SVG, without help: axes, dots, lines, bars.
+//! Draws SVG plots with axes, dots, lines and bars.
 
 use std::fmt::Write as _;
 
@@ -8,15 +8,15 @@ const LEFT: f64 = 70.0;
 const RIGHT: f64 = 20.0;
 const TOP: f64 = 40.0;
 const BOTTOM: f64 = 50.0;
-/// For those who see colours and those who do not.
+/// A palette that is safe for colour-blind readers.
 const COLOURS: [&str; 4] = ["#d55e00", "#0072b2", "#888888", "#009e73"];
 
-/// How axes are divided.
+/// The scale of the axes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// The upward one by powers of ten.
+    /// The vertical axis is logarithmic.
     Logarithmic,
-    /// Both.
+    /// Both axes are logarithmic.
     BothLogarithmic,
 }
 
@@ -108,7 +108,7 @@ impl Plot {
     }
 }
 
-/// Named bars, with their values written at their ends.
+/// Draws named bars, with their values at their ends.
 pub fn bars(title: &str, bars: &[(String, f64)]) -> String {
     let most = bars.iter().map(|bar| bar.1).fold(0.0, f64::max);
     let height = (HEIGHT - TOP - 20.0) / bars.len() as f64;

@@ -15,25 +15,25 @@ use crate::sys;
 type Failure = Box<dyn Error>;
 
 const CLIENTS: usize = 16;
-/// How long they write before the power goes.
+/// The time for which the clients write before the power is cut.
 const LENGTH: Duration = Duration::from_secs(8);
-/// Client calls wait longer than any pause.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The timeout of client calls, which is longer than any stall.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// For each key, the revisions that a server has acknowledged, and when the client heard it.
+/// For each key, the acknowledged revisions and the times at which the client received them.
 type Receipts = BTreeMap<String, Vec<(i64, Instant)>>;
 
-/// `acknowledged` writes before the cut, and those of them that are `lost`.
+/// Counts the `acknowledged` writes before the cut, and those of them that are `lost`.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     cluster.wait_until_quiet().await?;
     cluster.slow(true)?;
     let mut clients = JoinSet::new();
-    for (number, client) in cluster.connections(CLIENTS, PATIENCE).await?.iter().enumerate() {
+    for (number, client) in cluster.connections(CLIENTS, CALL_TIMEOUT).await?.iter().enumerate() {
         clients.spawn(update_until_failure(client.kv_client(), number));
     }
     tokio::time::sleep(LENGTH).await;
 
-    // The cards first: a flush that is under way must not end.
+    // Cut the cards first, so that a flush in progress does not complete.
     let cut = Instant::now();
     cluster.media.iter().try_for_each(|medium| medium.cut_power())?;
     (0..cluster.len()).for_each(|index| cluster.end(index, sys::SIGKILL));
@@ -45,7 +45,7 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     }
     cluster.wait_until_serves(0).await?;
 
-    let mut client = cluster.connect(0, PATIENCE).await?;
+    let mut client = cluster.connect(0, CALL_TIMEOUT).await?;
     let (mut acknowledged, mut lost) = (0, 0);
     for (key, receipts) in receipts {
         let found = client.get(key, None).await?.kvs().first().map_or(0, KeyValue::mod_revision);
@@ -58,7 +58,7 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     Ok([("acknowledged".into(), acknowledged as f64), ("lost".into(), lost as f64)].into())
 }
 
-/// The sums over several cuts: a median would hide a loss in one of them.
+/// Sums the results of several cuts. A median would hide a loss in one of them.
 pub fn total(cuts: &[Measures]) -> Measures {
     let mut total = Measures::from([("cuts".into(), cuts.len() as f64)]);
     for (name, value) in cuts.iter().flatten() {
@@ -67,7 +67,8 @@ pub fn total(cuts: &[Measures]) -> Measures {
     total
 }
 
-/// Receipts of later revisions than this one. A process outlives its card for a moment; what it answers then does not count.
+/// Counts the acknowledged revisions after `found`. A process outlives its card for a moment, and
+/// responses from that time do not count.
 fn newer_than(found: i64, receipts: &[(i64, Instant)], cut: Instant) -> usize {
     receipts.iter().filter(|(revision, heard)| found < *revision && *heard < cut).count()
 }

@@ -1,4 +1,4 @@
-//! What was found, as a table and plots, with the machine and the versions it was found on.
+//! Writes the results as a table and plots, with the machine and the versions.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -73,7 +73,7 @@ pub fn write(
     present(dir, heading, cases)
 }
 
-/// What people read: the table and the plots.
+/// Writes the table and the plots.
 pub fn present(
     dir: &Path,
     heading: &str,
@@ -88,7 +88,7 @@ pub fn present(
     plots(dir, cases)
 }
 
-/// Four lines per case: etcd, ours, their ratio, what the card could do.
+/// Formats four lines per case: etcd, k3s-server, their ratio, and the card's limit.
 pub fn table(cases: &BTreeMap<String, Case>) -> String {
     let mut text = String::from("| case | | date | rounds | s |");
     for (heading, ..) in COLUMNS {
@@ -117,7 +117,7 @@ fn has_table_columns(case: &Case) -> bool {
 }
 
 fn row(case: &Case, subject: &str) -> String {
-    // A ratio belongs to the pairs it was made of.
+    // A ratio has the same rounds as the results that it was computed from.
     let measured = if subject == "ratio" { "ours" } else { subject };
     let rounds = case.rounds.get(measured).map_or(0, Vec::len);
     let length = seconds(case, measured).map_or(String::new(), |seconds| format!("{seconds:.0}"));
@@ -134,14 +134,14 @@ fn row(case: &Case, subject: &str) -> String {
     text
 }
 
-/// How long one round of writing took.
+/// Returns the duration of one round of writing.
 fn seconds(case: &Case, subject: &str) -> Option<f64> {
     let rate = value(case, subject, "writes_s").filter(|rate| *rate > 0.0)?;
     Some(value(case, subject, "writes")? / rate)
 }
 
 fn more(case: &Case) -> String {
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     for measure in MORE {
         let is_idle_only = measure.ends_with("per_day") || *measure == "flushes_s";
         if is_idle_only && !case.name.ends_with("/idle") {
@@ -154,13 +154,13 @@ fn more(case: &Case) -> String {
         if !values.is_empty() {
             let ratio = ratio(case, "ours", "etcd", measure);
             let ratio = ratio.map_or(String::new(), |ratio| format!(" (ratio {ratio:.3})"));
-            said.push(format!("{measure}: {}{ratio}", values.join(", ")));
+            output.push(format!("{measure}: {}{ratio}", values.join(", ")));
         }
     }
-    if said.is_empty() {
+    if output.is_empty() {
         return String::new();
     }
-    format!("| {} | more | {} |{}\n", case.name, said.join("; "), " |".repeat(COLUMNS.len() + 2))
+    format!("| {} | more | {} |{}\n", case.name, output.join("; "), " |".repeat(COLUMNS.len() + 2))
 }
 
 fn plots(dir: &Path, cases: &BTreeMap<String, Case>) -> Result<(), Box<dyn Error>> {

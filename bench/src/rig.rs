@@ -1,7 +1,8 @@
-//! Where a server's data lives: an emulated card with ext4 on it, or a directory on a real one. Both count the same things.
+//! The storage for a server's data: an emulated card with ext4, or a directory on a real card. Both
+//! have the same counters.
 //!
-//! # Invariants
-//! Dropping a [`Medium`] takes everything it made away again: mount, loop device, card process, image.
+//! Dropping a [`Medium`] removes everything that it created: the mount, the loop device, the card
+//! process and the image.
 
 use std::error::Error;
 use std::fs;
@@ -12,14 +13,14 @@ use std::time::Duration;
 use crate::card::{self, Counters, Queue};
 use crate::sys;
 
-/// How to mount: as the product's image does.
+/// The mount options of the product's image.
 const MOUNT_OPTIONS: &str = "noatime,commit=60";
 
-/// Where data lives.
+/// The storage of one server.
 pub enum Medium {
     /// An emulated card.
     Emulated(Emulated),
-    /// A directory on a real one. Removed at the end.
+    /// A directory on a real card, which is removed at the end.
     Directory { path: PathBuf, device: String },
 }
 
@@ -32,7 +33,7 @@ pub struct Emulated {
 }
 
 impl Medium {
-    /// A new card of this profile.
+    /// Creates an emulated card with this profile.
     pub fn emulated(
         name: &str,
         profile: &str,
@@ -54,7 +55,7 @@ impl Medium {
         Ok(card)
     }
 
-    /// A new directory below `parent`.
+    /// Creates a directory below `parent`.
     pub fn directory(parent: &Path, name: &str) -> Result<Self, Box<dyn Error>> {
         let path = parent.join(format!("bench-sd-{}-{name}", std::process::id()));
         fs::create_dir_all(&path)?;
@@ -63,7 +64,7 @@ impl Medium {
         Ok(Self::Directory { path, device })
     }
 
-    /// Where to write.
+    /// Returns the directory to write to.
     pub fn path(&self) -> PathBuf {
         match self {
             Self::Emulated(card) => card.mount_point(),
@@ -71,7 +72,7 @@ impl Medium {
         }
     }
 
-    /// What it has counted. Of a real card only what its driver counts.
+    /// Returns the counters. A real card has only those of its driver.
     pub fn counters(&self) -> Result<Counters, Box<dyn Error>> {
         match self {
             Self::Emulated(card) => Ok(serde_json::from_str(&card.ask("counters")?)?),
@@ -87,7 +88,7 @@ impl Medium {
         }
     }
 
-    /// Whether requests take the card's time, or none, while it is prepared.
+    /// Turns the card's latency on, or off for a preparation.
     pub fn slow(&self, slow: bool) -> Result<(), Box<dyn Error>> {
         match self {
             Self::Emulated(card) => card.ask(if slow { "slow on" } else { "slow off" }).map(drop),
@@ -95,7 +96,7 @@ impl Medium {
         }
     }
 
-    /// Whether it pauses by itself now and then, to tidy up.
+    /// Sets whether the card stalls by itself for garbage collection.
     pub fn tidy(&self, tidy: bool) -> Result<(), Box<dyn Error>> {
         match self {
             Self::Emulated(card) => card.ask(if tidy { "tidy on" } else { "tidy off" }).map(drop),
@@ -116,8 +117,9 @@ impl Medium {
         queue.plug()
     }
 
-    /// As the kernel's driver, sends no flush to a card without a cache. Beside a neighbour a flush
-    /// would wait its turn, too. Flushes are then not counted, and the power must not be cut.
+    /// Stops sending flushes to a card without a cache, as the kernel's driver does. Beside a
+    /// neighbour, each flush would also wait in the queue. Flushes are then not counted, and the
+    /// power must not be cut.
     pub fn flush_only_a_cache(&mut self, profile: &str) -> Result<(), Box<dyn Error>> {
         let how = if card::profile_named(profile)?.cache { "write back" } else { "write through" };
         self.change_queue(|queue| queue.set("write_cache", how))
@@ -143,16 +145,16 @@ impl Medium {
         })
     }
 
-    /// From now on every request fails.
+    /// Cuts the power, so that every request fails.
     pub fn cut_power(&self) -> Result<(), Box<dyn Error>> {
         self.switchable()?.ask("cut").map(drop)
     }
 
-    /// Mounts what a power cut has left: half of the writes that no flush covered, and a part of one more.
+    /// Restores the power and remounts. Half of the unflushed writes survive, and one more is torn.
     pub fn restore_power(&self) -> Result<(), Box<dyn Error>> {
         let card = self.switchable()?;
         let device = &card.queue.as_ref().ok_or("the card has no device")?.device();
-        // While the card takes nothing, so that the page cache is lost.
+        // Unmount while the card is still off, so that the page cache is lost.
         run("umount", &[text(&card.mount_point())])?;
         card.ask("restore 0.5 prefix 1")?;
         run("mount", &["-o", MOUNT_OPTIONS, device, text(&card.mount_point())]).map(drop)
@@ -165,7 +167,7 @@ impl Medium {
         }
     }
 
-    /// Forgets what the kernel has of it in memory, as after a reboot.
+    /// Drops the card's data from the page cache, as a reboot would.
     pub fn forget_cache(&self) -> Result<(), Box<dyn Error>> {
         if let Self::Emulated(card) = self
             && let Some(device) = &card.queue.as_ref().map(Queue::device)
@@ -190,7 +192,7 @@ impl Emulated {
         let dir = scratch().join(name);
         fs::create_dir_all(dir.join("fuse"))?;
         fs::create_dir_all(dir.join("mounted"))?;
-        // In memory: the emulated card must be the only slow thing.
+        // The image is in memory, so that the emulated card is the only source of latency.
         let image =
             Path::new("/dev/shm").join(format!("bench-sd-{}-{name}.img", std::process::id()));
         let process = Command::new(std::env::current_exe()?)
@@ -227,14 +229,14 @@ impl Emulated {
 
 impl Drop for Emulated {
     fn drop(&mut self) {
-        // What fails here was not made, or is gone.
+        // A step fails here only if its resource was never created or is already gone.
         drop(self.ask("slow off"));
         drop(run("umount", &[text(&self.mount_point())]));
         self.queue = None;
         let fuse = self.dir.join("fuse");
         let mut tries = 0;
         while run("umount", &[text(&fuse)]).is_err() && tries < 50 {
-            // The kernel lets go of a loop device a moment after it says so.
+            // The kernel releases a loop device shortly after the detach returns.
             std::thread::sleep(Duration::from_millis(100));
             tries += 1;
         }
@@ -248,18 +250,19 @@ impl Drop for Emulated {
     }
 }
 
-/// Gives a thread the class of I/O that the board's package gives the datastore, or takes it away.
+/// Moves a thread into or out of the realtime I/O class.
 pub fn set_realtime(thread: u32, is_realtime: bool) -> Result<(), Box<dyn Error>> {
     let class = if is_realtime { "realtime" } else { "none" };
     run("ionice", &["-c", class, "-p", &thread.to_string()]).map(drop)
 }
 
-/// Mount points, sockets and logs of this run.
+/// Returns the directory for the mount points, sockets and logs of this run.
 pub fn scratch() -> PathBuf {
     PathBuf::from(format!("/run/bench-sd-{}", std::process::id()))
 }
 
-/// `/sys/class/block/*/stat`: sectors written of the partition; flushes are counted for the whole device only.
+/// Reads `/sys/class/block/*/stat`. Sectors are counted for the partition, but flushes only for the
+/// whole device.
 fn device_counters(device: &str) -> Result<Counters, Box<dyn Error>> {
     let class = fs::canonicalize(Path::new("/sys/class/block").join(device))?;
     let whole = if class.join("partition").exists() {
@@ -284,7 +287,7 @@ fn stat(device: &Path) -> Result<Vec<u64>, Box<dyn Error>> {
     Ok(text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// Runs a program to its end; its output, or what it complained about.
+/// Runs a program, and returns its stdout, or its stderr as the error.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String, Box<dyn Error>> {
     let output = Command::new(program)
         .args(arguments)
@@ -292,13 +295,13 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<String, Box<dyn Error>> 
         .output()
         .map_err(|error| format!("{program}: {error}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{program} {}: {}", arguments.join(" "), said.trim()).into());
+        let output = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{program} {}: {}", arguments.join(" "), output.trim()).into());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Paths of ours are ASCII.
+/// Converts a path to a string. The benchmark's paths are ASCII.
 pub fn text(path: &Path) -> &str {
     path.to_str().unwrap_or_default()
 }

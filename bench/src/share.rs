@@ -1,7 +1,6 @@
-//! A share of the processor, as a small board has it beside K3s: a control group with a quota.
+//! Limits a server's CPU time with a cgroup quota, to imitate a small board that also runs K3s.
 //!
-//! # Invariants
-//! Dropping a [`Share`] removes its group, once its process has ended.
+//! Dropping a [`Share`] removes its cgroup, once its process has exited.
 
 use std::error::Error;
 use std::fs;
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use crate::sys;
 
-/// The quota holds for each such period.
+/// The period to which the quota applies.
 const PERIOD_US: u64 = 20_000;
 
 /// A group with one process.
@@ -19,12 +18,12 @@ pub struct Share {
 }
 
 impl Share {
-    /// Puts a process into a group of its own that may use so many cores.
+    /// Moves a process into a new cgroup with a quota of this many cores.
     pub fn new(name: &str, cores: f64, process: u32) -> Result<Self, Box<dyn Error>> {
         let root = Path::new("/sys/fs/cgroup");
         let group = format!("bench-sd-{}-{name}", std::process::id());
         let quota = (cores * PERIOD_US as f64) as u64;
-        // Groups of version 1 have a tree for each controller.
+        // cgroup v1 has a separate hierarchy for each controller.
         let old = root.join("cpu");
         let share = if old.join("tasks").exists() {
             let share = Self { group: old.join(group) };
@@ -34,7 +33,7 @@ impl Share {
             share
         } else {
             let share = Self { group: root.join(group) };
-            // Where systemd has not done it already.
+            // Enable the controller, unless systemd has already done so.
             drop(fs::write(root.join("cgroup.subtree_control"), "+cpu"));
             fs::create_dir_all(&share.group)?;
             fs::write(share.group.join("cpu.max"), format!("{quota} {PERIOD_US}"))?;
@@ -47,7 +46,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        // The kernel lets go of the process a moment after its end.
+        // The kernel removes a process from its cgroup shortly after it exits.
         sys::wait_while(Duration::from_secs(2), || fs::remove_dir(&self.group).is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! `bench-sd shared`: what each of the board's settings does for an fsync beside a neighbour.
+//! `bench-sd shared`: measures the effect of each board setting on an fsync beside a neighbour.
 //!
-//! One card and no server, so it needs little processor time. `bench-sd k3s` has the same
+//! It uses one card and no server, so it needs little CPU time. `bench-sd k3s` runs the same
 //! neighbours beside a cluster.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,6 @@ use crate::neighbour::{Neighbour, make_home};
 use crate::pod::{percentile_ms, timed};
 use crate::rig::{self, Medium, run, text};
 
-/// The options.
 pub const OPTIONS: &[&str] = &["ours", "cards", "only", "rounds", "seconds"];
 
 /// The value of `wbt_lat_usec` that Debian's kernel gives an SD card.
@@ -26,17 +25,17 @@ const THROTTLED: &str = "2000";
 const BLOCK: [u8; 4096] = [5; 4096];
 const LOG_BLOCKS: u64 = 2048;
 
-/// The settings in force.
+/// The settings of one row of the table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Row {
     Stock,
     All,
-    /// What a program without the realtime class feels.
+    /// All settings, for a program without the realtime class.
     WithoutClass,
     WithoutLazytime,
     /// All settings, on a card that never pauses for garbage collection.
     WithoutCardPauses,
-    /// This setting of the queue has its stock value.
+    /// All settings, except that this queue setting has the given value.
     Without(&'static str, &'static str),
 }
 
@@ -99,8 +98,7 @@ fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<d
     Ok(card)
 }
 
-/// Writes as the log does: into a filled file, with one fsync for all writes that are due. Each
-/// counts from when it was due.
+/// Writes as the log does: into a preallocated file, with one fsync for all writes that are due.
 fn round(
     card: &Medium,
     row: Row,

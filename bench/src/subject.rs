@@ -1,4 +1,4 @@
-//! What is measured: etcd and kine as K3s runs them, and k3s-server. All with mutual TLS.
+//! The datastores under test: etcd and kine as K3s runs them, and k3s-server. All use mutual TLS.
 
 use std::error::Error;
 use std::fs;
@@ -7,24 +7,22 @@ use std::process::Command;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 
-/// One of the things compared.
+/// One datastore in the comparison.
 #[derive(Clone, Debug)]
 pub struct Subject {
-    /// `etcd`, `kine`, `ours`, or `ours` with something set: the column of the table.
+    /// The name of its column in the table, such as `etcd`, `kine` or `ours`.
     pub name: String,
-    /// What it is.
     pub kind: Kind,
-    /// The program.
     pub program: PathBuf,
     /// Lines for k3s-server's configuration.
     pub settings: Vec<String>,
-    /// What systemd sets for it.
+    /// The environment variables that its systemd unit sets.
     pub environment: Vec<(String, String)>,
     /// Whether k3s-server is started in the realtime I/O class, as under the board package.
     pub is_realtime: bool,
 }
 
-/// The variables that a unit file sets.
+/// Returns the variables that a unit file sets.
 fn environment_of(unit: &str) -> Vec<(String, String)> {
     unit.lines()
         .filter_map(|line| line.strip_prefix("Environment="))
@@ -34,12 +32,12 @@ fn environment_of(unit: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Who made it.
+/// The kind of datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// etcd, with the tuning K3s gives it.
     Etcd,
-    /// kine on SQLite, which K3s takes for a single server.
+    /// kine on SQLite, which K3s uses for a single server.
     Kine,
     /// k3s-server.
     Ours,
@@ -54,7 +52,7 @@ pub struct ClientFiles {
 }
 
 impl Subject {
-    /// The newest etcd that `.ci/setup` has unpacked.
+    /// Returns the newest etcd that `.ci/setup` has unpacked.
     pub fn newest_etcd(root: &Path) -> Result<Self, Box<dyn Error>> {
         let mut found: Vec<(Vec<u32>, PathBuf)> = fs::read_dir(root.join("target/etcd"))
             .map_err(|error| format!("target/etcd: {error}; run .ci/setup first"))?
@@ -71,7 +69,6 @@ impl Subject {
         Ok(Self::etcd(program))
     }
 
-    /// This etcd.
     pub fn etcd(program: PathBuf) -> Self {
         Self {
             name: "etcd".into(),
@@ -83,12 +80,11 @@ impl Subject {
         }
     }
 
-    /// This kine.
     pub fn kine(program: PathBuf) -> Self {
         Self { name: "kine".into(), kind: Kind::Kine, ..Self::etcd(program) }
     }
 
-    /// This k3s-server, or the build of this repository that packages and images ship.
+    /// Returns k3s-server: `program`, or by default the build that packages and images ship.
     pub fn ours(root: &Path, program: Option<PathBuf>) -> Result<Self, Box<dyn Error>> {
         let program = program.unwrap_or_else(|| root.join("target/dist/k3s-server"));
         if !program.is_file() {
@@ -107,7 +103,7 @@ impl Subject {
         })
     }
 
-    /// The same with one more line of configuration.
+    /// Returns a variant with one more line of configuration.
     pub fn with(&self, name: &str, setting: &str) -> Self {
         let mut changed = self.clone();
         changed.name = name.to_owned();
@@ -115,27 +111,28 @@ impl Subject {
         changed
     }
 
-    /// Another build of the same, to see what a change brings. Its column has the name of its file.
+    /// Returns another build of the same datastore, to measure a change. Its column is named after
+    /// its file.
     pub fn another(&self, program: PathBuf) -> Self {
         let name = format!("other-{}", program.file_name().unwrap_or_default().display());
         Self { name, program, ..self.clone() }
     }
 
-    /// What it says it is.
+    /// Returns the first line of its `--version`.
     pub fn version(&self) -> String {
         let output = Command::new(&self.program).arg("--version").output();
-        let said = output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned());
-        said.unwrap_or_default().lines().next().unwrap_or("unknown").to_owned()
+        let output = output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned());
+        output.unwrap_or_default().lines().next().unwrap_or("unknown").to_owned()
     }
 
-    /// Loopback address of a node. Each subject has a network of its own, so that all may run at
-    /// once.
+    /// Returns the loopback address of a node. Each subject has its own subnet, so that all can run
+    /// at once.
     pub fn address(&self, network: u8, number: usize) -> String {
         let third = network * 2 + u8::from(self.kind == Kind::Ours);
         format!("127.{}.{third}.{number}", 64 + std::process::id() % 128)
     }
 
-    /// Makes what the first start needs; says which files clients use.
+    /// Prepares the first start, and returns the files that clients use.
     pub fn prepare(
         &self,
         shared: &Path,
@@ -155,22 +152,22 @@ impl Subject {
         }
     }
 
-    /// The command that starts node `number` (from 1) of those at `addresses`, with its data in
-    /// `data`. The cluster was bootstrapped by the first `founders`.
+    /// Returns the command that starts node `number`, counted from 1, with its data in `data`. The
+    /// first `initial_members` of `addresses` bootstrap the cluster.
     pub fn command(
         &self,
         number: usize,
         addresses: &[String],
-        founders: usize,
+        initial_members: usize,
         data: &Path,
         shared: &Path,
         first_data: &Path,
     ) -> Result<Command, Box<dyn Error>> {
         match self.kind {
             Kind::Etcd => {
-                let known = &addresses[..founders.max(number)];
+                let known = &addresses[..initial_members.max(number)];
                 let mut command = self.etcd_command(number, known, data, shared);
-                if founders < number {
+                if initial_members < number {
                     command.args(["--initial-cluster-state", "existing"]);
                 }
                 Ok(command)
@@ -180,14 +177,15 @@ impl Subject {
         }
     }
 
-    /// The command that makes a backup on the card at `data`. etcd has none: K3s does that itself.
+    /// Returns the command that makes a backup on the card at `data`. etcd has none, because K3s
+    /// does that itself.
     pub fn backup_command(&self, data: &Path) -> Option<Command> {
         let mut command = Command::new(&self.program);
         command.args(["etcd-snapshot", "save", "--config"]).arg(data.join("config.yaml"));
         (self.kind == Kind::Ours).then_some(command)
     }
 
-    /// As K3s starts its embedded etcd.
+    /// Returns the command for etcd, with the settings of K3s' embedded etcd.
     fn etcd_command(
         &self,
         number: usize,
@@ -225,7 +223,7 @@ impl Subject {
         command
     }
 
-    /// As K3s starts it, but with TLS on a port instead of a socket.
+    /// Returns the command for kine as K3s starts it, but with TLS on a port instead of a socket.
     fn kine_command(&self, own: &str, data: &Path, shared: &Path) -> Command {
         let file = |name: &str| shared.join(name);
         let mut command = Command::new(&self.program);
@@ -253,7 +251,8 @@ impl Subject {
             format!("client-listen: {own}:2379"),
             format!("peer-listen: {own}:2380"),
             format!("metrics-listen: {own}:2381"),
-            // etcd makes none without K3s. The first one would count 48 times in an idle day.
+            // etcd makes no backups without K3s, and the first one would be extrapolated to 48 a
+            // day.
             "etcd-disable-snapshots: true".to_owned(),
         ];
         if number == 1 {
@@ -273,11 +272,10 @@ impl Subject {
     }
 }
 
-/// What kine opens its database with if nothing else is said.
+/// kine's default SQLite options.
 const SQLITE: &str = "_journal_mode=WAL&_busy_timeout=30000&_synchronous=NORMAL&_txlock=immediate&_stmt_cache_size=20&cache=shared";
 
-/// K3s has etcd compare its data with the others' at its start. 3.6 has another name for that, and
-/// later ones know no other.
+/// Returns the flag for etcd's initial corruption check, which K3s enables. etcd 3.6 renamed it.
 fn corrupt_check(version: &str) -> &'static str {
     let numbers = version.trim_start_matches("etcd Version: ").split('.');
     let numbers: Vec<u32> = numbers.map_while(|number| number.parse().ok()).take(2).collect();
@@ -288,7 +286,7 @@ fn corrupt_check(version: &str) -> &'static str {
     }
 }
 
-/// A CA, and one certificate for everything it signs.
+/// Generates a CA and one certificate for all servers and clients.
 fn make_certificates(dir: &Path, addresses: &[String]) -> Result<ClientFiles, Box<dyn Error>> {
     let authority_key = KeyPair::generate()?;
     let mut authority = CertificateParams::new(Vec::new())?;
@@ -296,7 +294,7 @@ fn make_certificates(dir: &Path, addresses: &[String]) -> Result<ClientFiles, Bo
     fs::write(dir.join("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
     let issuer = Issuer::new(authority, authority_key);
     let key = KeyPair::generate()?;
-    // etcd looks for the address a peer comes from, which is this one.
+    // etcd verifies the source address of a peer, which is 127.0.0.1.
     let names: Vec<String> = addresses.iter().cloned().chain(["127.0.0.1".to_owned()]).collect();
     let certificate = CertificateParams::new(names)?.signed_by(&key, &issuer)?;
     fs::write(dir.join("server.crt"), certificate.pem())?;

@@ -19,24 +19,25 @@ pub fn sleep_until(due: Instant) {
 
 /// Lets this thread's sleeps end within a microsecond of their time.
 pub fn exact_sleeps() {
-    // SAFETY: only numbers.
+    // SAFETY: the call takes only integers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1, 0, 0, 0) };
 }
 
 /// Tells the kernel that this process serves a block device: it must not wait for its own write-back when memory is short.
 pub fn serves_a_block_device() {
     const PR_SET_IO_FLUSHER: i32 = 57;
-    // SAFETY: only numbers.
+    // SAFETY: the call takes only integers.
     unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) };
 }
 
-/// Goes before others, or not, where that is allowed. A card is not slower because the processor is busy.
+/// Sets the CPU priority, if that is allowed. The emulated card must not slow down when the machine
+/// is busy.
 pub fn set_nice(value: i32) {
-    // SAFETY: only numbers; 0 is this process.
+    // SAFETY: the call takes only integers; 0 means this process.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, value) };
 }
 
-/// Gives back a range of a file, so that it reads as zeros.
+/// Deallocates a range of a file, so that it reads as zeros.
 pub fn punch_hole(file: &std::fs::File, offset: u64, length: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: the descriptor is open for as long as `file` is borrowed.
@@ -46,7 +47,7 @@ pub fn punch_hole(file: &std::fs::File, offset: u64, length: u64) -> io::Result<
     }
 }
 
-/// Writes everything that is due on the file system that holds `path`.
+/// Syncs the file system that holds `path`.
 pub fn sync_file_system(path: &Path) -> io::Result<()> {
     let dir = std::fs::File::open(path)?;
     // SAFETY: the descriptor is open for as long as `dir` lives.
@@ -56,34 +57,34 @@ pub fn sync_file_system(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Drops a range of a file from the page cache.
+/// Drops a range of a file from the page cache. A length of 0 extends to the end.
 pub fn forget_pages(file: &std::fs::File, offset: u64, length: u64) {
     let (file, advice) = (file.as_raw_fd(), libc::POSIX_FADV_DONTNEED);
-    // SAFETY: only numbers; the descriptor is open for as long as `file` is borrowed.
+    // SAFETY: the call takes only integers, and the descriptor is open while `file` is borrowed.
     unsafe { libc::posix_fadvise(file, offset as i64, length as i64, advice) };
 }
 
-/// Makes `/dev/loopNUMBER`; fails if it is there.
+/// Creates `/dev/loopNUMBER`. Fails if it exists.
 pub fn add_loop_device(number: u32) -> io::Result<()> {
     control_loop_device(0x4C80, number)
 }
 
-/// Removes it; fails while it is in use.
+/// Removes a loop device. Fails while it is in use.
 pub fn remove_loop_device(number: u32) -> io::Result<()> {
     control_loop_device(0x4C81, number)
 }
 
 fn control_loop_device(request: libc::Ioctl, number: u32) -> io::Result<()> {
     let control = std::fs::File::open("/dev/loop-control")?;
-    // SAFETY: only numbers; the descriptor is open for as long as `control` lives.
+    // SAFETY: the call takes only integers, and the descriptor is open while `control` lives.
     match unsafe { libc::ioctl(control.as_raw_fd(), request, libc::c_ulong::from(number)) } {
         0.. => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Begins `count` reads of the same bytes of a file that was opened for direct I/O, and never asks
-/// what became of them. Threads that wait for theirs would count as load of the machine.
+/// Submits `count` asynchronous reads of the same range of a file opened with `O_DIRECT`, and never
+/// collects them. Threads that waited for the reads would count towards the machine's load.
 pub fn begin_reads(file: &std::fs::File, (at, length): (u64, u32), count: usize) -> io::Result<()> {
     #[repr(align(4096))]
     struct Page([u8; 4096]);
@@ -107,14 +108,14 @@ pub fn begin_reads(file: &std::fs::File, (at, length): (u64, u32), count: usize)
 
 /// Sends a signal to a process this one started.
 pub fn signal(pid: u32, signal: i32) {
-    // SAFETY: only numbers.
+    // SAFETY: the call takes only integers.
     unsafe { libc::kill(pid as i32, signal) };
 }
 
 /// Signal numbers.
 pub use libc::{SIGKILL, SIGTERM};
 
-/// Waits while `condition` holds, at most `limit`; says whether it ended.
+/// Waits while `condition` holds, for at most `limit`. Returns whether it stopped holding.
 pub fn wait_while(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + limit;
     while condition() {
@@ -126,8 +127,8 @@ pub fn wait_while(limit: Duration, mut condition: impl FnMut() -> bool) -> bool 
     true
 }
 
-/// Processor ticks in a second, the unit of /proc/PID/stat.
+/// Returns the clock ticks per second, the unit of /proc/PID/stat.
 pub fn ticks_per_second() -> f64 {
-    // SAFETY: only numbers.
+    // SAFETY: the call takes only integers.
     unsafe { libc::sysconf(libc::_SC_CLK_TCK) as f64 }
 }

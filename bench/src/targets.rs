@@ -1,27 +1,27 @@
-//! The numbers to reach, and whether they are.
+//! The performance targets, and whether the results meet them.
 
 use std::collections::BTreeMap;
 
 use crate::bench::Case;
 use crate::measures::{Measures, median};
 
-/// How a number is judged.
+/// The criterion of a target.
 #[derive(Clone, Copy, Debug)]
-enum Judged {
-    /// Ours over etcd's, pair by pair, at most.
+enum Criterion {
+    /// An upper limit for the ratio of k3s-server to etcd.
     RatioAtMost(f64),
-    /// At least.
+    /// A lower limit for the ratio of k3s-server to etcd.
     RatioAtLeast(f64),
-    /// Ours over the physical limit, at most.
+    /// An upper limit for the ratio of k3s-server to the physical limit.
     LimitAtMost(f64),
-    /// Ours as it is, at most.
+    /// An upper limit for the value itself.
     AtMost(f64),
 }
 
-/// A number to reach: case, whose, measure, judgement.
-struct Target(&'static str, &'static str, &'static str, Judged);
+/// A target: the case, the subject, the measure and the criterion.
+struct Target(&'static str, &'static str, &'static str, Criterion);
 
-use Judged::{AtMost, LimitAtMost, RatioAtLeast, RatioAtMost};
+use Criterion::{AtMost, LimitAtMost, RatioAtLeast, RatioAtMost};
 
 const TARGETS: &[Target] = &[
     Target("typical-a1/3/isolated", "ours", "bytes_per_write", LimitAtMost(1.1)),
@@ -71,13 +71,13 @@ const TARGETS: &[Target] = &[
     Target("none/3/put-256", "ours", "writes_s", RatioAtLeast(1.0)),
 ];
 
-/// The median of one measure over a subject's rounds.
+/// Returns the median of one measure over a subject's rounds.
 pub fn value(case: &Case, subject: &str, measure: &str) -> Option<f64> {
     let values = values(case.rounds.get(subject)?, measure);
     (!values.is_empty()).then(|| median(values))
 }
 
-/// The median over the rounds of the ratio within each: a slow minute of the machine cancels out.
+/// Returns the median of the per-round ratios, so that a slow minute of the machine cancels out.
 pub fn ratio(case: &Case, above: &str, below: &str, measure: &str) -> Option<f64> {
     let above = values(case.rounds.get(above)?, measure);
     let below = values(case.rounds.get(below)?, measure);
@@ -90,7 +90,7 @@ fn values(rounds: &[Measures], measure: &str) -> Vec<f64> {
     rounds.iter().filter_map(|measures| measures.get(measure).copied()).collect()
 }
 
-/// One line per number to reach that was measured, in Markdown.
+/// Formats one Markdown row for each target that was measured.
 pub fn table(cases: &BTreeMap<String, Case>) -> String {
     let mut text = String::from(
         "| case | whose | measure | found | to reach | |\n|---|---|---|---|---|---|\n",

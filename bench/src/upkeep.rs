@@ -1,7 +1,7 @@
-//! How much clients notice of what a cluster does besides serving them.
+//! Measures the effect of a cluster's background work on its clients.
 //!
-//! 16 clients write 160 times a second all the while, far below what any subject can do. What a piece of upkeep costs is the p99 of
-//! these writes while it lasts, beside that of a quiet time.
+//! 16 clients write 160 times a second throughout, far below any subject's capacity. The cost of a
+//! background job is the p99 of these writes while it runs, compared with that of a quiet period.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -17,33 +17,34 @@ type Failure = Box<dyn Error>;
 
 const CLIENTS: usize = 16;
 const WRITES_S: f64 = 160.0;
-/// A compaction is over sooner, and is looked at for so long.
+/// The shortest measurement. A compaction finishes sooner.
 const LEAST: Duration = Duration::from_secs(10);
-/// A log of 16 MiB fills in half this time, and then a checkpoint is due on every server. The quiet time is as long, so
-/// that it has as many of the cards' own pauses. Backups are made one after the other for the same time.
+/// The duration of the checkpoint measurement. A log of 16 MiB fills in half this time, which
+/// triggers a checkpoint on every server. The quiet period and the backups take as long, so that
+/// they include as many of the cards' own stalls.
 const CHECKPOINTS: Duration = Duration::from_secs(50);
-/// Client calls wait longer than any pause.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// More than any subject keeps of its log for a server that was away.
+/// The timeout of client calls, which is longer than any stall.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// More objects than any subject keeps in its log for a server that was down.
 const MISSED_OBJECTS: u64 = 40_000;
-/// Longer than the state takes to a server that lacks it.
+/// A duration that is longer than the resync of a server.
 const REFILL: Duration = Duration::from_secs(30);
-/// Longer than it takes to one that joins.
+/// A duration that is longer than the join of a server.
 const JOIN: Duration = Duration::from_secs(300);
 
-/// A new cluster's first minute, and with 100 MB of data: a quiet time, a checkpoint, a compaction,
-/// backups, a server that was away and gets the whole state again, and one that joins.
+/// Measures a new cluster's first minute. Then, with 100 MB of data, measures a quiet period, a
+/// checkpoint, a compaction, backups, the resync of a server, and a join.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     let mut measures = Measures::new();
     cluster.slow(true)?;
     note(&mut measures, "young", &write(cluster, Duration::from_secs(60)).await?);
 
     cluster.slow(false)?;
-    let connections = cluster.connections(9, PATIENCE).await?;
+    let connections = cluster.connections(9, CALL_TIMEOUT).await?;
     puts::fill(&connections, 50_000, 2_048).await;
     let leader = cluster.term_and_leader().await?.1;
     let mut client = cluster.connect(leader, Duration::from_secs(120)).await?;
-    // What the filling left is no part of what follows.
+    // Clean up after the fill, so that it does not affect the measurements.
     compact(&mut client).await?;
     client.defragment().await?;
     cluster.wait_until_quiet().await?;
@@ -83,7 +84,7 @@ fn note(measures: &mut Measures, what: &str, recorder: &Recorder) {
 }
 
 async fn write(cluster: &Cluster, length: Duration) -> Result<Recorder, Failure> {
-    let connections = cluster.connections(CLIENTS, PATIENCE).await?;
+    let connections = cluster.connections(CLIENTS, CALL_TIMEOUT).await?;
     Ok(puts::open_loop(&connections, WRITES_S, length).await)
 }
 
@@ -93,7 +94,7 @@ async fn compact(client: &mut Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One backup after the other on the leader's card; how many.
+/// Makes backups on the leader's card, one after the other, and returns their number.
 async fn back_up(cluster: &Cluster, leader: usize) -> Result<f64, Failure> {
     let (begin, mut count) = (Instant::now(), 0.0);
     while begin.elapsed() < CHECKPOINTS {
@@ -103,10 +104,10 @@ async fn back_up(cluster: &Cluster, leader: usize) -> Result<f64, Failure> {
     Ok(count)
 }
 
-/// The last server joins, and gets the whole state.
+/// Lets the last server join and receive the whole state.
 async fn join(cluster: &mut Cluster) -> Result<Recorder, Failure> {
     cluster.wait_until_quiet().await?;
-    let connections = cluster.connections(CLIENTS, PATIENCE).await?;
+    let connections = cluster.connections(CLIENTS, CALL_TIMEOUT).await?;
     let recorder = Recorder::new();
     let writing = tokio::spawn({
         let recorder = recorder.clone();
@@ -118,24 +119,25 @@ async fn join(cluster: &mut Cluster) -> Result<Recorder, Failure> {
     joined.map(|()| recorder)
 }
 
-/// A follower was away for so long that the others' logs no longer have what it lacks. With two of three servers each pause of a card is
-/// noticed, so the time before it comes back is measured too.
+/// Stops a follower until the others' logs no longer cover what it missed, and restarts it. With
+/// two of three servers, clients notice every stall of a card, so the time before the restart is
+/// measured too.
 async fn refill(
     cluster: &mut Cluster,
     leader: usize,
     measures: &mut Measures,
 ) -> Result<(), Failure> {
-    // Not the last one, which has not joined yet.
+    // The last server has not joined yet, so choose another.
     let away = usize::from(leader == 0);
     cluster.end(away, sys::SIGTERM);
     cluster.slow(false)?;
-    let connections = cluster.connections(9, PATIENCE).await?;
+    let connections = cluster.connections(9, CALL_TIMEOUT).await?;
     puts::fill(&connections, MISSED_OBJECTS, 2_048).await;
     drop(connections);
     cluster.wait_until_quiet().await?;
     cluster.slow(true)?;
     note(measures, "two", &write(cluster, CHECKPOINTS).await?);
-    let connections = cluster.connections(CLIENTS, PATIENCE).await?;
+    let connections = cluster.connections(CLIENTS, CALL_TIMEOUT).await?;
     let writing =
         tokio::spawn(async move { puts::open_loop(&connections, WRITES_S, REFILL).await });
     cluster.launch(away)?;

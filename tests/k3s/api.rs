@@ -1,4 +1,4 @@
-//! Kubernetes' API, as the cluster's administrator.
+//! A client of the Kubernetes API with the rights of the cluster administrator.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,14 +10,14 @@ use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConf
 use crate::home::eventually;
 use crate::system::host::Host;
 
-/// Clones share the connections.
+/// An API client. Clones share their connections.
 #[derive(Clone)]
 pub struct Api {
     agent: Agent,
     pub addresses: Addresses,
 }
 
-/// Where the cluster is. A client stays with one address until that fails.
+/// The addresses of the cluster. A client keeps using one address until a request to it fails.
 #[derive(Clone, Default)]
 pub struct Addresses(Arc<Mutex<Vec<String>>>);
 
@@ -38,7 +38,7 @@ impl Addresses {
 }
 
 impl Api {
-    /// With the keys that K3s has made on this server.
+    /// Creates a client with the admin certificate that K3s generated on this server.
     pub fn of(server: &Host, addresses: Addresses) -> Self {
         let file = |name| server.shell(&format!("cat /var/lib/rancher/k3s/server/tls/{name}"));
         let certificates = |text: String| -> Vec<Certificate<'static>> {
@@ -59,7 +59,7 @@ impl Api {
         Self { agent: settings.http_status_as_error(false).build().new_agent(), addresses }
     }
 
-    /// One attempt. `null`: there is no such object.
+    /// Sends one request. Returns `null` if the object does not exist.
     pub fn call(&self, method: &str, path: &str, body: &Json) -> Result<Json, String> {
         let kind = match method {
             "PATCH" if path.contains("fieldManager") => "application/apply-patch+yaml",
@@ -81,7 +81,7 @@ impl Api {
         })
     }
 
-    /// As often as it takes.
+    /// Retries a request until it succeeds.
     pub fn must(&self, method: &str, path: &str, body: &Json) -> Json {
         eventually(path, || self.call(method, path, body))
     }
@@ -94,7 +94,7 @@ impl Api {
         items(&self.get(path)["items"]).to_vec()
     }
 
-    /// Makes an object, or changes it.
+    /// Creates or updates an object with server-side apply.
     pub fn apply(&self, collection: &str, object: &Json) {
         let path = format!("{collection}/{}?fieldManager=home&force=true", name(object));
         self.must("PATCH", &path, object);
@@ -114,7 +114,7 @@ pub fn name(object: &Json) -> &str {
     object["metadata"]["name"].as_str().unwrap()
 }
 
-/// Of a Node or a Pod.
+/// Returns whether a Node or a pod is ready.
 pub fn is_ready(object: &Json) -> bool {
     let mut conditions = items(&object["status"]["conditions"]).iter();
     conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")

@@ -1,12 +1,13 @@
-//! The apps of a home. Every board has one of each kind, so that it does not matter which one fails.
+//! The workloads of a home cluster. Every board runs one of each kind, so it does not matter which
+//! board fails.
 //!
-//! | pod | made by | |
+//! | pod | controller | notes |
 //! |---|---|---|
-//! | `web` | a Deployment | behind one Service of the type LoadBalancer, with a budget |
-//! | `files` | a Deployment | has a local volume |
-//! | `db` | a StatefulSet | |
-//! | `job` | a Job | fails with its first pod |
-//! | `bare` | its owner | |
+//! | `web` | Deployment | behind one LoadBalancer Service, with a disruption budget |
+//! | `files` | Deployment | has a local volume |
+//! | `db` | StatefulSet | |
+//! | `job` | Job | fails if its first pod is lost |
+//! | `bare` | none | |
 
 use std::collections::BTreeMap;
 
@@ -24,11 +25,11 @@ pub const WEB_BUDGET: &str = "keep-web";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const KINDS: usize = 5;
 
-/// One pod, at one moment.
+/// The state of one pod.
 #[derive(Clone, Debug)]
 pub struct Pod {
     pub name: String,
-    /// Such as `web@pi-2`: its kind, and the board that it belongs on.
+    /// The pod's kind and the board that it belongs on, such as `web@pi-2`.
     pub label: String,
     pub node: String,
     pub is_ready: bool,
@@ -41,7 +42,7 @@ impl Pod {
     }
 }
 
-/// By their uid.
+/// Returns the workloads' pods by uid.
 pub fn pods(api: &Api) -> BTreeMap<String, Pod> {
     let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
     let pod = |one: &Json| {
@@ -58,7 +59,7 @@ pub fn pods(api: &Api) -> BTreeMap<String, Pod> {
     api.list(&format!("{PODS}?labelSelector=board")).iter().map(pod).collect()
 }
 
-/// A pod that would rather run on this board.
+/// Returns a pod template that prefers this board.
 pub fn template(app: &str, board: &str) -> Json {
     let there = json!({ "matchExpressions": [on(board)] });
     let arguments: &[&str] = if app == "web" { &["serve"] } else { &[] };
@@ -155,7 +156,7 @@ impl ExtraApp {
     }
 }
 
-/// The Service and its budget.
+/// Creates the Service and the budget of `web`.
 pub fn serve(api: &Api) {
     let ports = json!([{ "port": 80, "targetPort": 8080 }]);
     let spec = json!({ "type": "LoadBalancer", "selector": { "app": "web" }, "ports": ports });
@@ -163,7 +164,7 @@ pub fn serve(api: &Api) {
     budget(api, 1);
 }
 
-/// The image that the pods of ServiceLB ask for.
+/// Returns the name of the image that ServiceLB's pods use.
 pub fn image_of_service_lb(api: &Api) -> String {
     eventually("ServiceLB", || {
         let sets = api.list("/apis/apps/v1/namespaces/kube-system/daemonsets");
@@ -205,12 +206,12 @@ fn make(api: &Api, board: &str) {
     let mut bare = object("v1", "Pod", &named("bare"), &template("bare", board)["spec"]);
     bare["metadata"]["labels"] = json!({ "app": "bare", "board": board });
     if api.get(&format!("{PODS}/{}", named("bare"))).is_null() {
-        // The account of its namespace may not be there yet.
+        // This is retried, because the default ServiceAccount may not exist yet.
         api.must("POST", PODS, &bare);
     }
 }
 
-/// Has every pod run on its own board, as often as that takes.
+/// Creates and deletes pods until each one runs on its own board.
 pub fn put_in_order(api: &Api) {
     let mut rounds = 0..;
     eventually("every pod on its board", || {

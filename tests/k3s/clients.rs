@@ -1,5 +1,5 @@
-//! The users of the cluster, on its switch: one calls the app, one writes to the API, one follows
-//! the Service, and a phone takes messages.
+//! The clients on the cluster's switch: one calls the app, one writes to the API, one watches the
+//! Service, and one receives notifications.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -19,11 +19,11 @@ pub const PHONE: &str = "10.88.0.254:8080";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
                       ?labelSelector=kubernetes.io/service-name=web";
 
-/// What one user has seen, and when. It stops when this is dropped.
+/// The timestamped results of one client. The client stops when the log is dropped.
 pub struct Log<T>(Arc<Mutex<Vec<(Instant, T)>>>, Arc<AtomicBool>);
 
 impl<T: Clone + Send + 'static> Log<T> {
-    /// The time of an entry is that at which its call has returned.
+    /// Starts a client. Each entry has the time at which its call returned.
     fn of(interval: Duration, mut call: impl FnMut() -> Option<T> + Send + 'static) -> Self {
         let (log, pauses) = (Arc::default(), Arc::<AtomicBool>::default());
         let is_paused = Arc::clone(&pauses);
@@ -52,7 +52,7 @@ impl<T: Clone + Send + 'static> Log<T> {
 }
 
 impl Log<bool> {
-    /// How many calls have failed since a moment, and when the last of them did.
+    /// Returns how many calls have failed since `moment`, and when the last failure was.
     pub fn failures(&self, moment: Instant) -> (usize, Duration) {
         let mut failed = self.since(moment);
         failed.retain(|(_, has_succeeded)| !has_succeeded);
@@ -70,7 +70,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// `boards`: where the app is called.
+    /// Starts the clients. The app is called at the addresses in `boards`.
     pub fn start(api: &Api, boards: Addresses) -> Self {
         let app = move || Some(boards.attempt(call_app).is_ok());
         let (writer, reader, mut counts) = (api.clone(), api.clone(), 0u64..);
@@ -106,7 +106,7 @@ fn call_app(address: &str) -> std::io::Result<()> {
     answer.ends_with(b"200").then_some(()).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
 }
 
-/// The conditions whose beginning is told.
+/// Receives notifications, and logs the id of each condition that begins.
 pub fn phone() -> Log<String> {
     let listener = TcpListener::bind(PHONE).unwrap();
     Log::of(Duration::ZERO, move || {

@@ -1,4 +1,4 @@
-//! The cluster: how its boards are installed, and how they are switched off and on.
+//! The cluster under test: installs its boards, and switches them off and on.
 
 use std::fmt::Debug;
 use std::fs::{self, File};
@@ -21,45 +21,46 @@ pub const WORKER: usize = 3;
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
 const CLUSTER_ADDRESS: &str = "10.88.0.50";
 
-/// Stock K3s evicts after 350 s, and a machine may be slow.
+/// The timeout of every wait. Stock K3s evicts after 350 s, and the machine may be slow.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The hosts cannot reach a registry, so K3s' add-ons run only if [`Setup::images`] has them.
 const DISABLED: &str = "disable: [coredns, local-storage, metrics-server, traefik]\n";
 const DISABLED_WITH_IMAGES: &str = "disable: [metrics-server, traefik]\n";
 
-/// A host may neither size the machine's table of connections, nor rely on its cgroups being new.
+/// Settings for running in a container, which cannot resize the conntrack table and may have cgroup
+/// v1.
 const IN_A_CONTAINER: &str = "kubelet-arg: [fail-cgroupv1=false]\n\
     kube-proxy-arg: [conntrack-max-per-core=0, conntrack-min=0, \
     conntrack-tcp-timeout-established=0, conntrack-tcp-timeout-close-wait=0]\n";
 const CONTAINERD: &str =
     "version = 3\n[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
 
-/// As K3s' installer sets it up.
+/// The unit that K3s' own installer writes.
 const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType=notify\n\
     KillMode=process\nDelegate=yes\nTasksMax=infinity\nTimeoutStartSec=0\nRestart=always\n\
     RestartSec=5s\nExecStart=/usr/local/bin/k3s ";
 
-/// Tries until it succeeds, and fails with the last error.
+/// Retries until an attempt succeeds, and panics with the last error at the timeout.
 pub fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
     crate::support::wait::until_within(TIMEOUT, what, attempt)
 }
 
-/// Waits until something holds.
+/// Waits until a condition is true.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     eventually(what, || holds().then_some(()).ok_or("not yet"));
 }
 
-/// K3s' unit on a board.
+/// Returns the name of K3s' unit on a board.
 pub const fn unit(at: usize) -> &'static str {
     if at == WORKER { "k3s-agent" } else { "k3s" }
 }
 
-/// What a home is made of.
+/// The programs from which a cluster is installed.
 pub struct Setup {
     /// The K3s under test.
     pub k3s: String,
-    /// The one that is installed at first.
+    /// The K3s that is installed first, from which `upgrade` starts.
     pub first: String,
     pub is_stock: bool,
     /// A directory of image archives with CoreDNS, local-path-provisioner and its helper.
@@ -74,15 +75,15 @@ pub struct Home {
     pub lab: Lab,
     images: Vec<String>,
     app_addresses: Addresses,
-    /// Of K3s, in boots that have ended.
-    former_exits: usize,
+    /// The unexpected exits of K3s in previous boots.
+    previous_exits: usize,
 }
 
 impl Home {
     /// Installs the boards as the manual says, and waits until the apps run.
     pub fn bootstrap(setup: Setup) -> Self {
         let lab = Lab::boot_for_kubelets(BOARDS.len());
-        // This thread and those that it starts are on the switch from now on.
+        // Move this thread, and those that it starts, into the switch's network namespace.
         let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
         setns(switch, CloneFlags::CLONE_NEWNET).unwrap();
         let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
@@ -97,7 +98,7 @@ impl Home {
         point(&lab, setup.is_stock, [&api.addresses, &app_addresses]);
         let clients = Clients::start(&api, app_addresses.clone());
         let mut home =
-            Self { clients, messages, api, setup, lab, images, app_addresses, former_exits: 0 };
+            Self { clients, messages, api, setup, lab, images, app_addresses, previous_exits: 0 };
         apps::serve(&home.api);
         home.images.push(apps::image_of_service_lb(&home.api));
         home.lab.hosts.iter().for_each(|host| add_image(host, &home.images[1]));
@@ -113,21 +114,21 @@ impl Home {
         &self.lab.hosts[at]
     }
 
-    /// A command of ours, on the first server that is on.
+    /// Runs `k3s-server` on the first server that is on.
     pub fn command(&self, arguments: &[&str]) -> (i32, String) {
         let server = self.lab.hosts.iter().find(|host| host.is_on()).unwrap();
         server.command(&[&["timeout", "3600", "k3s-server"], arguments].concat())
     }
 
-    /// The same, which must succeed.
+    /// Runs `k3s-server`, asserts that it succeeds, and returns its output.
     pub fn run(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.command(arguments);
-        assert_eq!(status, 0, "{arguments:?}: {said}");
-        said
+        let (status, output) = self.command(arguments);
+        assert_eq!(status, 0, "{arguments:?}: {output}");
+        output
     }
 
     pub fn cut_power(&mut self, at: usize) {
-        self.former_exits += exits(self.host(at));
+        self.previous_exits += exits(self.host(at));
         self.lab.unplug(at);
         self.lab.hosts[at].power_cut();
     }
@@ -138,7 +139,7 @@ impl Home {
         self.lab.unplug(at);
     }
 
-    /// DHCP answers when systemd has started what it starts without a network.
+    /// Boots a board. It gets its address only after systemd has started, as with DHCP.
     pub fn power_on(&mut self, at: usize) {
         self.lab.new_network(at);
         self.lab.hosts[at].switch_on();
@@ -178,12 +179,13 @@ impl Home {
         });
     }
 
-    /// How often K3s has ended without being told to.
+    /// Returns how often K3s has exited unexpectedly.
     pub fn exits(&self) -> usize {
-        self.former_exits + self.lab.hosts.iter().filter(|it| it.is_on()).map(exits).sum::<usize>()
+        self.previous_exits
+            + self.lab.hosts.iter().filter(|it| it.is_on()).map(exits).sum::<usize>()
     }
 
-    /// Until every Node is ready and takes pods.
+    /// Waits until every Node is ready and has no taint.
     pub fn wait_for_nodes(&self) {
         eventually("every Node is ready", || {
             let nodes = self.api.list("/api/v1/nodes");
@@ -204,7 +206,8 @@ impl Drop for Home {
     }
 }
 
-/// Stock K3s has no address of the cluster: its users try one server after the other.
+/// Sets the clients' addresses. Stock K3s has no cluster address, so its clients try each server in
+/// turn.
 fn point(lab: &Lab, is_stock: bool, users: [&Addresses; 2]) {
     let of_servers = SERVERS.map(|at| lab.hosts[at].parts.address.clone()).to_vec();
     let addresses = if is_stock { of_servers } else { vec![CLUSTER_ADDRESS.to_owned()] };
@@ -260,7 +263,7 @@ fn first_lines(at: usize, setup: &Setup) -> String {
     format!("{role}\ntoken: a-long-random-text\n{}", if at == WORKER { "" } else { disabled })
 }
 
-/// Writes a board's one file, with what the lab adds to these lines, and starts the board.
+/// Writes a board's configuration from `lines` and the lab's own settings, and starts the board.
 pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
     let text = format!("{lines}pause-image: {}\n{IN_A_CONTAINER}", apps::IMAGE);
     if is_stock {
@@ -273,7 +276,7 @@ pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
         host.shell(&format!("systemctl enable --now --no-block --quiet {} && sync", unit(at)));
         return;
     }
-    // A board finds out by itself that it has a card.
+    // A real board detects its SD card by itself.
     let of_server = format!("storage-medium: sd\nnotify-url: http://{PHONE}/\n");
     host.write(CONFIG, text + if at == WORKER { "" } else { &of_server });
     host.shell(&format!("chgrp k3s-server {CONFIG} && chmod 640 {CONFIG} && sync"));

@@ -1,21 +1,23 @@
-//! The events of a year, on three servers and a worker with a real K3s and the apps of a home.
+//! Runs failures and maintenance tasks on three servers and a worker, with a real K3s and real
+//! pods.
 //!
-//! `make test-k3s` runs it, as root, with these variables:
+//! `make test-k3s` runs this as root, with these variables:
 //!
-//! | | |
+//! | variable | meaning |
 //! |---|---|
-//! | `K3S=FILE` | K3s' program, in place of a download |
-//! | `K3S_BEFORE=FILE` | an older one, from which `upgrade` starts; else that installs the same again |
+//! | `K3S=FILE` | the K3s binary to use instead of a download |
+//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; by default it reinstalls the same one |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
-//! | `ONLY=a,b` | the events with these names |
-//! | `STOCK=1` | K3s' embedded etcd with its defaults, in place of our packages |
+//! | `ONLY=a,b` | only the events with these names |
+//! | `STOCK=1` | K3s' embedded etcd with its defaults, instead of our packages |
 //!
-//! # Shape
+//! # Structure
 //!
-//! A [`home::Home`] is the cluster, on the hosts of tests/servers/system; [`apps`] is what runs on
-//! it, and [`clients`] are its users. [`events`] happen to one home after the other, and each ends
-//! when all is well again. An event fails if a pod is deleted that it does not name. Times are
-//! printed, not asserted: [`table`] keeps them, and shows ours beside stock's.
+//! A [`home::Home`] is the cluster, on the hosts of tests/servers/system. [`apps`] has its
+//! workloads and [`clients`] its clients. The [`events`] run one after the other on the same
+//! cluster, and each ends when the cluster is healthy again. An event fails if a pod is deleted
+//! that it did not allow. Times are printed, not asserted: [`table`] stores them, and shows them
+//! beside those of stock K3s.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "it prints a table")]
 #![allow(clippy::let_underscore_must_use, reason = "tests clean up as far as they can")]
@@ -81,7 +83,7 @@ fn main() -> ExitCode {
             images,
         };
         let ran = catch_unwind(AssertUnwindSafe(|| {
-            // A home in which an event has failed ends with it, and prints its journals.
+            // A cluster in which an event fails is dropped, and saves its journals.
             let fitting = home.take().filter(|_| setup.first == setup.k3s);
             let mut here = fitting.unwrap_or_else(|| Home::bootstrap(setup));
             let mut scene = Scene::begin(&mut here);

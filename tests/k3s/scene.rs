@@ -1,4 +1,4 @@
-//! One event from its beginning to its end, and the questions that are asked after each.
+//! The state of one running event, and the checks that follow every event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
@@ -12,26 +12,26 @@ use crate::api::items;
 use crate::apps::{self, Pod};
 use crate::home::{BOARDS, Home, eventually, until};
 
-/// What an event has done to the owner.
+/// The effects of an event that a user would notice.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// By their labels.
+    /// The labels of the deleted pods.
     pub deleted: BTreeSet<String>,
-    /// Of K3s.
+    /// The unexpected exits of K3s.
     pub exits: usize,
-    /// How many calls have failed, and after how many seconds the last one did.
+    /// The number of failed calls, and the time of the last failure in seconds.
     pub app: (usize, u64),
     pub writes: (usize, u64),
     /// The conditions that `status` has shown.
     pub status: BTreeSet<String>,
     pub messages: BTreeSet<String>,
-    /// What only this event measures.
+    /// Measurements that are specific to the event.
     pub notes: Vec<String>,
 }
 
 pub struct Scene<'a> {
     home: &'a mut Home,
-    /// Times count from here.
+    /// The start of the event, from which all times are counted.
     pub began: Instant,
     before: BTreeMap<String, Pod>,
     exits: usize,
@@ -54,19 +54,19 @@ impl DerefMut for Scene<'_> {
 }
 
 impl<'a> Scene<'a> {
-    /// Waits until every app is where it belongs, and answers.
+    /// Starts an event, once every app runs on its own board and responds.
     pub fn begin(home: &'a mut Home) -> Self {
         apps::put_in_order(&home.api);
-        answers(home);
-        // A home's pods are older than a moment. If containerd loses all trace of one that may not
-        // restart, the kubelet leaves it pending for ever.
+        wait_for_responses(home);
+        // Sync, because real pods are older than a few seconds. If containerd loses all trace of a
+        // pod that may not restart, the kubelet leaves it pending forever.
         home.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
         let (before, exits) = (apps::pods(&home.api), home.exits());
         let (may_delete, outcome) = Default::default();
         Self { home, began: Instant::now(), before, exits, may_delete, outcome }
     }
 
-    /// These kinds of pods may be deleted from a board.
+    /// Allows these kinds of pods to be deleted from a board.
     pub fn may_delete(&mut self, kinds: &[&str], at: usize) {
         self.may_delete.extend(kinds.iter().map(|kind| format!("{kind}@{}", BOARDS[at])));
     }
@@ -81,18 +81,18 @@ impl<'a> Scene<'a> {
         self.note(format!("{} s in all", self.began.elapsed().as_secs()));
     }
 
-    /// Waits until so many seconds after the beginning.
+    /// Waits until this many seconds after the start of the event.
     pub fn wait_until(&self, seconds: u64) {
         thread::sleep(Duration::from_secs(seconds).saturating_sub(self.began.elapsed()));
     }
 
-    /// Asks `status`, and notes its conditions. Returns them as `status` has them.
+    /// Returns the conditions that `status` reports, and records their ids.
     pub fn conditions(&mut self) -> Vec<Json> {
         if self.setup.is_stock {
             return Vec::new();
         }
-        let (_, said) = self.command(&["status", "-o", "json"]);
-        let first = serde_json::Deserializer::from_str(&said).into_iter::<Json>().next();
+        let (_, output) = self.command(&["status", "-o", "json"]);
+        let first = serde_json::Deserializer::from_str(&output).into_iter::<Json>().next();
         let status = first.and_then(Result::ok).unwrap_or_default();
         let conditions = items(&status["cluster"]["conditions"]).to_vec();
         let ids = conditions.iter().filter_map(|one| one["id"].as_str());
@@ -100,7 +100,8 @@ impl<'a> Scene<'a> {
         conditions
     }
 
-    /// Waits until the Service's endpoints are such, and notes when they first were.
+    /// Waits until the Nodes of the Service's endpoints satisfy `are`, and notes when they first
+    /// did.
     pub fn time(&mut self, what: &str, are: impl Fn(&[String]) -> bool) {
         let at = eventually(what, || {
             let seen = self.clients.endpoints.since(self.began);
@@ -109,7 +110,7 @@ impl<'a> Scene<'a> {
         self.note(format!("{what} after {} s", (at - self.began).as_secs()));
     }
 
-    /// The pods of the beginning that are deleted now.
+    /// Returns the labels of the pods that have been deleted since the start of the event.
     pub fn deleted(&self) -> BTreeSet<String> {
         let now = apps::pods(&self.api);
         let is_gone = |uid: &String| now.get(uid).is_none_or(|pod| pod.is_deleted);
@@ -117,11 +118,11 @@ impl<'a> Scene<'a> {
         gone.map(|(_, pod)| pod.label.clone()).collect()
     }
 
-    /// Waits until all is well again, and asks the questions.
+    /// Waits until the cluster is healthy again, and checks which pods were deleted.
     pub fn end(mut self) -> Outcome {
         self.conditions();
         self.wait_for_nodes();
-        answers(&self);
+        wait_for_responses(&self);
         if !self.setup.is_stock {
             self.wait_until_well();
         }
@@ -141,8 +142,8 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Waits until the app and the API have answered every call for some seconds.
-fn answers(home: &Home) {
+/// Waits until every call to the app and the API has succeeded for several seconds.
+fn wait_for_responses(home: &Home) {
     let (calm, began) = (Duration::from_secs(8), Instant::now());
     until("the app and the API answer", || {
         let Some(since) = Instant::now().checked_sub(calm).filter(|since| began < *since) else {

@@ -1,4 +1,4 @@
-//! Keeps the outcome of each event in target/test-k3s, and prints ours beside stock's.
+//! Stores the outcome of each event in target/test-k3s, and prints it beside that of stock K3s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,7 +26,7 @@ fn or_dash(words: impl IntoIterator<Item = String>) -> String {
     words.into_iter().reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "-".to_owned())
 }
 
-/// `2 web, 1 db`
+/// Counts labels by kind, as in `2 web, 1 db`.
 fn by_kind(labels: &BTreeSet<String>) -> String {
     let mut counts = BTreeMap::<_, usize>::new();
     labels
@@ -40,20 +40,20 @@ fn row(what: &str, outcome: Outcome) -> String {
         0 => "-".to_owned(),
         _ => format!("{count}, until {last} s"),
     };
-    let told =
+    let notified =
         |id: &String| if outcome.messages.contains(id) { format!("**{id}**") } else { id.clone() };
     let cells = [
         by_kind(&outcome.deleted),
         outcome.exits.to_string(),
         failures(outcome.app),
         failures(outcome.writes),
-        or_dash(outcome.status.union(&outcome.messages).map(told)),
+        or_dash(outcome.status.union(&outcome.messages).map(notified)),
         or_dash(outcome.notes),
     ];
     format!("| {what} | {} |", cells.join(" | "))
 }
 
-/// In Markdown, with what earlier runs have left.
+/// Prints the table in Markdown, including the outcomes of earlier runs.
 pub fn print() {
     println!(
         "\n| event | pods deleted | exits of K3s | failed requests | failed writes | `status`, **sent** | |"

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::disk::Card;
 use super::state::Tear;
 
-/// Asks a card.
+/// Sends a command to a card, and returns the response.
 pub fn ask(socket: &Path, command: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket)?;
     writeln!(stream, "{command}")?;
@@ -26,12 +26,12 @@ pub fn ask(socket: &Path, command: &str) -> io::Result<String> {
     Ok(answer)
 }
 
-/// Answers until the process ends.
+/// Serves the socket until the process exits.
 pub fn serve(card: Arc<Card>, socket: &Path) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            // One question at a time; each takes microseconds.
+            // Commands are handled one at a time; each takes microseconds.
             drop(answer(&card, stream));
         }
     });

@@ -1,8 +1,8 @@
-//! The FUSE file system with one file, `disk.img`, whose requests take as long as a card's.
+//! A FUSE file system with one file, `disk.img`, whose requests take as long as those of an SD
+//! card.
 //!
-//! # Shape
-//! The FUSE thread charges each request to the card and knows at once when it will be done; a second thread answers when that time
-//! has come. Requests finish in order, as on a card with one queue slot.
+//! The FUSE thread computes when each request will be complete, and a second thread sends the reply
+//! at that time. Requests complete in order, as on a card with one queue slot.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -26,7 +26,7 @@ use crate::sys;
 /// Name of the one file.
 pub const IMAGE: &str = "disk.img";
 
-/// Offset and length of a read that is not answered before [`Card::unplug`]. No file system reads
+/// The offset and length of a read that gets no reply before [`Card::unplug`]. No file system reads
 /// this sector alone.
 pub const PLUG: (u64, u32) = (512, 512);
 
@@ -34,21 +34,21 @@ const ROOT_INODE: u64 = 1;
 const IMAGE_INODE: u64 = 2;
 const FOREVER: Duration = Duration::from_secs(3_600);
 
-/// An answer that waits for its time.
-enum Answer {
+/// A reply that is not due yet.
+enum PendingReply {
     Written(ReplyWrite, u32),
     Read(ReplyData, Vec<u8>),
     Flushed(ReplyEmpty, u64),
     Done(ReplyEmpty),
 }
 
-/// The card, shared by the thread that takes requests, the one that answers, and the control socket.
+/// The card, shared by the FUSE thread, the reply thread and the control socket.
 pub struct Card {
     state: Mutex<State>,
-    answers: Mutex<VecDeque<(Instant, Answer)>>,
+    answers: Mutex<VecDeque<(Instant, PendingReply)>>,
     wake: Condvar,
     plugs: Mutex<Vec<ReplyData>>,
-    /// The sparse file behind it.
+    /// The sparse file that holds the card's data.
     pub image: File,
 }
 
@@ -58,7 +58,7 @@ impl Card {
         Self { state: Mutex::new(state), answers, wake, plugs, image }
     }
 
-    /// The reads of [`PLUG`] that wait.
+    /// Returns the pending reads of [`PLUG`].
     pub fn plugs(&self) -> MutexGuard<'_, Vec<ReplyData>> {
         self.plugs.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -67,16 +67,16 @@ impl Card {
         self.plugs().drain(..).for_each(|reply| reply.data(&[0; PLUG.1 as usize]));
     }
 
-    /// The state. A thread that panicked ends the process, so a poisoned lock is never seen.
+    /// Locks the state. A panic ends the process, so the lock is never found poisoned.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answers(&self) -> MutexGuard<'_, VecDeque<(Instant, Answer)>> {
+    fn answers(&self) -> MutexGuard<'_, VecDeque<(Instant, PendingReply)>> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn submit(&self, due: Instant, slow: bool, answer: Answer) {
+    fn submit(&self, due: Instant, slow: bool, answer: PendingReply) {
         let mut answers = self.answers();
         if !slow && answers.is_empty() {
             drop(answers);
@@ -88,25 +88,27 @@ impl Card {
         self.wake.notify_one();
     }
 
-    fn complete(&self, answer: Answer) {
+    fn complete(&self, answer: PendingReply) {
         let mut state = self.state();
         let cut = state.cut;
-        if let Answer::Flushed(_, sequence) = &answer {
+        if let PendingReply::Flushed(_, sequence) = &answer {
             state.durable_up_to(*sequence);
         }
         drop(state);
         match answer {
-            Answer::Written(reply, _) if cut => reply.error(Errno::EIO),
-            Answer::Read(reply, _) if cut => reply.error(Errno::EIO),
-            Answer::Flushed(reply, _) | Answer::Done(reply) if cut => reply.error(Errno::EIO),
-            Answer::Written(reply, length) => reply.written(length),
-            Answer::Read(reply, data) => reply.data(&data),
-            Answer::Flushed(reply, _) | Answer::Done(reply) => reply.ok(),
+            PendingReply::Written(reply, _) if cut => reply.error(Errno::EIO),
+            PendingReply::Read(reply, _) if cut => reply.error(Errno::EIO),
+            PendingReply::Flushed(reply, _) | PendingReply::Done(reply) if cut => {
+                reply.error(Errno::EIO)
+            }
+            PendingReply::Written(reply, length) => reply.written(length),
+            PendingReply::Read(reply, data) => reply.data(&data),
+            PendingReply::Flushed(reply, _) | PendingReply::Done(reply) => reply.ok(),
         }
     }
 
-    /// The second thread: answers in order, each in its time.
-    fn answer_in_time(&self) {
+    /// Sends the replies in order, each when it is due.
+    fn send_replies(&self) {
         sys::exact_sleeps();
         loop {
             let due = {
@@ -121,7 +123,7 @@ impl Card {
                     }
                 }
             };
-            // In pieces: a power cut does not wait for a long stall.
+            // Sleep in short steps, so that a power cut interrupts a long stall.
             while Instant::now() < due && !self.state().cut {
                 sys::sleep_until(due.min(Instant::now() + Duration::from_millis(50)));
             }
@@ -136,7 +138,7 @@ impl Card {
 /// Serves the card at `mount_point` until it is unmounted.
 pub fn serve(card: Arc<Card>, mount_point: &Path) -> io::Result<()> {
     let answering = Arc::clone(&card);
-    std::thread::spawn(move || answering.answer_in_time());
+    std::thread::spawn(move || answering.send_replies());
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("sdcard".into()), MountOption::NoAtime];
     config.acl = SessionACL::All;
@@ -173,7 +175,7 @@ impl Disk {
 
 impl Filesystem for Disk {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Refusals leave the kernel's own values, which serve as well.
+        // If a setting is refused, the kernel's default works too.
         let _ = config.set_max_background(64);
         let _ = config.set_congestion_threshold(64);
         let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);
@@ -272,7 +274,7 @@ impl Filesystem for Disk {
         let due = state.read(offset, length as u64, now);
         let slow = state.slow;
         drop(state);
-        self.card.submit(due, slow, Answer::Read(reply, data));
+        self.card.submit(due, slow, PendingReply::Read(reply, data));
     }
 
     fn write(
@@ -292,7 +294,7 @@ impl Filesystem for Disk {
         let slow = state.slow;
         drop(state);
         match due {
-            Ok(due) => self.card.submit(due, slow, Answer::Written(reply, data.len() as u32)),
+            Ok(due) => self.card.submit(due, slow, PendingReply::Written(reply, data.len() as u32)),
             Err(_) => reply.error(Errno::EIO),
         }
     }
@@ -307,14 +309,14 @@ impl Filesystem for Disk {
         let (due, sequence) = state.flush(Instant::now());
         let slow = state.slow;
         drop(state);
-        self.card.submit(due, slow, Answer::Flushed(reply, sequence));
+        self.card.submit(due, slow, PendingReply::Flushed(reply, sequence));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.ok();
     }
 
-    /// Discards of the loop device.
+    /// Handles the loop device's discards.
     fn fallocate(
         &self,
         _: &Request,
@@ -338,6 +340,6 @@ impl Filesystem for Disk {
         let due = state.discard(Instant::now());
         let slow = state.slow;
         drop(state);
-        self.card.submit(due, slow, Answer::Done(reply));
+        self.card.submit(due, slow, PendingReply::Done(reply));
     }
 }

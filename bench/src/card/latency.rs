@@ -1,26 +1,24 @@
-//! How long a card takes: service time of each request, and when it stalls.
+//! Models a card's service time for each request, and its stalls.
 //!
-//! # Shape
-//! A [`Profile`] is numbers from a JSON file. A [`Latency`] is one card of that profile: it remembers which erase units are open and
-//! where sequential streams end, as a card's controller does, because that decides what a write costs.
-//!
-//! # Not here
-//! Time. Callers ask for microseconds and wait themselves.
+//! A [`Profile`] holds the parameters from a JSON file. A [`Latency`] is one card of that profile.
+//! Like a card's controller, it tracks the open erase units and the ends of sequential streams,
+//! which determine the cost of a write. It only computes durations; the caller does the waiting.
 
 use serde::Deserialize;
 
-/// A kind of pause the card makes to tidy up.
+/// A kind of stall that the card makes for garbage collection.
 #[derive(Clone, Debug, Deserialize)]
 pub struct StallSpec {
-    /// mean MiB of host-caused NAND programming between stalls (exponential gaps)
+    /// The mean MiB of NAND programming between two stalls, exponentially distributed.
     pub per_mib: Option<f64>,
-    /// mean seconds between stalls (exponential gaps); fires on the next write
+    /// The mean seconds between two stalls, exponentially distributed. The stall hits the next
+    /// write.
     pub per_s: Option<f64>,
     pub ms_lo: f64,
     pub ms_hi: f64,
 }
 
-/// Numbers of a kind of card; `profiles/` has them with their reasons.
+/// The parameters of a kind of card. The files in `profiles/` explain their values.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Profile {
     pub cmd_us: f64,
@@ -44,10 +42,10 @@ pub struct Profile {
     pub page_kib: u64,
     pub spare_units: usize,
     pub meta_every_pages: u64,
-    /// hybrid only: size of the log/merge region (an erase unit holds several)
+    /// The size of a log region, of which an erase unit holds several. Only for the hybrid model.
     #[serde(default)]
     pub merge_kib: u64,
-    /// hybrid only: number of log regions
+    /// The number of log regions. Only for the hybrid model.
     #[serde(default)]
     pub merge_logs: usize,
 }
@@ -85,7 +83,7 @@ pub struct StallStat {
     pub max_ms: f64,
 }
 
-/// One card: what it remembers of the requests before this one.
+/// The request history of one card.
 pub struct Latency {
     pub p: Profile,
     pub rng: Rng,
@@ -135,7 +133,7 @@ impl Latency {
         let g = self.rng.gauss();
         (g * self.p.jitter_sigma).exp().clamp(0.5, 6.0)
     }
-    /// returns service time in microseconds
+    /// Returns the service time of a write in microseconds.
     pub fn write_us(&mut self, off: u64, len: u64) -> f64 {
         let unit_b = self.p.unit_kib * 1024;
         let page_b = self.p.page_kib * 1024;
@@ -168,7 +166,7 @@ impl Latency {
         self.n_rmw += parts as u64;
         us += parts as f64 * self.p.rmw_us;
         us *= self.jitter();
-        // bookkeeping
+        // Update the open units.
         for u in unit..=(off + len - 1) / unit_b {
             if let Some(i) = self.open.iter().position(|x| *x == u) {
                 self.open.remove(i);
@@ -204,8 +202,9 @@ impl Latency {
         }
         (self.p.flush_us + self.p.flush_page_us * dirty_pages.min(64) as f64) * self.jitter()
     }
-    /// Forgets the stalls that fell due while requests took no time: the first one that does would bear them all.
-    pub fn forgive(&mut self, nand_mib: f64, up_s: f64) {
+    /// Skips the stalls that became due while latency was off. Otherwise the next request would get
+    /// them all.
+    pub fn skip_due_stalls(&mut self, nand_mib: f64, up_s: f64) {
         for (i, s) in self.p.stalls.iter().enumerate() {
             if let Some(mean) = s.per_mib {
                 while self.next_mib[i] <= nand_mib {
@@ -219,7 +218,8 @@ impl Latency {
             }
         }
     }
-    /// stall time (us) due now, given total NAND MiB programmed and device uptime
+    /// Returns the stall in microseconds that is due now, given the total NAND MiB programmed and
+    /// the uptime.
     pub fn stall_us(&mut self, nand_mib: f64, up_s: f64) -> f64 {
         let mut tot = 0.0;
         for i in 0..self.p.stalls.len() {
@@ -238,7 +238,7 @@ impl Latency {
                 fire += 1;
             }
             for _ in 0..fire {
-                // log-uniform duration
+                // The duration is log-uniformly distributed.
                 let ms = (s.ms_lo.ln() + self.rng.f() * (s.ms_hi.ln() - s.ms_lo.ln())).exp();
                 let st = &mut self.stalls[i];
                 st.count += 1;

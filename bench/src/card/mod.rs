@@ -1,7 +1,8 @@
-//! An emulated SD card: a FUSE file that takes as long as a card, stalls as one, and counts what it wears.
+//! An emulated SD card: a FUSE file with the latency and the stalls of a card, which also estimates
+//! wear.
 //!
-//! Runs as a process of its own, before others in priority, so that what is measured does not slow the card down.
-//! ext4, the page cache and the loop device above it are the kernel's own.
+//! It runs as a separate process with a raised priority, so that the measured programs do not slow
+//! it down. ext4, the page cache and the loop device above it are the kernel's own.
 
 mod control;
 mod disk;
@@ -25,7 +26,7 @@ use state::State;
 
 use crate::sys;
 
-/// The profiles that are built in: name and numbers.
+/// The built-in profiles, by name.
 const PROFILES: &[(&str, &str)] = &[
     ("good-a2", include_str!("../../profiles/good-a2.json")),
     ("typical-a1", include_str!("../../profiles/typical-a1.json")),
@@ -51,7 +52,7 @@ pub fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// One that is built in, or a file.
+/// Loads a built-in profile, or a profile from a file.
 pub fn profile_named(name: &str) -> Result<Profile, Box<dyn Error>> {
     let built_in = PROFILES.iter().find(|(known, _)| *known == name);
     let text = match built_in {

@@ -1,14 +1,14 @@
-//! A loop device that queues as the driver of a card does: one request at the card, one prepared,
-//! the others in the scheduler.
+//! A loop device that queues like an SD card driver: one request at the card, one prepared, and the
+//! others in the scheduler.
 //!
-//! A loop device takes 128 requests at once and serves them in order, so that no scheduler has a
-//! choice. Its depth can be lowered to four while it has no scheduler. Three of these places are
-//! then taken by reads that the card never answers: the plugs.
+//! A loop device accepts 128 requests at once and serves them in order, which leaves the scheduler
+//! no choice. Its depth can be lowered to four while it has no scheduler. Three of these slots are
+//! then occupied by reads that the card never completes, called plugs.
 //!
 //! # Invariants
 //!
-//! - A change of the queue's settings waits for every request, so it is made without plugs.
-//! - The lowered depth outlives a detach, so the device is one of our own, and is removed.
+//! - Changing a queue setting waits for all requests, so it is done without plugs.
+//! - The lowered depth survives a detach, so the benchmark creates its own device and removes it.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ use super::disk::PLUG;
 use crate::rig::{run, text};
 use crate::sys;
 
-/// The least that the kernel accepts.
+/// The smallest depth that the kernel accepts.
 const DEPTH: usize = 4;
 
 const PLUGS: usize = DEPTH - 1;
@@ -31,10 +31,10 @@ const PLUGS: usize = DEPTH - 1;
 /// The depth of a device with command queueing, such as an eMMC or a UAS card reader.
 const DEEP: usize = 32;
 
-/// Above the devices that `losetup --find` hands to other programs.
+/// Device numbers above those that `losetup --find` gives to other programs.
 const NUMBERS: std::ops::Range<u32> = 200..456;
 
-/// The emulated card's queue of requests, as the kernel has it.
+/// The kernel's request queue for the emulated card.
 pub struct Queue {
     number: u32,
     /// The card's control socket.
@@ -44,17 +44,17 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A new device on the card's file, with the settings that Raspberry Pi OS has for a card.
+    /// Creates a device on the card's file, with the settings that Raspberry Pi OS has for a card.
     pub fn attach(file: &Path, control: &Path) -> Result<Self, Box<dyn Error>> {
         let number = NUMBERS.into_iter().find(|number| sys::add_loop_device(*number).is_ok());
         let number = number.ok_or("no loop device can be made")?;
         let queue = Self { number, control: control.to_owned(), plugs: None, is_deep: false };
-        // direct I/O: one request of the file system is one command of the card.
+        // With direct I/O, one request of the file system is one command of the card.
         run("losetup", &["--direct-io=on", &queue.device(), text(file)])?;
         queue.set_depth(DEPTH)?;
         queue.set("max_sectors_kb", "512")?;
         queue.set("write_cache", "write back")?;
-        // A Pi's kernel does not throttle write-back, and another may not either.
+        // Raspberry Pi's kernel does not throttle write-back, and this kernel may lack the setting.
         drop(queue.set("wbt_lat_usec", "0"));
         Ok(queue)
     }
@@ -88,12 +88,14 @@ impl Queue {
         Ok(fs::write(&file, value).map_err(|error| format!("{file}: {error}"))?)
     }
 
-    /// From now on the card gets one request at a time.
+    /// Inserts the plugs, so that the card gets one request at a time. Does nothing for a deep
+    /// queue.
     pub fn plug(&mut self) -> Result<(), Box<dyn Error>> {
         if self.is_deep {
             return Ok(());
         }
-        // In the idle class: mq-deadline serves no class while a higher one has a request out.
+        // The plugs use the idle class, because mq-deadline serves no class while a higher one has
+        // a request outstanding.
         let mut holder = Command::new("ionice");
         holder.args(["-c", "idle"]).arg(std::env::current_exe()?);
         holder.args(["plug", &self.device(), text(&self.control)]).stdin(Stdio::piped());
@@ -107,7 +109,7 @@ impl Queue {
 
     pub fn unplug(&mut self) {
         if let Some(mut holder) = self.plugs.take() {
-            // Closes its input first.
+            // `wait` closes the holder's stdin, which makes it exit.
             drop(holder.wait());
         }
     }
@@ -117,15 +119,15 @@ impl Drop for Queue {
     fn drop(&mut self) {
         self.unplug();
         drop(run("losetup", &["--detach", &self.device()]));
-        // The kernel lets go of a loop device a moment after it says so.
+        // The kernel releases a loop device shortly after the detach returns.
         sys::wait_while(Duration::from_secs(5), || sys::remove_loop_device(self.number).is_err());
     }
 }
 
-/// `bench-sd plug DEVICE SOCKET`: keeps the plugs in until its input ends.
+/// `bench-sd plug DEVICE SOCKET`: holds the plugs until its stdin is closed.
 ///
-/// A process cannot end while it has reads out. So they are not the benchmark's own, which may be
-/// killed.
+/// A process cannot exit while it has reads outstanding, so they do not belong to the benchmark's
+/// own process, which may be killed.
 pub fn hold_plugs(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let [device, control] = arguments else {
         return Err("plug: expected DEVICE SOCKET".into());

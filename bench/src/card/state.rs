@@ -1,4 +1,5 @@
-//! The card behind the image: what has been counted, what it costs, and what would survive a power cut.
+//! The state of the emulated card: its counters, its busy time, and the writes that a power cut
+//! would lose.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,12 +23,12 @@ struct Pending {
     new: Vec<u8>,
 }
 
-/// What is counted between two looks at it. All from the start of the card; the reader subtracts.
+/// The card's counters, as totals since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counters {
     /// Write commands.
     pub writes: u64,
-    /// Bytes in them.
+    /// Bytes written.
     pub bytes: u64,
     /// Flush commands.
     pub flushes: u64,
@@ -45,14 +46,14 @@ pub struct Counters {
     pub stalled_ms: u64,
 }
 
-/// How a power cut leaves the last write that was under way.
+/// The way in which a power cut tears the write in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tear {
-    /// Whole or not at all.
+    /// The write is atomic.
     None,
-    /// Its first sectors.
+    /// Only the first sectors are written.
     Prefix,
-    /// Its first sectors, and noise in the one on which power failed.
+    /// The first sectors are written, and the next one contains garbage.
     Garbage,
 }
 
@@ -66,17 +67,17 @@ pub struct State {
     counters: Counters,
     /// Whether requests take time at all.
     pub slow: bool,
-    /// Whether it pauses by itself now and then, to tidy up.
+    /// Whether the card stalls by itself for garbage collection.
     pub tidies: bool,
     busy_until: Instant,
     started: Instant,
     /// Power is off: every request fails.
     pub cut: bool,
-    /// Flushes are acknowledged and not done.
+    /// Whether flushes are acknowledged without being done.
     pub lies: bool,
-    /// End of life: writes fail, reads work.
+    /// Whether writes fail while reads still work, as at the end of a card's life.
     pub fails_writes: bool,
-    /// All service times times this.
+    /// A multiplier for all service times.
     pub factor: f64,
     pending: VecDeque<Pending>,
     pending_bytes: u64,
@@ -132,7 +133,7 @@ impl State {
         self.busy_until
     }
 
-    /// Takes a write; says when it is done.
+    /// Accepts a write, and returns when it will be complete.
     pub fn write(
         &mut self,
         image: &File,
@@ -200,14 +201,14 @@ impl State {
         pages.len() as u64
     }
 
-    /// Takes a read; says when it is done.
+    /// Accepts a read, and returns when it will be complete.
     pub fn read(&mut self, offset: u64, length: u64, now: Instant) -> Instant {
         self.counters.reads += 1;
         let us = self.latency.read_us(offset, length);
         self.charge(now, us)
     }
 
-    /// Takes a flush; says when it is done, and up to which write it makes durable.
+    /// Accepts a flush. Returns when it will be complete, and the last write that it makes durable.
     pub fn flush(&mut self, now: Instant) -> (Instant, u64) {
         self.counters.flushes += 1;
         let clean = !std::mem::take(&mut self.wrote_since_flush);
@@ -216,13 +217,13 @@ impl State {
         (self.charge(now, us), self.sequence)
     }
 
-    /// Takes a discard; says when it is done.
+    /// Accepts a discard, and returns when it will be complete.
     pub fn discard(&mut self, now: Instant) -> Instant {
         let us = self.latency.p.cmd_us.min(400.0);
         self.charge(now, us)
     }
 
-    /// A flush is done.
+    /// Records that a flush is complete.
     pub fn durable_up_to(&mut self, sequence: u64) {
         if self.lies || self.cut {
             return;
@@ -234,7 +235,7 @@ impl State {
         }
     }
 
-    /// Busy from now on, whether or not a request comes.
+    /// Makes the card busy from now on, whether or not a request arrives.
     pub fn stall(&mut self, length: Duration) {
         self.busy_until = self.busy_until.max(Instant::now()) + length;
         self.counters.busy_us += length.as_micros() as u64;
@@ -244,16 +245,18 @@ impl State {
         }
     }
 
-    /// Makes requests take time, or not.
+    /// Turns the card's latency on or off.
     pub fn set_slow(&mut self, slow: bool) {
         if slow && !self.slow {
-            self.latency.forgive(self.programmed_mib(), self.started.elapsed().as_secs_f64());
+            self.latency
+                .skip_due_stalls(self.programmed_mib(), self.started.elapsed().as_secs_f64());
         }
         self.slow = slow;
         self.busy_until = Instant::now();
     }
 
-    /// Power comes back: the image holds what was durable, and each unflushed write with probability `keep`; one is torn.
+    /// Restores power. The image keeps all durable data, and each unflushed write with probability
+    /// `keep`; one write is torn.
     pub fn restore(
         &mut self,
         image: &File,

@@ -1,7 +1,7 @@
-//! What the card's flash chips wear: an estimate of the bytes programmed and the blocks erased behind the requests.
+//! Estimates flash wear: the bytes programmed and the blocks erased to serve the requests.
 //!
-//! # Not here
-//! Wear levelling and bit errors. TRIM brings nothing: the card is taken to be full of other data.
+//! Wear levelling and bit errors are not modelled. TRIM has no effect, because the card is assumed
+//! to be full of other data.
 
 use super::latency::Profile;
 
@@ -169,7 +169,7 @@ impl Wear {
         }
         self.merges += 1;
     }
-    /// one NAND page program caused by the host
+    /// Programs one NAND page for a host write.
     pub fn host_program(&mut self, lpage: u64) {
         if lpage >= self.npages {
             return;

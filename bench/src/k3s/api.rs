@@ -1,4 +1,4 @@
-//! A client of Kubernetes' API that makes ConfigMaps.
+//! A client of the Kubernetes API that creates ConfigMaps.
 
 use std::error::Error;
 use std::fs;
@@ -11,15 +11,15 @@ use serde_json::json;
 use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
-/// Longer than an API server works on a write.
+/// A timeout that is longer than the API server's own.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 const OBJECT_BYTES: usize = 2048;
 
-/// The administrator of one cluster.
+/// A client with the rights of the cluster administrator.
 pub struct Api(Agent);
 
-/// What became of one write.
+/// The result of one write.
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
     pub took: Duration,
@@ -27,7 +27,7 @@ pub struct Write {
 }
 
 impl Api {
-    /// With the files in K3s' `server/tls`.
+    /// Creates a client from the files in K3s' `server/tls`.
     pub fn new(tls: &Path) -> Result<Self, Box<dyn Error>> {
         let read = |name: &str| fs::read(tls.join(name));
         let authority = Certificate::from_pem(&read("server-ca.crt")?)?;
@@ -46,7 +46,8 @@ impl Api {
         Ok(Self(config.build().new_agent()))
     }
 
-    /// Whether this API server is ready, and all three of K3s' controllers have their lease.
+    /// Returns whether this API server is ready, and all three of K3s' controllers hold their
+    /// lease.
     pub fn is_ready(&self, address: &str) -> bool {
         let leases = ["kube-controller-manager", "kube-scheduler", "k3s"].map(|name| {
             format!("apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}")
@@ -57,11 +58,11 @@ impl Api {
         })
     }
 
-    /// Makes one ConfigMap through this API server.
+    /// Creates one ConfigMap through this API server.
     pub fn create(&self, address: &str) -> Write {
         let random = RandomState::new();
         let word = |number: usize| format!("{:016x}", random.hash_one(number));
-        // Printable, and as hard to compress as that allows.
+        // The data is printable, and otherwise as incompressible as possible.
         let bytes = (0..OBJECT_BYTES / 8).flat_map(|number| random.hash_one(number).to_le_bytes());
         let text: String = bytes.map(|byte| char::from(b'#' + byte % 90)).collect();
         let name = format!("c-{}", word(OBJECT_BYTES));

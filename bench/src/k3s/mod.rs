@@ -1,8 +1,9 @@
-//! `bench-sd k3s`: what a user of Kubernetes feels, with K3s on its embedded etcd and on k3s-server.
+//! `bench-sd k3s`: measures what a Kubernetes user sees, with K3s on its embedded etcd and on
+//! k3s-server.
 //!
-//! One cluster runs at a time, in a network namespace without a way out. Every round is written
-//! down at once, and a later run with the same programs measures only what is missing. A case
-//! keeps its rounds until other programs are measured in it.
+//! One cluster runs at a time, in an isolated network namespace. Every round is saved at once, and
+//! a later run with the same programs measures only what is missing. A case keeps its rounds until
+//! it is measured with other programs.
 
 mod api;
 mod results;
@@ -27,14 +28,13 @@ use results::Results;
 use scenario::{Cards, Lengths, Scenario};
 use servers::{Datastore, INTERRUPTED, Programs, Servers};
 
-/// The options.
 pub const OPTIONS: &[&str] =
     &["k3s", "ours", "cards", "only", "columns", "rounds", "seconds", "idle", "results"];
 
-/// Set once this process has a network of its own.
+/// The variable that is set once this process has its own network namespace.
 const INSIDE: &str = "BENCH_K3S_INSIDE";
 
-/// In the order in which they run on one cluster.
+/// The scenarios, in the order in which they run on one cluster.
 const SCENARIOS: [Scenario; 14] = [
     Scenario::Idle,
     Scenario::Series,
@@ -52,8 +52,8 @@ const SCENARIOS: [Scenario; 14] = [
     Scenario::Pause(Cards::Single, 25),
 ];
 
-/// The cases of one card, with their names. Unless they are asked for, pauses are made on the first
-/// card only: they hide its own speed.
+/// Returns the named cases for one card. Unless they are selected explicitly, stalls run only on
+/// the first card, because they hide the card's own speed.
 fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
     let is_wanted = |(name, scenario): &(String, Scenario)| match only {
         [] => is_first || !matches!(scenario, Scenario::Pause(..)),
@@ -63,7 +63,7 @@ fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
     named.into_iter().filter(is_wanted).collect()
 }
 
-/// Measures what is missing in `directory`.
+/// Measures the rounds that are missing in `directory`.
 pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), Box<dyn Error>> {
     let program =
         |path: &String| fs::canonicalize(path).map_err(|error| format!("{path}: {error}"));
@@ -118,7 +118,7 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
     Ok(())
 }
 
-/// The datastores with these names, else all.
+/// Returns the datastores with these names, or all of them.
 fn columns(names: Option<Vec<&str>>) -> Result<Vec<Datastore>, String> {
     let known = Datastore::ALL.map(Datastore::name);
     let named = |name: &str| {
@@ -128,8 +128,9 @@ fn columns(names: Option<Vec<&str>>) -> Result<Vec<Datastore>, String> {
     names.unwrap_or(known.into()).into_iter().map(named).collect()
 }
 
-/// Starts this program again with a network and mounts of its own: a container that starts meanwhile
-/// would keep a card mounted. There it makes the switch, and lets Ctrl-C end what runs in good order.
+/// Re-executes this program in new network and mount namespaces; a container that starts meanwhile
+/// would otherwise keep a card mounted. There it creates the switch, and handles Ctrl-C with a
+/// graceful shutdown.
 fn enter_own_network() -> Result<(), Box<dyn Error>> {
     if std::env::var_os(INSIDE).is_none() {
         let mut again = Command::new("unshare");
@@ -153,7 +154,7 @@ fn enter_own_network() -> Result<(), Box<dyn Error>> {
     servers::make_switch()
 }
 
-/// Tells one build from another: size and time of its file.
+/// Identifies a build by the size and the modification time of its file.
 fn stamp(program: &Path) -> Result<(u64, u64), Box<dyn Error>> {
     let found = fs::metadata(program)?;
     Ok((found.len(), found.modified()?.duration_since(UNIX_EPOCH)?.as_secs()))

@@ -1,4 +1,4 @@
-//! The rounds that were measured so far, and the table and the plot that are made of them.
+//! Stores the measured rounds, and generates the table and the plot.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -17,7 +17,7 @@ use crate::plot::{Plot, Scale};
 const PLOTTED: &str = "typical-a1/pause-leader-12s";
 const SUBJECTS: [&str; 2] = [Datastore::Etcd.name(), Datastore::Ours.name()];
 
-/// The rows of a scenario, by the beginning of its name: heading, measure, digits after the point.
+/// The rows of each scenario: name prefix, heading, measure, and decimal places.
 const ROWS: &[(&str, &str, &str, usize)] = &[
     ("idle", "KB a second to a card", "card_kb_s", 1),
     ("idle", "memory of a server, MiB", "rss_mib", 0),
@@ -42,21 +42,21 @@ const ROWS: &[(&str, &str, &str, usize)] = &[
 /// The last rounds of each case.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Results {
-    /// That of the rounds which are added.
+    /// The set-up of the rounds that this run adds.
     #[serde(skip)]
     set_up: String,
-    /// By case, then by subject.
+    /// The rounds by case, then by subject.
     cases: BTreeMap<String, BTreeMap<String, Vec<Round>>>,
 }
 
 impl Results {
-    /// What earlier runs have left in this directory.
+    /// Loads the results of earlier runs from a directory.
     pub fn resume(directory: &Path, set_up: String) -> Self {
         let text = fs::read_to_string(directory.join("k3s.json")).unwrap_or_default();
         Self { set_up, ..serde_json::from_str(&text).unwrap_or_default() }
     }
 
-    /// How many rounds there are with the present set-up.
+    /// Returns the number of rounds with the current set-up.
     pub fn fresh_rounds(&self, case: &str, subject: &str) -> usize {
         self.rounds(case, subject).iter().filter(|round| round.set_up == self.set_up).count()
     }
@@ -75,7 +75,7 @@ impl Results {
         rounds.push(round);
     }
 
-    /// The median of the rounds, with their range.
+    /// Formats the median of the rounds, with their range.
     fn cell(&self, case: &str, subject: &str, measure: &str, digits: usize) -> String {
         let rounds = self.rounds(case, subject).iter();
         let values: Vec<f64> =

@@ -1,4 +1,4 @@
-//! What is done to a cluster, and what is measured meanwhile.
+//! The scenarios that run on a K3s cluster, and their measurements.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -15,53 +15,54 @@ use crate::neighbour::{Neighbour, make_home};
 /// Writes a second, through all servers in turn.
 const RATE: u32 = 30;
 
-/// Objects of a series.
+/// The number of objects in a series.
 const OBJECTS: usize = 200;
 
-/// For how long writes go on before a pause, and after it.
+/// The time for which writes run before a stall, and after it.
 const BEFORE: Duration = Duration::from_secs(2);
 const AFTER: Duration = Duration::from_secs(6);
 
-/// Whose cards pause.
+/// The cards that stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cards {
-    /// That of the datastore's leader.
+    /// The card of the datastore's leader.
     Leader,
-    /// Those of both followers.
+    /// The cards of both followers.
     Two,
-    /// Those of the leader and of one follower.
+    /// The cards of the leader and of one follower.
     LeaderAndOne,
-    /// That of the only server.
+    /// The card of a single server.
     Single,
 }
 
-/// One row, or a few.
+/// A workload, which yields one or more rows of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
     Idle,
     Series,
     Steady,
-    /// For so many seconds.
+    /// A stall of this many seconds.
     Pause(Cards, u64),
-    /// On every card; with the settings of the board's package, or without.
+    /// A neighbour on every card, with or without the settings of the board package.
     Beside(Neighbour, bool),
 }
 
-/// For how long the scenarios without an end of their own last.
+/// The durations of the open-ended scenarios.
 #[derive(Clone, Copy, Debug)]
 pub struct Lengths {
     pub idle: Duration,
     pub steady: Duration,
 }
 
-/// What one round has found.
+/// The results of one round.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Round {
     pub measures: Measures,
-    /// Names the programs and the lengths: rounds of others are not mixed with this one.
+    /// An identifier of the programs and durations, so that rounds of different set-ups are not
+    /// mixed.
     #[serde(default)]
     pub set_up: String,
-    /// Of each write: when it began and how long it took, in milliseconds, and whether it succeeded.
+    /// The start time and latency in milliseconds of each write, and whether it succeeded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writes: Vec<(u32, u32, bool)>,
 }
@@ -79,14 +80,14 @@ impl Scenario {
         }
     }
 
-    /// Whether it is for a cluster of so many servers with this datastore.
+    /// Returns whether the scenario applies to a cluster of this size and datastore.
     pub fn runs_on(self, count: usize, datastore: Datastore) -> bool {
         let servers = if matches!(self, Self::Pause(Cards::Single, _)) { 1 } else { 3 };
         let is_pause = matches!(self, Self::Pause(..));
         count == servers && (is_pause || datastore != Datastore::EtcdWithOurLeases)
     }
 
-    /// Leaves the servers ready for the next one.
+    /// Runs the scenario, and leaves the servers ready for the next one.
     pub fn run(self, servers: &mut Servers, lengths: Lengths) -> Result<Round, Box<dyn Error>> {
         let (mut homes, mut speed) = (Vec::new(), None);
         if let Self::Beside(_, has_settings) = self {
@@ -129,7 +130,7 @@ impl Scenario {
         ];
         measures.extend(others.map(|(name, value)| (name.to_owned(), value)));
         if exits < servers.exits {
-            // The counters of a K3s have ended with it.
+            // The counters of a K3s process are lost when it exits.
             measures.retain(|name, _| name != "cpu_percent" && name != "rss_mib");
         }
         let point = |(number, write): (u32, &Write)| {
@@ -145,7 +146,7 @@ fn series(servers: &Servers) -> Result<Vec<Write>, Box<dyn Error>> {
     (0..OBJECTS).map(one).collect()
 }
 
-/// Writes for as long as any neighbour works. Also returns their speed.
+/// Writes for as long as any neighbour runs. Also returns the neighbours' speed.
 fn beside(
     servers: &mut Servers,
     neighbour: Neighbour,
@@ -166,10 +167,10 @@ fn beside(
     })
 }
 
-/// Each write begins at its time, however long those before it take.
+/// Writes in an open loop: each write starts on time, however long the earlier ones take.
 fn steady(
     servers: &mut Servers,
-    goes_on: &dyn Fn(Duration) -> bool,
+    should_continue: &dyn Fn(Duration) -> bool,
     paused: &[usize],
     pause: Duration,
 ) -> Result<Vec<Write>, Box<dyn Error>> {
@@ -177,7 +178,7 @@ fn steady(
     thread::scope(|scope| {
         let mut writes = Vec::new();
         let due = |number: u32| Duration::from_secs(1) * number / RATE;
-        for number in (0..u32::MAX).take_while(|number| goes_on(due(*number))) {
+        for number in (0..u32::MAX).take_while(|number| should_continue(due(*number))) {
             sleep_until(began + due(number))?;
             if number == BEFORE.as_secs() as u32 * RATE {
                 paused.iter().try_for_each(|at| servers.cards[*at].stall(pause))?;
@@ -190,7 +191,7 @@ fn steady(
     })
 }
 
-/// Times are of the writes that succeeded.
+/// Summarizes writes. Latencies cover only those that succeeded.
 fn of_writes(writes: &[Write]) -> Measures {
     let good = writes.iter().filter(|write| write.succeeded);
     let mut times: Vec<f64> = good.map(|write| write.took.as_secs_f64() * 1e3).collect();

@@ -1,10 +1,10 @@
-//! K3s servers without kubelets, each with a network, a host name and a card of its own.
+//! K3s servers without kubelets, each with its own network namespace, host name and card.
 //!
 //! # Invariants
 //!
-//! - Only the datastore is on the card, so that both columns have the same on it.
-//! - On k3s-server, K3s is told what the hand-over tells it on a board.
-//! - Dropping [`Servers`] ends their processes, and then takes their cards away.
+//! - Only the datastore is on the card, so that all columns are comparable.
+//! - On k3s-server, K3s gets the same settings as from the handover on a board.
+//! - Dropping [`Servers`] stops their processes, and then removes their cards.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -18,17 +18,17 @@ use crate::rig::{self, Medium, run, text};
 use crate::subject::Subject;
 use crate::sys;
 
-/// Set by Ctrl-C: every wait ends with an error.
+/// A flag that Ctrl-C sets. Every wait then fails.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 const CARD_BYTES: u64 = 2 << 30;
 
-/// As in K3s' unit.
+/// The restart delay of K3s' unit.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
 
 const START_MAX: Duration = Duration::from_secs(300);
 
-/// More exits while the servers get ready mean that they never will.
+/// The number of exits during startup after which the run is abandoned.
 const EXITS_MAX: u32 = 4;
 
 const SETTINGS: &str = "\
@@ -39,18 +39,18 @@ egress-selector-mode: disabled
 disable: [coredns, servicelb, traefik, local-storage, metrics-server]
 ";
 
-/// The times of leases and Nodes that the hand-over gives K3s.
+/// The lease and Node timeouts that the handover gives K3s.
 const OUR_TIMES: &str = "\
 kube-controller-manager-arg: [node-monitor-grace-period=50s, leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
 kube-scheduler-arg: [leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
 ";
 const OUR_VARIABLE: (&str, &str) = ("CATTLE_ELECTION_RENEW_DEADLINE", "35s");
 
-/// What K3s keeps its data in: a column of the table.
+/// The datastore of K3s, which is a column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datastore {
     Etcd,
-    /// With [`OUR_TIMES`], which matter only when writes wait.
+    /// Embedded etcd with [`OUR_TIMES`], which matter only when writes stall.
     EtcdWithOurLeases,
     Ours,
 }
@@ -67,13 +67,13 @@ impl Datastore {
     }
 }
 
-/// The programs.
+/// The programs under test.
 pub struct Programs {
     pub k3s: PathBuf,
     pub ours: Subject,
 }
 
-/// A child that ends when it is dropped.
+/// A child process that is killed when it is dropped.
 struct Process(Child);
 
 impl Drop for Process {
@@ -138,7 +138,7 @@ impl Host {
         Ok(Process(command.stdout(log.try_clone()?).stderr(log).spawn()?))
     }
 
-    /// A page of the datastore. Both have them on the same port.
+    /// Fetches an HTTP page from the datastore. Both datastores use the same port.
     fn page(&self, path: &str) -> Option<String> {
         self.shell(&format!("curl -fsS -m 5 http://127.0.0.1:2381/{path}")).ok()
     }
@@ -152,8 +152,8 @@ impl Host {
 }
 
 impl Drop for Host {
-    /// Sockets that are closing keep its network for minutes, where it would answer ARP for the
-    /// address of the next cluster's server.
+    /// Deletes the veth. Closing sockets keep the namespace alive for minutes, and it would respond
+    /// to ARP for the address of the next cluster's server.
     fn drop(&mut self) {
         drop(run("ip", &["link", "delete", &format!("v{}", self.holder.0.id())]));
     }
@@ -167,17 +167,17 @@ fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The fields end in this order.
+/// One server. The fields are dropped in this order.
 struct Server {
     k3s: Process,
-    /// What starts it again.
+    /// The command that restarts K3s.
     command: Command,
     ended_at: Option<Instant>,
     store: Option<Process>,
     host: Host,
 }
 
-/// What servers have used so far, as a mean over them.
+/// The resource usage so far, as a mean over the servers.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     pub card_bytes: f64,
@@ -189,12 +189,12 @@ pub struct Usage {
 pub struct Servers {
     servers: Vec<Server>,
     pub cards: Vec<Medium>,
-    /// How often a K3s has ended by itself.
+    /// The number of times that a K3s has exited by itself.
     pub exits: u32,
     ours: PathBuf,
 }
 
-/// The address of a server, from 1.
+/// Returns the address of a server, counted from 1.
 pub fn address(number: usize) -> String {
     format!("10.77.0.{number}")
 }
@@ -222,14 +222,15 @@ fn hosts_directory() -> PathBuf {
 }
 
 impl Servers {
-    /// A new cluster that is ready and quiet. Its cards take no time until then.
+    /// Starts a cluster, and waits until it is ready and idle. Its cards have no latency until
+    /// then.
     pub fn start(
         programs: &Programs,
         datastore: Datastore,
         profile: &str,
         count: usize,
     ) -> Result<Self, Box<dyn Error>> {
-        // The switch still knows these addresses by the MACs of the cluster before.
+        // The switch still has the MAC addresses of the previous cluster.
         run("ip", &["neighbour", "flush", "dev", "br0"])?;
         let ours = programs.ours.program.clone();
         let mut all = Self { servers: Vec::new(), cards: Vec::new(), exits: 0, ours };
@@ -247,7 +248,7 @@ impl Servers {
             all.servers.push(start_server(programs, datastore, host, number, &db)?);
             all.until_ready()?;
         }
-        // A new datastore fills its files ahead.
+        // A new datastore preallocates its files.
         let mut before = f64::NEG_INFINITY;
         while 1e6 < all.usage()?.card_bytes - before {
             before = all.usage()?.card_bytes;
@@ -257,8 +258,8 @@ impl Servers {
         Ok(all)
     }
 
-    /// Makes the settings of the board's package, or takes them back. An embedded etcd cannot have
-    /// the realtime class: it is part of K3s, and containerd would inherit it.
+    /// Applies or reverts the settings of the board package. An embedded etcd cannot have the
+    /// realtime class, because it is part of K3s and containerd would inherit it.
     pub fn board_settings(&mut self, are_on: bool) -> Result<(), Box<dyn Error>> {
         let verb = if are_on { "apply" } else { "revert" };
         self.cards.iter_mut().try_for_each(|card| card.board_settings(verb, &self.ours))?;
@@ -277,12 +278,12 @@ impl Servers {
         Ok(())
     }
 
-    /// The administrator's client.
+    /// Returns an API client for the cluster administrator.
     pub fn api(&self) -> Result<Api, Box<dyn Error>> {
         Api::new(&self.servers[0].host.dir.join("k3s/server/tls"))
     }
 
-    /// Counts each K3s that has ended, and starts it again as systemd would.
+    /// Counts each K3s that has exited, and restarts it as systemd would.
     pub fn supervise(&mut self) -> Result<(), Box<dyn Error>> {
         for server in &mut self.servers {
             if let Some(store) = &mut server.store
@@ -317,14 +318,14 @@ impl Servers {
                 return Ok(());
             };
             if START_MAX < began.elapsed() || exits + EXITS_MAX < self.exits {
-                let said = self.servers[late].host.last_words();
-                return Err(format!("K3s on pi-{} is not ready:{said}", late + 1).into());
+                let output = self.servers[late].host.last_words();
+                return Err(format!("K3s on pi-{} is not ready:{output}", late + 1).into());
             }
             sleep_until(Instant::now() + Duration::from_millis(500))?;
         }
     }
 
-    /// The position of the datastore's leader.
+    /// Returns the index of the datastore's leader.
     pub fn leader(&self) -> Result<usize, Box<dyn Error>> {
         let leads = |server: &Server| {
             server
@@ -335,7 +336,7 @@ impl Servers {
         Ok(self.servers.iter().position(leads).ok_or("the datastore has no leader")?)
     }
 
-    /// Of K3s and the datastore together.
+    /// Returns the usage of K3s and the datastore together.
     pub fn usage(&self) -> Result<Usage, Box<dyn Error>> {
         let count = self.servers.len() as f64;
         let mut usage = Usage { card_bytes: 0.0, cpu_s: 0.0, rss_mib: 0.0 };
@@ -354,7 +355,7 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        // A process that waits for its card cannot end.
+        // A process that is waiting for its card cannot exit.
         self.cards.iter().for_each(|card| drop(card.slow(false)));
         self.servers.clear();
         drop(fs::remove_dir_all(hosts_directory()));
@@ -394,7 +395,7 @@ fn start_server(
     Ok(Server { k3s, command, ended_at: None, store, host })
 }
 
-/// Does what the units of the datastore and of the hand-over do.
+/// Starts the datastore and runs the handover, as their units would.
 fn start_store(ours: &Subject, host: &Host, file: &Path) -> Result<Process, Box<dyn Error>> {
     let command = |arguments: &[&str], unit: &str| {
         let mut command = host.command(&ours.program);

@@ -1,4 +1,5 @@
-//! A burst of pods that come and go: everything the control plane writes for each, from creation to deletion.
+//! Simulates pod churn: everything that the control plane writes for a pod, from creation to
+//! deletion.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -7,13 +8,13 @@ use tokio::task::JoinSet;
 
 use super::{Random, Recorder};
 
-/// Pods that come and go at the same time.
+/// The number of pods that exist at the same time.
 const AT_ONCE: usize = 16;
 
-/// `pods` pods come and go, as fast as it goes.
+/// Creates and deletes `pods` pods as fast as possible.
 pub async fn churn(connections: &[Client], pods: usize) -> Recorder {
     let recorder = Recorder::new();
-    // Events outlive their pods: the next burst has other names.
+    // Events outlive their pods, so each burst uses new names.
     let burst = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut tasks = JoinSet::new();
     for number in 0..AT_ONCE {
@@ -32,7 +33,8 @@ pub async fn churn(connections: &[Client], pods: usize) -> Recorder {
     recorder
 }
 
-/// Created, bound, started, ready, listed in its slice, deleted; with the events that go with it.
+/// Writes the life cycle of one pod: created, bound, started, ready, added to its EndpointSlice and
+/// deleted, with the events.
 async fn live_and_die(client: &mut KvClient, recorder: &Recorder, random: &mut Random, pod: &str) {
     let key = format!("/registry/pods/default/{pod}");
     let mut revision = 0;

@@ -1,10 +1,10 @@
-//! What an idle Kubernetes cluster of three servers and five nodes does to its datastore.
+//! Simulates the datastore load of an idle Kubernetes cluster with three servers and five nodes.
 //!
-//! # Shape
-//! Each holder of a lease is a task on its own server's connection, and writes as the API server does: a transaction that compares
-//! the object's revision. A reconstruction from Kubernetes' own intervals, not a recording: controllers' leases every
-//! 2 s, nodes', API servers' and masterleases every 10 s, an event every 20 s, a node's status every 5 minutes, compaction every
-//! 5 minutes; one read every half second and five watches per server.
+//! Each lease holder is a task on its own server's connection, and writes as the API server does,
+//! with a transaction that compares the object's revision. The load is reconstructed from
+//! Kubernetes' intervals, not recorded: controller leases every 2 s; node, API server and master
+//! leases every 10 s; an event every 20 s; a node status and a compaction every 5 minutes; and for
+//! each server two reads a second and five watches.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ const CONTROLLERS: &[&str] =
 const SERVERS: usize = 3;
 const NODES: usize = 5;
 
-/// An object that is written again and again.
+/// An object that is updated repeatedly.
 struct Object {
     key: String,
     revision: i64,
@@ -33,8 +33,8 @@ impl Object {
         Self { key, revision: 0, size }
     }
 
-    /// One update, if no other client else has changed it; reads its revision otherwise, and the
-    /// next update goes through.
+    /// Updates the object. After a conflict it adopts the current revision, so that the next update
+    /// succeeds.
     async fn update(
         &mut self,
         client: &mut KvClient,
@@ -68,7 +68,7 @@ impl Object {
     }
 }
 
-/// One idle cluster, for `length`.
+/// Simulates one idle cluster for `length`.
 pub async fn idle(connections: &[Client], length: Duration) -> Recorder {
     let recorder = Recorder::new();
     let mut tasks = JoinSet::new();
@@ -116,7 +116,8 @@ async fn renew(client: Client, recorder: Recorder, mut object: Object, seconds: 
     }
 }
 
-/// What the API server's endpoint reconciler does every 10 s: a lease of 15 s, and a key under it.
+/// Simulates the API server's endpoint reconciler, which every 10 s grants a lease of 15 s and
+/// writes a key under it.
 async fn reconcile_endpoint(client: Client, recorder: Recorder, server: usize, phase: f64) {
     let (mut kv, mut leases) = (client.kv_client(), client.lease_client());
     let mut object = Object::new(format!("/registry/masterleases/10.0.0.{server}"), 140);
@@ -138,7 +139,8 @@ async fn reconcile_endpoint(client: Client, recorder: Recorder, server: usize, p
     }
 }
 
-/// An event every 20 s under a lease of an hour, which the API server shares between the events of a minute.
+/// Writes an event every 20 s under a one-hour lease, which the API server shares between the
+/// events of a minute.
 async fn emit_events(client: Client, recorder: Recorder) {
     let (mut kv, mut leases) = (client.kv_client(), client.lease_client());
     let mut random = Random::new(4242);
@@ -160,7 +162,8 @@ async fn emit_events(client: Client, recorder: Recorder) {
     }
 }
 
-/// What the API servers do every 5 minutes: agree on a revision, and compact up to the one before.
+/// Simulates the API servers' compaction: every 5 minutes they agree on a revision, and compact up
+/// to the previous one.
 async fn compact(client: Client, recorder: Recorder) {
     let mut client = client.kv_client();
     let mut object = Object::new("compact_rev_key".to_owned(), 8);
@@ -181,7 +184,7 @@ async fn compact(client: Client, recorder: Recorder) {
     }
 }
 
-/// Those who do not hold a lease look at it.
+/// Simulates the candidates that poll a lease which they do not hold.
 async fn read_leases(client: Client, recorder: Recorder) {
     let mut client = client.kv_client();
     let begin = Instant::now();
@@ -198,14 +201,14 @@ async fn read_leases(client: Client, recorder: Recorder) {
     }
 }
 
-/// The watch cache of an API server.
+/// Simulates the watch cache of an API server.
 async fn follow(mut client: Client, recorder: Recorder, prefix: String) {
     let options = WatchOptions::new().with_prefix().with_progress_notify();
     let Ok(mut stream) = client.watch(prefix, Some(options)).await else {
         recorder.failed(&"a watch was refused");
         return;
     };
-    while recorder.goes_on() {
+    while recorder.should_continue() {
         let next = tokio::time::timeout(Duration::from_millis(500), stream.message()).await;
         if matches!(next, Ok(Err(_) | Ok(None))) {
             recorder.failed(&"a watch ended");

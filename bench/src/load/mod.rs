@@ -1,4 +1,4 @@
-//! The load: what clients do, and what they saw. The same for every datastore that is measured.
+//! The workloads and the recording of their results. They are the same for every datastore.
 
 pub mod burst;
 pub mod kubernetes;
@@ -13,27 +13,27 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-/// What clients saw.
+/// The results that the clients have recorded.
 #[derive(Debug)]
 pub struct Tally {
-    /// Latencies in microseconds by what was done.
+    /// Latencies in microseconds, by operation.
     pub latencies: BTreeMap<String, Histogram<u64>>,
     /// Calls that failed.
     pub failed: u64,
-    /// What the first failure said.
+    /// The message of the first failure.
     pub first_failure: Option<String>,
     /// Bytes of keys and values written.
     pub logical_bytes: u64,
     /// Longest time between two successful writes.
     pub longest_gap: Duration,
-    /// The same for each kind of write by itself, and when that succeeded last.
+    /// The longest gap for each kind of write, and the time of its last success.
     pub gaps: BTreeMap<String, (Duration, Instant)>,
     last_success: Instant,
-    /// Seconds since the beginning, and latency in ms: every write, if asked for.
+    /// The start time in seconds and the latency in ms of every write, if requested.
     pub points: Option<Vec<(f64, f64)>>,
 }
 
-/// Where clients write down what they saw, and how they are told to stop.
+/// A handle through which clients record results and learn when to stop.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     tally: Arc<Mutex<Tally>>,
@@ -41,7 +41,7 @@ pub struct Recorder {
     begin: Instant,
 }
 
-/// Whether an operation writes. Only writes count for throughput, gaps and cost.
+/// Returns whether an operation is a write. Only writes count for throughput, gaps and cost.
 pub fn is_write(operation: &str) -> bool {
     !operation.starts_with("read") && !operation.starts_with("watch")
 }
@@ -68,7 +68,7 @@ impl Recorder {
         self
     }
 
-    /// What was seen so far.
+    /// Locks the results so far.
     pub fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -104,17 +104,18 @@ impl Recorder {
         tally.first_failure.get_or_insert_with(|| error.to_string());
     }
 
-    /// Whether clients shall go on.
-    pub fn goes_on(&self) -> bool {
+    /// Returns whether the clients should continue.
+    pub fn should_continue(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Tells clients to end.
+    /// Stops the clients.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Lets clients work for `length`, then stops them. What hangs until then counts as a gap.
+    /// Lets the clients run for `length`, then stops them. A call that is still pending counts as a
+    /// gap.
     pub async fn run_for(&self, length: Duration) {
         tokio::time::sleep(length).await;
         self.stop();
@@ -123,9 +124,9 @@ impl Recorder {
         tally.longest_gap = tally.longest_gap.max(since);
     }
 
-    /// Waits until `due`; false if clients shall stop instead.
+    /// Waits until `due`. Returns `false` if the clients should stop instead.
     pub async fn pause_until(&self, due: Instant) -> bool {
-        while self.goes_on() {
+        while self.should_continue() {
             let left = due.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return true;
@@ -136,12 +137,12 @@ impl Recorder {
     }
 }
 
-/// Microseconds up to ten minutes, three digits.
+/// Creates a histogram of microseconds up to ten minutes, with three significant digits.
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(600_000_000, 3).unwrap_or_else(|_| unreachable!("constants"))
 }
 
-/// Seeded numbers, so that two runs write the same.
+/// A seeded random number generator, so that two runs write the same data.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -157,12 +158,12 @@ impl Random {
         self.0
     }
 
-    /// From 0 up to below 1.
+    /// Returns a number from 0 up to, but excluding, 1.
     pub fn fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Bytes nothing can compress, so that figures do not flatter.
+    /// Returns incompressible bytes, so that compression cannot improve the results.
     pub fn noise(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(length + 8);
         while bytes.len() < length {
@@ -172,7 +173,7 @@ impl Random {
         bytes
     }
 
-    /// Bytes like a stored API object: names of fields, with a few values that change.
+    /// Returns bytes that resemble a stored API object: field names, with a few changing values.
     pub fn object(&mut self, length: usize) -> Vec<u8> {
         const FIELDS: &[u8] = b"k8s\0\n\x1e\n\x16coordination.k8s.io/v1\x12\x05Lease\x12\xa0\x02\n\x8a\x02\n\x17kube-scheduler\x12\0\x1a\x0bkube-system\"\0\x8a\x01\xad\x01\n\x03k3s\x12\x06Update\"\x08FieldsV1:{\"f:spec\":{\"f:acquireTime\":{},\"f:holderIdentity\":{},\"f:leaseDurationSeconds\":{},\"f:leaseTransitions\":{},\"f:renewTime\":{}}}";
         let mut bytes = Vec::with_capacity(length + FIELDS.len());

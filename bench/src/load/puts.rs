@@ -1,4 +1,5 @@
-//! Plain writes, and reads beside them: as many clients as asked for, or as many writes a second.
+//! Plain writes and reads, in a closed loop with a number of clients or in an open loop at a fixed
+//! rate.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use crate::sys;
 const KEYS: u64 = 10_000;
 const PREFIX: &str = "/bench/";
 
-/// The key with this number.
+/// Returns the key with this number.
 pub fn key(number: u64) -> String {
     format!("{PREFIX}{number:012}")
 }
@@ -37,7 +38,7 @@ pub async fn closed_loop(
 async fn write_on(client: Client, recorder: Recorder, seed: u64, size: usize) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
-    while recorder.goes_on() {
+    while recorder.should_continue() {
         let key = key(random.next() % KEYS);
         let bytes = key.len() + size;
         let value = random.noise(size);
@@ -52,15 +53,16 @@ async fn write_on(client: Client, recorder: Recorder, seed: u64, size: usize) {
     }
 }
 
-/// `rate` writes a second whatever becomes of them, in turn over the connections. A latency begins when the write was due. Writes
-/// through connection `n` are recorded as `put-n`.
+/// Starts `rate` writes a second regardless of their results, round-robin over the connections. A
+/// latency counts from when the write was due. Writes through connection `n` are recorded as
+/// `put-n`.
 pub async fn open_loop(connections: &[Client], rate: f64, length: Duration) -> Recorder {
     let recorder = Recorder::new().with_points();
     write_steadily(connections, rate, length, recorder.clone()).await;
     recorder
 }
 
-/// The same, until the recorder is told to stop, or `length` is over.
+/// Writes like [`open_loop`] until the recorder is stopped or `length` has passed.
 pub async fn write_steadily(
     connections: &[Client],
     rate: f64,
@@ -72,7 +74,7 @@ pub async fn write_steadily(
     let mut tasks = JoinSet::new();
     for number in 0.. {
         let due = begin + Duration::from_secs_f64(f64::from(number) / rate);
-        if due > begin + length || !recorder.goes_on() {
+        if due > begin + length || !recorder.should_continue() {
             break;
         }
         // Tokio's sleeps end up to a millisecond late, which is half of what a lone write takes.
@@ -94,7 +96,8 @@ pub async fn write_steadily(
     tasks.join_all().await;
 }
 
-/// The median of a call that asks no card and no other server, one every `rhythm`: what the wire, TLS and gRPC take of a lone write.
+/// Returns the median latency of a call that needs neither a card nor another server. That is the
+/// share of the network, TLS and gRPC in an isolated write.
 pub async fn bare_call(
     connection: &Client,
     rhythm: Duration,
@@ -112,7 +115,7 @@ pub async fn bare_call(
     Ok(Duration::from_micros(latencies.value_at_quantile(0.5)))
 }
 
-/// A third of the clients' calls are writes, the others reads of every kind.
+/// Runs clients whose calls are one third writes and two thirds reads of every kind.
 pub async fn mixed(connections: &[Client], clients: usize, length: Duration) -> Recorder {
     let recorder = Recorder::new();
     let mut tasks = JoinSet::new();
@@ -128,7 +131,7 @@ pub async fn mixed(connections: &[Client], clients: usize, length: Duration) -> 
 async fn mixed_on(client: Client, recorder: Recorder, seed: u64) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
-    while recorder.goes_on() {
+    while recorder.should_continue() {
         let key = key(random.next() % KEYS);
         let choice = random.fraction();
         let begin = Instant::now();
@@ -151,7 +154,7 @@ async fn mixed_on(client: Client, recorder: Recorder, seed: u64) {
     }
 }
 
-/// Writes `count` new keys of `size` bytes as fast as it goes.
+/// Writes `count` new keys of `size` bytes as fast as possible.
 pub async fn fill(connections: &[Client], count: u64, size: usize) -> Recorder {
     let recorder = Recorder::new();
     let mut tasks = JoinSet::new();

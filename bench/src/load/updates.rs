@@ -1,4 +1,5 @@
-//! Updates as an API server makes them: each names the revision that it replaces. kine takes no other writes.
+//! Updates as an API server makes them: each names the revision that it replaces. kine accepts no
+//! other writes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,19 +11,20 @@ use tokio::task::JoinSet;
 
 use super::{Random, Recorder};
 
-/// Objects of each client, so that no two clients meet.
+/// The number of objects per client. No two clients share an object.
 pub const OBJECTS: usize = 50;
 
 fn prefix(client: usize) -> String {
     format!("/registry/bench/{client:04}/")
 }
 
-/// The key of one object of one client.
+/// Returns the key of one object of one client.
 pub fn key(client: usize, object: usize) -> String {
     format!("{}{object:04}", prefix(client))
 }
 
-/// Puts a value in the place of the one with this revision; 0 stands for none. The new revision, or `Err` with the one that is there.
+/// Replaces the value that has this revision, where 0 means that the key does not exist. Returns
+/// the new revision, or `Err` with the current one.
 pub async fn replace(
     client: &mut KvClient,
     key: &str,
@@ -43,8 +45,8 @@ pub async fn replace(
     Ok(Err(found.unwrap_or(0)))
 }
 
-/// For each client, the revisions that earlier rounds have left. To learn them from refused updates would take most of a slow
-/// subject's round.
+/// Reads the revisions that earlier rounds have left, for each client. Learning them from refused
+/// updates would take most of a slow subject's round.
 pub async fn revisions(client: &Client, clients: usize) -> Result<Vec<[i64; OBJECTS]>, Error> {
     let mut all = Vec::new();
     for number in 0..clients {
@@ -86,7 +88,7 @@ async fn update_on(
 ) {
     let mut random = Random::new(number as u64 + 1);
     for turn in 0.. {
-        if !recorder.goes_on() {
+        if !recorder.should_continue() {
             return;
         }
         let object = turn % OBJECTS;
@@ -98,7 +100,7 @@ async fn update_on(
                 revisions[object] = revision;
                 recorder.succeeded("update", begin.elapsed(), bytes);
             }
-            // Of a write that failed and was made all the same.
+            // An earlier write was applied although it reported an error.
             Ok(Err(revision)) => revisions[object] = revision,
             Err(error) => {
                 recorder.failed(&error);

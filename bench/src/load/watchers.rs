@@ -42,7 +42,8 @@ impl Watchers {
         Ok(Self { streams })
     }
 
-    /// `writers` write for `length`; how many events arrived, everything that was due included, and in how many seconds.
+    /// Runs `writers` for `length`. Returns how many events arrived, including late ones, and in
+    /// how many seconds.
     pub async fn deliver(
         self,
         connections: &[Client],
@@ -64,7 +65,7 @@ impl Watchers {
         }
         recorder.run_for(length).await;
         tasks.join_all().await;
-        // Until nothing more comes for a second.
+        // Wait until no event has arrived for a second.
         let mut last = (delivered.load(Ordering::Relaxed), Instant::now());
         while last.1.elapsed() < Duration::from_secs(1) && watchers > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -88,7 +89,7 @@ async fn count(mut stream: WatchStream, delivered: Arc<AtomicU64>) {
 async fn write_on(client: Client, recorder: Recorder, seed: u64) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
-    while recorder.goes_on() {
+    while recorder.should_continue() {
         let key = format!("{PREFIX}{:06}", random.next() % 1_000);
         let begin = Instant::now();
         match client.put(key, random.object(256), None).await {

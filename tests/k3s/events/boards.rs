@@ -1,4 +1,4 @@
-//! What happens to one board.
+//! Failures of a single board.
 
 use serde_json::{Value as Json, json};
 
@@ -8,7 +8,7 @@ use crate::scene::Scene;
 
 const SLOW: &str = "/run/systemd/system/k3s.service.d/slow.conf";
 
-/// The server that runs the controller manager.
+/// Returns the server that runs the controller manager.
 fn with_controllers(scene: &Scene<'_>) -> usize {
     let path = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager";
     let holder = scene.api.get(path)["spec"]["holderIdentity"].to_string();
@@ -53,7 +53,7 @@ pub fn reboot(scene: &mut Scene<'_>) {
     }
 }
 
-/// It stays off until its pod of the Deployment runs elsewhere.
+/// Cuts a board's power, and waits until its `web` pod runs elsewhere.
 fn dies(scene: &mut Scene<'_>, at: usize) {
     scene.cut_power(at);
     scene.may_delete(&["web"], at);
@@ -70,7 +70,7 @@ pub fn dead_server(scene: &mut Scene<'_>) {
     scene.power_on(at);
 }
 
-/// A worker keeps a tunnel to each server, and sends all else to one.
+/// A worker keeps a tunnel to each server, and sends all other traffic to one of them.
 pub fn dead_server_of_worker(scene: &mut Scene<'_>) {
     let open = scene.host(WORKER).shell("ss -Htn state established dport = :6443");
     let count = |at: &usize| {
@@ -78,7 +78,7 @@ pub fn dead_server_of_worker(scene: &mut Scene<'_>) {
         own.lines().map(|address| open.matches(&format!("{address}:6443")).count()).sum::<usize>()
     };
     let at = SERVERS.into_iter().max_by_key(count).unwrap();
-    // The successor is to run on the worker.
+    // Force the replacement pod onto the worker.
     let cordon = |scene: &Scene<'_>, is_set: Option<bool>| {
         for other in SERVERS.into_iter().filter(|other| *other != at) {
             let path = format!("/api/v1/nodes/{}", BOARDS[other]);
@@ -96,7 +96,7 @@ pub fn dead_worker(scene: &mut Scene<'_>) {
     scene.power_on(WORKER);
 }
 
-/// Follows the remedy as `status` prints it, there and back.
+/// Runs the commands that `status` prints as the fix, and then the ones that undo it.
 pub fn out_of_service(scene: &mut Scene<'_>) {
     let at = 2;
     dies(scene, at);

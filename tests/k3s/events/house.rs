@@ -1,4 +1,4 @@
-//! What happens to all boards at once.
+//! Failures of several boards at once.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ fn cut_all(scene: &mut Scene<'_>) {
     scene.began = Instant::now();
 }
 
-/// The last server and the worker are late, and no server has heard of them in this boot.
+/// The last server and the worker boot late, so no running server has had a report from them.
 pub fn power_cut(scene: &mut Scene<'_>) {
     cut_all(scene);
     scene.power_on(0);
@@ -46,7 +46,8 @@ pub fn new_addresses(scene: &mut Scene<'_>) {
         *address = format!("10.88.0.{}", last + 10);
         scene.power_on(at);
     }
-    // No name resolves here, so the owner does what `status` says, and names the first server.
+    // No host name resolves in the lab, so do what `status` advises and configure the first
+    // server's address.
     let first = &scene.host(0).parts.address;
     for host in &scene.lab.hosts[1..3] {
         host.shell(&format!(

@@ -1,4 +1,4 @@
-//! An owner's other jobs, and a day without any.
+//! Other administrative tasks, and an idle cluster.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -16,9 +16,10 @@ use crate::table;
 
 const IDLE_SECONDS: u64 = 300;
 
-/// Who writes a file, by a part of its path. The first that fits counts.
+/// The writer of a file, by a part of its path. The first match counts.
 const WRITERS: [(&str, &str); 9] = [
-    // One that falls into these minutes counts as if all minutes had one.
+    // A backup during the measurement is extrapolated like everything else, so it is listed
+    // separately.
     ("/k3s-server/backups/", "backups"),
     ("/var/lib/k3s-server/", "datastore"),
     ("/server/db/", "datastore"),
@@ -30,7 +31,7 @@ const WRITERS: [(&str, &str); 9] = [
     ("/", "other files"),
 ];
 
-/// Bytes that its card takes while the cluster is idle, by writer.
+/// Returns the bytes written to a host's card while the cluster is idle, by writer.
 fn written(host: &Host) -> BTreeMap<&'static str, u64> {
     let device = host.shell("findmnt -n -o MAJ:MIN /var/lib/rancher");
     let mut trace = Command::new(root().join("tests/k3s/written"));
@@ -45,14 +46,14 @@ fn written(host: &Host) -> BTreeMap<&'static str, u64> {
     all
 }
 
-/// Of all its processes, with each shared page counted once, in MB.
+/// Returns the memory of all processes on a host in MB, with each shared page counted once.
 fn memory(host: &Host) -> u64 {
     let line =
         "cat /proc/[0-9]*/smaps_rollup 2>/dev/null | awk '/^Pss:/ { kB += $2 } END { print kB }'";
     host.shell(line).trim().parse::<u64>().unwrap() * 1024 / 1_000_000
 }
 
-/// The only event without the client that writes.
+/// Measures an idle cluster. This is the only event that pauses the writing client.
 pub fn idle(scene: &mut Scene<'_>) {
     scene.clients.writes.pause(true);
     let cards = thread::scope(|scope| {
@@ -71,8 +72,8 @@ pub fn idle(scene: &mut Scene<'_>) {
     scene.note(format!("memory: {server} MB on a server, {worker} MB on the worker"));
 }
 
-/// The first server gives pods the tolerations of former releases for a while. One owner has chosen
-/// the same seconds.
+/// The first server gives pods the tolerations of earlier releases for a while. One Deployment sets
+/// the same duration explicitly, and must keep it.
 pub fn tolerations(scene: &mut Scene<'_>) {
     let file = "/etc/k3s/config.yaml.d/former.yaml";
     let former = "kube-apiserver-arg: [default-not-ready-toleration-seconds=12, default-unreachable-toleration-seconds=12]\n";
@@ -90,7 +91,7 @@ pub fn tolerations(scene: &mut Scene<'_>) {
     scene.host(0).shell("systemctl restart k3s");
     scene.host(0).shell(&format!("kubectl run former --image={} --labels=app=former", apps::IMAGE));
     thread::sleep(std::time::Duration::from_secs(15));
-    assert_eq!(seconds(scene, "former"), [12, 12], "the owner's own arguments hold");
+    assert_eq!(seconds(scene, "former"), [12, 12], "the operator's arguments take precedence");
 
     scene.host(0).shell(&format!("rm {file}; systemctl restart k3s"));
 
@@ -117,25 +118,26 @@ pub fn restore(scene: &mut Scene<'_>) {
     until("the backup's data", || has(scene, "before") && !has(scene, "after"));
     scene.conditions();
     scene.power_on(2);
-    until("the late server follows", || {
-        let (status, said) = scene.host(2).command(&["kubectl", "get", "namespaces"]);
-        status == 0 && !said.contains("after")
+    until("the late server has resynced", || {
+        let (status, output) = scene.host(2).command(&["kubectl", "get", "namespaces"]);
+        status == 0 && !output.contains("after")
     });
 }
 
-/// The power goes when K3s has just written its programs and keys, which it does without an fsync.
+/// The power fails just after K3s has written its binaries and keys, which it does without an
+/// fsync.
 pub fn new_card(scene: &mut Scene<'_>) {
     const KEYS: &str = "agent/*.key $(find server/tls server/cred -type f)";
     let at = 1;
     scene.cut_power(at);
-    // It may be off for longer than Kubernetes waits.
+    // The board may be off for longer than Kubernetes' timeout.
     scene.may_delete(&["web", "files", "db", "job", "bare"], at);
     let file = scene.run(&["config", "new-board", "pi-2"]);
     scene.new_card(at);
     home::configure(scene.host(at), at, false, &file);
     until("K3s runs", || scene.host(at).command(&["pgrep", "-x", "containerd"]).0 == 0);
     scene.conditions();
-    // What the cut does to these depends on the kernel's timing, so the worst is made certain.
+    // What a power cut does to these files depends on the kernel's timing, so force the worst case.
     scene.host(at).shell(&format!("cd /var/lib/rancher/k3s; truncate -cs 0 {KEYS}; sync {KEYS}"));
 
     scene.cut_power(at);

@@ -1,4 +1,4 @@
-//! What happens to a cluster in a year.
+//! The list of events: failures and maintenance that a cluster meets in a year.
 
 mod boards;
 mod drains;
@@ -12,11 +12,11 @@ use crate::scene::Scene;
 pub struct Event {
     pub name: &'static str,
     pub what: &'static str,
-    /// Stock K3s has it, too.
+    /// Whether the event can also run on stock K3s.
     pub on_stock: bool,
     /// Whether the event needs K3s' add-ons, and therefore `IMAGES`.
     pub needs_images: bool,
-    /// When it returns, every board is on.
+    /// The event itself. Every board must be on when it returns.
     pub happens: fn(&mut Scene<'_>),
 }
 
@@ -32,7 +32,7 @@ const fn with_addons(name: &'static str, what: &'static str, happens: fn(&mut Sc
     Event { needs_images: true, ..ours(name, what, happens) }
 }
 
-/// In the order of a whole run.
+/// All events, in the order of a full run.
 pub const EVENTS: &[Event] = &[
     ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
     both("idle", "nothing, for 5 minutes", jobs::idle),
@@ -42,7 +42,7 @@ pub const EVENTS: &[Event] = &[
     both("dead-server", "the server with the controllers dies", boards::dead_server),
     both("dead-server-of-worker", "the worker's server dies", boards::dead_server_of_worker),
     both("dead-worker", "the worker dies", boards::dead_worker),
-    ours("out-of-service", "the way out for pods that wait", boards::out_of_service),
+    ours("out-of-service", "releasing the pods that wait for a board", boards::out_of_service),
     both("switch-off", "the switch is off for 60 s", house::switch_off),
     both("power-cut", "no power; boards return after 0, 30 and 120 s", house::power_cut),
     ours("new-addresses", "no power; all get new addresses", house::new_addresses),
@@ -70,7 +70,7 @@ pub const EVENTS: &[Event] = &[
     ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),
     ours("certificates", "K3s' certificates are renewed", rollouts::certificates),
     ours("token", "`token rotate`", rollouts::token),
-    ours("tolerations", "pods with the former 12 s", jobs::tolerations),
+    ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),

@@ -1,4 +1,4 @@
-//! What goes through the boards one at a time.
+//! Rollouts that need no reboot.
 
 use std::fs;
 
@@ -26,7 +26,7 @@ pub fn upgrade(scene: &mut Scene<'_>) {
     }
 }
 
-/// K3s makes certificates of 60 days, once: as those of a year ago are now.
+/// Makes K3s issue certificates that are valid for only 60 days, as those from last year would be.
 pub fn certificates(scene: &mut Scene<'_>) {
     let is_far = |scene: &Scene<'_>| {
         let file = "/var/lib/rancher/k3s/server/tls/client-admin.crt";
