@@ -308,7 +308,7 @@ impl<'a> JobRunner<'a> {
                 return Err(format!("its Node has not become ready in {seconds} s"));
             }
             if !std::mem::replace(&mut is_shown, true) {
-                self.progress("waits for its Node to become ready");
+                self.progress("is waiting for its Node to become ready");
             }
             std::thread::sleep(timings.pause(KUBECTL_INTERVAL));
         }
@@ -380,9 +380,9 @@ impl<'a> JobRunner<'a> {
                 return Ok(());
             };
             let (doing, verb, limit) = match age {
-                None => (format!("waits for {unit}"), "become", timings.turn_patience),
+                None => (format!("is waiting for {unit}"), "become", timings.turn_patience),
                 Some(_) => (
-                    format!("checks that {unit} stays ready"),
+                    format!("is checking that {unit} stays ready"),
                     "stayed",
                     timings.turn_patience + steady,
                 ),

@@ -169,14 +169,14 @@ impl HostFile {
         }
     }
 
-    /// Reads in the realtime class if a client is waiting. Returns `None` if no client is, or if
-    /// the read did not succeed; the caller then makes an ordinary read.
+    /// Reads in the realtime class. Returns `None` if that does not succeed; the caller then makes
+    /// an ordinary read, which reports any error.
     ///
     /// The read is direct for two reasons. The cache lookup that preceded it may have started
     /// read-ahead in the normal class, which a buffered read would wait for. And read-ahead in the
     /// realtime class would keep all other requests from the card during a long scan.
     fn read_with_priority(&self, buffer: &mut [u8], offset: u64) -> Option<()> {
-        let direct = io_priority::is_wanted().then(|| self.direct())??.try_clone().ok()?;
+        let direct = self.direct()?.try_clone().ok()?;
         let skipped = usize::try_from(offset % DIRECT_ALIGNMENT as u64).ok()?;
         let end = skipped + buffer.len();
         let (memory, start) = io_priority::run(move || {
@@ -209,9 +209,12 @@ impl DiskFile for HostFile {
         let cached = preadv2(&*self.file, slices, offset, ReadWriteFlags::NOWAIT).unwrap_or(0);
         match &mut buffer[cached..] {
             [] => Ok(()),
-            rest => blocking(|| match self.read_with_priority(rest, offset + cached as u64) {
-                Some(()) => Ok(()),
-                None => self.file.read_exact_at(rest, offset + cached as u64),
+            rest => blocking(|| {
+                let offset = offset + cached as u64;
+                if io_priority::is_wanted() && self.read_with_priority(rest, offset).is_some() {
+                    return Ok(());
+                }
+                self.file.read_exact_at(rest, offset)
             }),
         }
     }
@@ -351,6 +354,21 @@ mod tests {
         file.read_at(&mut read, 7).unwrap();
         assert!(read == content[7..]);
         assert_eq!(file.read_at(&mut read, 8).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    }
+
+    #[test]
+    fn prioritized_read_returns_any_range_inside_the_file_and_declines_one_past_its_end() {
+        // Not in /tmp, which may be a tmpfs without direct reads.
+        let file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap());
+        let file = HostFile { file: BlockingDrop::new(file.unwrap()), direct: OnceLock::new() };
+        let content: Vec<u8> = (0..2500_u32).flat_map(u32::to_le_bytes).collect();
+        file.write_at(&content, 0).unwrap();
+        for (offset, len) in [(0, 4096), (512, 100), (4000, 5000), (9999, 1)] {
+            let mut read = vec![0; len];
+            assert_eq!(file.read_with_priority(&mut read, offset as u64), Some(()));
+            assert_eq!(read, content[offset..offset + len], "{len} bytes at {offset}");
+        }
+        assert_eq!(file.read_with_priority(&mut [0; 2], 9999), None);
     }
 
     #[test]
