@@ -8,7 +8,7 @@ pub const HEARD: Duration = Duration::from_secs(2);
 
 /// The silence after which a rollout starts no step on another node, and `status` no longer shows
 /// "All is well".
-pub const UNANSWERED: Duration = Duration::from_secs(3);
+pub const UNRESPONSIVE: Duration = Duration::from_secs(3);
 
 /// The silence after which a server counts as unreachable and the `server-away` condition starts.
 pub const AWAY: Duration = Duration::from_secs(5);
@@ -17,11 +17,11 @@ pub const AWAY: Duration = Duration::from_secs(5);
 /// probe.
 pub const OFF: Duration = Duration::from_secs(8);
 
-/// The equivalent of [`UNANSWERED`] for a worker.
-pub const WORKER_UNANSWERED: Duration = Duration::from_secs(15);
+/// The equivalent of [`UNRESPONSIVE`] for a worker.
+pub const WORKER_UNRESPONSIVE: Duration = Duration::from_secs(15);
 
 const _: () = {
-    let order = [HEARD, UNANSWERED, AWAY, OFF, WORKER_UNANSWERED];
+    let order = [HEARD, UNRESPONSIVE, AWAY, OFF, WORKER_UNRESPONSIVE];
     let mut at = 1;
     while at < order.len() {
         assert!(order[at - 1].as_millis() < order[at].as_millis());

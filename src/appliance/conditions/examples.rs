@@ -6,7 +6,7 @@ use k3s_server_raft::Member;
 
 use super::condition::{Condition, Kind, Severity};
 use super::history::{History, Usage};
-use super::sections::{BoardMeasurements, Counters, Verdict};
+use super::sections::{BoardMeasurements, ConditionsSection, Counters};
 use crate::boards::ReportedBoard;
 use crate::rollout::{Action, PlannedStep, Rollout, RolloutState, StepStage};
 
@@ -23,7 +23,7 @@ pub(crate) fn board(number: u64) -> ReportedBoard {
     };
     ReportedBoard::new(member, number == 1)
         .with(&BoardMeasurements { clock: WALL, ..BoardMeasurements::default() })
-        .with(&Verdict::default())
+        .with(&ConditionsSection::default())
 }
 
 /// Returns a condition whose description is its id.
@@ -76,7 +76,7 @@ pub(crate) fn rollout(state: RolloutState) -> Rollout {
         done: 1,
         stage: StepStage::Rebooting,
         job: None,
-        errand: None,
+        delegated_job: None,
         cordoned: None,
         last_job: 1,
         ignores_budgets: false,

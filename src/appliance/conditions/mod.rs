@@ -63,7 +63,7 @@ pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
 }
 
 /// Returns the condition of a joining server that has no data and no contact with a leader.
-pub(crate) fn not_taken_in(name: &str, wall: std::time::SystemTime) -> Condition {
+pub(crate) fn waiting_for_leader(name: &str, wall: std::time::SystemTime) -> Condition {
     let sentence = format!("{name} has no data yet and cannot reach a leader to get it from");
     let remedy = "start the other servers; if they are permanently lost, restore a backup with \
          `k3s-server restore`";

@@ -13,7 +13,7 @@ use super::formatting::unix;
 use super::history::{Graph, History, Usage};
 use super::overview::Overview;
 use super::recent::{self, Event};
-use super::sections::Verdict;
+use super::sections::ConditionsSection;
 use super::tracker::Tracker;
 use super::{cluster_checks, resets};
 use crate::boards::ReportedBoard;
@@ -159,7 +159,7 @@ impl Monitor {
                 condition.since = known.map_or(condition.since, |known| known.since);
             }
         }
-        let verdict = Verdict { cluster, ..Verdict::default() };
+        let verdict = ConditionsSection { cluster, ..ConditionsSection::default() };
         let boards: Vec<ReportedBoard> =
             boards.into_iter().map(|board| board.with(&verdict)).collect();
         self.show(Overview::of(&boards));

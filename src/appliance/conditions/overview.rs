@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
 use super::sections::MissingServers;
-use super::sections::{BackupSummary, Verdict};
+use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
 use super::task_checks::TaskConditions;
 use super::tracker::Finding;
@@ -47,14 +47,14 @@ pub struct Overview {
 impl Overview {
     /// Builds the overview from the servers' reports.
     pub fn of(reports: &[ReportedBoard]) -> Self {
-        let verdicts: Vec<Verdict> =
+        let verdicts: Vec<ConditionsSection> =
             reports.iter().map(|board| board.section().unwrap_or_default()).collect();
         let own = reports.iter().zip(&verdicts).find(|(board, _)| board.is_own);
         let own = own.map(|(_, verdict)| verdict.clone()).unwrap_or_default();
         let boards: Vec<BoardOverview> =
             reports.iter().map(|board| BoardOverview::of(board, own.leader)).collect();
         let reachable = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
-        let reachable: Vec<&Verdict> = reachable.map(|(_, verdict)| verdict).collect();
+        let reachable: Vec<&ConditionsSection> = reachable.map(|(_, verdict)| verdict).collect();
         let shared = ClusterOverview::of(reports);
         let own_vitals =
             boards.iter().find(|board| board.is_own).and_then(|own| own.vitals.as_ref());
@@ -69,7 +69,10 @@ impl Overview {
         for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.answers()) {
             found.extend(report.section::<TaskConditions>().unwrap_or_default().0);
             found.extend(
-                report.section::<Verdict>().is_none().then(|| not_reported(&board.name).at(wall)),
+                report
+                    .section::<ConditionsSection>()
+                    .is_none()
+                    .then(|| not_reported(&board.name).at(wall)),
             );
         }
         let conditions = merged(found, &reachable, shared.turn(), wall);
@@ -136,13 +139,13 @@ fn not_reported(name: &str) -> Finding {
 /// server reports.
 fn merged(
     mut all: Vec<Condition>,
-    reachable: &[&Verdict],
+    reachable: &[&ConditionsSection],
     turn: Option<&str>,
     wall: i64,
 ) -> Vec<Condition> {
     // Use the earliest start time that any server reports, so that it survives a server's restart.
     let has_right_clock =
-        |verdict: &&&Verdict| !verdict.own.iter().any(|one| one.is(Kind::ClockWrong));
+        |verdict: &&&ConditionsSection| !verdict.own.iter().any(|one| one.is(Kind::ClockWrong));
     for condition in &mut all {
         let others = reachable.iter().filter(has_right_clock).flat_map(|verdict| &verdict.cluster);
         let starts = others.filter(|other| other.key() == condition.key()).map(|other| other.since);
@@ -204,7 +207,7 @@ mod tests {
             boards.last_mut().unwrap().member.learner = true;
             boards.iter_mut().skip(1).take(away).for_each(|one| one.silent_for = AWAY);
             let own = vec![condition(Kind::CardFull, Some("pi-1"), Severity::Critical, 0); full];
-            boards[0] = board(1).with(&Verdict { own, ..Verdict::default() });
+            boards[0] = board(1).with(&ConditionsSection { own, ..ConditionsSection::default() });
             assert_eq!(Overview::of(&boards).may_fail, expected, "{voters} {away} {full}");
         }
     }
@@ -214,7 +217,7 @@ mod tests {
         let warning = |kind, board, since| condition(kind, Some(board), Severity::Warning, since);
         let verdict = |own, since| {
             let cluster = vec![warning(Kind::ServerAway, "pi-4", since)];
-            Verdict { leader: Some(4), own, cluster, ..Verdict::default() }
+            ConditionsSection { leader: Some(4), own, cluster, ..ConditionsSection::default() }
         };
         let later = Condition { id: "later".to_owned(), ..warning(Kind::TooHot, "pi-2", 5) };
         let full = condition(Kind::CardFull, Some("pi-2"), Severity::Critical, 7);

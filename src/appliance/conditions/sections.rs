@@ -82,7 +82,7 @@ pub struct MissingServers {
 /// The conditions that one server has detected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Verdict {
+pub(super) struct ConditionsSection {
     /// The id of the leader that the server follows.
     pub(super) leader: Option<u64>,
     /// The conditions of the server itself. The other servers display them unchanged.
@@ -93,6 +93,6 @@ pub(super) struct Verdict {
     pub(super) left_behind: Vec<MissingServers>,
 }
 
-impl ReportSection for Verdict {
+impl ReportSection for ConditionsSection {
     const NAME: &str = "conditions";
 }

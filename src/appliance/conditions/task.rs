@@ -16,8 +16,8 @@ use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::Monitor;
 use super::overview::Overview;
+use super::sections::ConditionsSection;
 use super::sections::MissingServers;
-use super::sections::Verdict;
 use super::sensors::Sensors;
 use super::servers::BoardOverview;
 use super::tracker::Tracker;
@@ -188,13 +188,13 @@ impl Checker {
         };
         of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
         of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
-        let verdict = Verdict {
+        let verdict = ConditionsSection {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(found, now, wall),
             cluster: self.cluster.update(of_all, now, wall),
             left_behind,
         };
-        if boards.own::<Verdict>().as_ref() == Some(&verdict) {
+        if boards.own::<ConditionsSection>().as_ref() == Some(&verdict) {
             self.monitor.show(overview);
         } else {
             boards.publish(&verdict);

@@ -139,7 +139,7 @@ fn is_sender(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>
     ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
 }
 
-/// The names of the servers that run without a `notify-url`.
+/// Returns the names of the servers that run without a `notify-url`.
 pub fn without_receiver(all: &[ReportedBoard]) -> Vec<&str> {
     let has_reported = |board: &&ReportedBoard| board.section::<K3sHealth>().is_some();
     let lacking =
@@ -248,7 +248,7 @@ impl NotifyService {
             notifier.observe(
                 now,
                 is_stranded
-                    .then(|| conditions::not_taken_in(&self.name, self.clock.wall()))
+                    .then(|| conditions::waiting_for_leader(&self.name, self.clock.wall()))
                     .as_slice(),
             );
             notifier.skip_observation(now);

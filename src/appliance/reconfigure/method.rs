@@ -23,5 +23,5 @@ pub async fn is_by_rollout(
             return Ok(false);
         }
     }
-    command::admits(connection).await.map(|()| true)
+    command::check_can_start(connection).await.map(|()| true)
 }

@@ -26,9 +26,9 @@ pub async fn look(
 }
 
 /// Checks that a rollout could start now. Call it before a change that needs one.
-pub async fn admits(connection: &ClientTarget) -> Result<(), RolloutError> {
+pub async fn check_can_start(connection: &ClientTarget) -> Result<(), RolloutError> {
     let before = record::get_through::<Rollout>(connection).await?;
-    sequencing::admits(before.value.as_ref(), &view(connection).await?).map(drop)
+    sequencing::check_can_start(before.value.as_ref(), &view(connection).await?).map(drop)
 }
 
 /// Starts a rollout. The rollout itself waits for unhealthy nodes.
@@ -46,7 +46,7 @@ pub async fn wish(
     connection: &ClientTarget,
     wish: OperatorRequest,
 ) -> Result<Rollout, RolloutError> {
-    change(connection, |before| sequencing::grant(before, wish)).await
+    change(connection, |before| sequencing::apply_request(before, wish)).await
 }
 
 /// Deletes the rollout and worker records if they cannot be parsed, and returns whether any was

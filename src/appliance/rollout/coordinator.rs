@@ -92,7 +92,7 @@ impl Coordinator {
 
     /// Cancels the rollout `id` if it is running and no step is in progress. Returns whether it was
     /// cancelled.
-    pub async fn cancel_between_turns(&self, id: u64) -> bool {
+    pub async fn cancel_between_steps(&self, id: u64) -> bool {
         let Ok(RevisedRecord { value: Some(mut rollout), revision }) =
             record::get::<Rollout>(&self.node)
         else {
@@ -209,7 +209,7 @@ impl Coordinator {
         known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
         let (now, mut worker_reports) = (self.node.env().clock.now(), self.worker_reports());
         worker_reports
-            .retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNANSWERED);
+            .retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNRESPONSIVE);
         let worker = |name: String| {
             let state = worker_reports.get(&name).map(|(_, state)| state.clone());
             (name, state)
@@ -218,7 +218,7 @@ impl Coordinator {
             board,
             is_leaving: job.is_some_and(|job| job.board == name),
             leads: status.role == Role::Leader,
-            misses: self.missed(),
+            unreachable_peer: self.missed(),
             history: Some(crc32c::crc32c(&history)),
             workers: known.keys.into_keys().map(worker).collect(),
             rollout,
@@ -312,9 +312,13 @@ impl LoopState {
     /// Aborts a drain that the rollout no longer wants. The root unit ignores the request for any
     /// other kind of job.
     fn end_unwanted_drain(&self, rollout: Option<&Rollout>, own: &BoardState, name: &str) {
-        let errand = rollout.and_then(|it| it.errand.as_ref()).filter(|it| it.board == name);
-        let wanted = rollout.and_then(sequencing::wanted_errand).map(|errand| errand.id);
-        let id = own.working().map(|job| job.id).or(errand.map(|errand| errand.id));
+        let delegated_job =
+            rollout.and_then(|it| it.delegated_job.as_ref()).filter(|it| it.board == name);
+        let wanted = rollout
+            .and_then(sequencing::wanted_delegated_job)
+            .map(|delegated_job| delegated_job.id);
+        let id =
+            own.working().map(|job| job.id).or(delegated_job.map(|delegated_job| delegated_job.id));
         id.filter(|id| Some(*id) != wanted).into_iter().for_each(|id| self.local.abort(id));
     }
 

@@ -162,7 +162,7 @@ impl BoardState {
     }
 
     /// Returns the reason why this node cannot accept a job now.
-    pub fn hindrance(&self) -> Option<&str> {
+    pub fn busy_reason(&self) -> Option<&str> {
         let root = self.lacks_root.then_some("has not run k3s-server-turn.service");
         self.working().map(|job| job.doing.as_str()).or(self.trouble.as_deref()).or(root)
     }
@@ -171,6 +171,6 @@ impl BoardState {
     /// down.
     pub fn unwell(&self) -> Option<&str> {
         let is_missed = matches!(self.k3s, K3sState::Down | K3sState::Starting);
-        self.hindrance().or(is_missed.then_some("has a K3s that is not ready"))
+        self.busy_reason().or(is_missed.then_some("has a K3s that is not ready"))
     }
 }

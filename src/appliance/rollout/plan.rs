@@ -115,7 +115,8 @@ pub struct Rollout {
     /// The job that the current step's node has to run now.
     pub job: Option<Job>,
     /// The drain or uncordon that a server has to run on behalf of a node.
-    pub errand: Option<Job>,
+    #[serde(rename = "errand")]
+    pub delegated_job: Option<Job>,
     /// The node that a delegated job may have cordoned.
     pub cordoned: Option<NodeName>,
     /// The id of the latest job, delegated or not.

@@ -20,7 +20,7 @@ const WORK_FACTOR: u32 = 12;
 const DELEGATED_RETRY_DIVISOR: u32 = 10;
 
 /// Checks that a rollout may start now, and returns the current [`Rollout::history`].
-pub fn admits(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, RolloutError> {
+pub fn check_can_start(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, RolloutError> {
     if let Some(before) = before.filter(|before| !before.has_ended()) {
         return Err(RolloutError::Busy(before.summary()));
     }
@@ -37,7 +37,7 @@ pub fn begin(
     plan: &RolloutPlan,
     id: u64,
 ) -> Result<Rollout, RolloutError> {
-    let history = admits(before, view)?;
+    let history = check_can_start(before, view)?;
     let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
     // Unhealthy nodes go first, because they block every step but their own. The leader goes last,
     // so that leadership moves only once.
@@ -78,7 +78,7 @@ pub fn begin(
         job: None,
         // Inherit a pending uncordon, which may be waiting for a K3s that only this rollout can
         // repair.
-        errand: before.and_then(|before| before.errand.clone()),
+        delegated_job: before.and_then(|before| before.delegated_job.clone()),
         cordoned: before.and_then(|before| before.cordoned.clone()),
         last_job: id,
         ignores_budgets: plan.ignores_budgets,
@@ -100,7 +100,10 @@ pub enum OperatorRequest {
 }
 
 /// Returns the record with the operator's request applied.
-pub fn grant(rollout: Option<&Rollout>, request: OperatorRequest) -> Result<Rollout, RolloutError> {
+pub fn apply_request(
+    rollout: Option<&Rollout>,
+    request: OperatorRequest,
+) -> Result<Rollout, RolloutError> {
     let mut next = rollout.filter(|one| !one.has_ended()).ok_or(RolloutError::Idle)?.clone();
     match request {
         OperatorRequest::Pause if next.goes_on() => next.state = RolloutState::Paused,
@@ -110,7 +113,8 @@ pub fn grant(rollout: Option<&Rollout>, request: OperatorRequest) -> Result<Roll
         OperatorRequest::ResumePastBudgets => {
             (next.state, next.ignores_budgets) = (RolloutState::Running, true);
             // Restart a drain that is waiting for a disruption budget.
-            next.errand.take_if(|errand| matches!(errand.task, JobTask::Drain(_)));
+            next.delegated_job
+                .take_if(|delegated_job| matches!(delegated_job.task, JobTask::Drain(_)));
         }
         OperatorRequest::Cancel => cancel(&mut next, "by the operator"),
     }
@@ -125,30 +129,38 @@ pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
 ///
 /// Such a drain is still delivered to its server, which aborts it immediately. The reported outcome
 /// proves that the server will not cordon the node later.
-pub fn wanted_errand(rollout: &Rollout) -> Option<&Job> {
+pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&Job> {
     let drains = rollout.goes_on() && rollout.stage == StepStage::Draining;
-    rollout.errand.as_ref().filter(|errand| drains || !matches!(errand.task, JobTask::Drain(_)))
+    rollout
+        .delegated_job
+        .as_ref()
+        .filter(|delegated_job| drains || !matches!(delegated_job.task, JobTask::Drain(_)))
 }
 
 /// Returns the job, delegated or not, that the node `name` may start now.
 pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&'r Job> {
-    let own = view.state(name).filter(|own| own.hindrance().is_none())?;
+    let own = view.state(name).filter(|own| own.busy_reason().is_none())?;
     let is_new = |job: &&Job| job.board == name && !own.has_begun(job.id);
     let job = rollout.job.as_ref().filter(is_new).filter(|job| {
-        let knows = |board: &RolloutBoard| board.is_worker || board.knows == Some(job.id);
-        let is_safe = view.unwell(Some(name)).is_none() && view.boards.iter().all(knows);
+        let knows_job = |board: &RolloutBoard| board.is_worker || board.known_job == Some(job.id);
+        let is_safe = view.unwell(Some(name)).is_none() && view.boards.iter().all(knows_job);
         rollout.goes_on() && (is_safe || is_planted(Mutant::TurnUnchecked))
     });
-    rollout.errand.as_ref().filter(is_new).or(job).filter(|_| view.history == Some(rollout.history))
+    rollout
+        .delegated_job
+        .as_ref()
+        .filter(is_new)
+        .or(job)
+        .filter(|_| view.history == Some(rollout.history))
 }
 
 /// Describes what a running or paused rollout is currently doing or waiting for.
 pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     let board = &rollout.step().filter(|_| rollout.goes_on())?.board;
-    if let Some(errand) = &rollout.errand {
-        let working = view.state(&errand.board).and_then(|state| state.working());
-        let doing = working.map_or_else(|| errand.task.to_string(), |job| job.doing.clone());
-        return Some(format!("{} {doing}", errand.board));
+    if let Some(delegated_job) = &rollout.delegated_job {
+        let working = view.state(&delegated_job.board).and_then(|state| state.working());
+        let doing = working.map_or_else(|| delegated_job.task.to_string(), |job| job.doing.clone());
+        return Some(format!("{} {doing}", delegated_job.board));
     }
     if let Some(working) = view.state(board).and_then(|state| state.working()) {
         return Some(format!("{board} {}", working.doing));
@@ -179,7 +191,7 @@ fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<String> {
         StepStage::Rebooting if is_held_back(rollout, view) => view.unwell(Some(&board.name)),
         StepStage::Returning => board.unwell(),
         StepStage::Draining if board.state.is_none() => board.unwell(),
-        StepStage::Draining if rollout.errand.is_none() => view.unwell(Some(&board.name)),
+        StepStage::Draining if rollout.delegated_job.is_none() => view.unwell(Some(&board.name)),
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => None,
     }
 }
@@ -211,7 +223,7 @@ impl Stopwatch {
         now: Instant,
     ) -> WaitTimes {
         let is_same = self.changed.is_some_and(|(known, _)| known == revision);
-        if !is_same || (rollout.errand.is_none() && is_held_back(rollout, view)) {
+        if !is_same || (rollout.delegated_job.is_none() && is_held_back(rollout, view)) {
             self.changed = Some((revision, now));
         }
         let since = self.late_since.filter(|_| is_same).unwrap_or(now);
@@ -236,7 +248,7 @@ pub fn step(
     if history != next.history {
         // The record predates a restore or reset: the nodes have moved on, and may already have
         // used its next job ids.
-        (next.history, next.errand) = (history, None);
+        (next.history, next.delegated_job) = (history, None);
         next.last_job = next.last_job.wrapping_add(u64::from(history) << 32);
         cancel(&mut next, "by a restore or a reset");
     }
@@ -279,25 +291,28 @@ fn follow_delegated_job(
     waited: WaitTimes,
     step_timeout: Duration,
 ) {
-    let Some(errand) = rollout.errand.clone() else { return };
+    let Some(delegated_job) = rollout.delegated_job.clone() else { return };
     let may_retry = step_timeout / DELEGATED_RETRY_DIVISOR <= waited.unchanged;
-    let has_ended = match view.outcome(&errand) {
-        Some(_) if wanted_errand(rollout).is_none() => true,
+    let has_ended = match view.outcome(&delegated_job) {
+        Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
             let was_going = rollout.goes_on();
-            stop(rollout, format!("the job \"{} {}\" failed: {why}", errand.board, errand.task));
+            stop(
+                rollout,
+                format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
+            );
             was_going || may_retry
         }
         Some(JobOutcome::Done | JobOutcome::NeedsReboot) => {
-            if matches!(errand.task, JobTask::Uncordon(_)) {
+            if matches!(delegated_job.task, JobTask::Uncordon(_)) {
                 rollout.cordoned = None;
             } else if rollout.goes_on() && rollout.stage == StepStage::Draining {
                 order_reboot(rollout);
             }
             true
         }
-        None => match view.state(&errand.board) {
-            Some(state) if state.has_begun(errand.id) => {
+        None => match view.state(&delegated_job.board) {
+            Some(state) if state.has_begun(delegated_job.id) => {
                 step_timeout * WORK_FACTOR <= waited.unchanged
             }
             Some(_) => step_timeout <= waited.unchanged,
@@ -305,7 +320,7 @@ fn follow_delegated_job(
         },
     };
     if has_ended {
-        rollout.errand = None;
+        rollout.delegated_job = None;
     }
 }
 
@@ -393,7 +408,7 @@ fn choose_delegate<'v>(rollout: &Rollout, view: &'v RolloutView) -> Option<&'v s
 
 fn advance(rollout: &mut Rollout, view: &RolloutView) {
     let Some(PlannedStep { board: name, action }) = rollout.step().cloned() else { return };
-    if rollout.errand.is_some() {
+    if rollout.delegated_job.is_some() {
         return;
     }
     let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
@@ -413,7 +428,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
             let node = board.state.as_ref().and_then(|state| state.facts.node.clone());
             match node.zip(runner) {
                 Some((node, server)) => {
-                    rollout.errand = new_job(rollout, server, JobTask::Drain(node.clone()));
+                    rollout.delegated_job = new_job(rollout, server, JobTask::Drain(node.clone()));
                     rollout.cordoned = Some(node);
                 }
                 None => order_reboot(rollout),
@@ -433,10 +448,11 @@ fn uncordon(rollout: &mut Rollout, view: &RolloutView) {
         true => rollout.stage == StepStage::Rebooting,
         false => is_planted(Mutant::CordonLeft),
     };
-    if let Some(node) = rollout.cordoned.clone().filter(|_| !is_kept && rollout.errand.is_none())
+    if let Some(node) =
+        rollout.cordoned.clone().filter(|_| !is_kept && rollout.delegated_job.is_none())
         && let Some(server) = choose_delegate(rollout, view)
     {
-        rollout.errand = new_job(rollout, server, JobTask::Uncordon(node));
+        rollout.delegated_job = new_job(rollout, server, JobTask::Uncordon(node));
     }
 }
 

@@ -45,8 +45,8 @@ impl Scenario {
         while let Some(next) = step(&self.rollout, &self.view, WaitTimes::default(), STEP_TIMEOUT) {
             self.rollout = next;
         }
-        let knows = self.rollout.job.as_ref().map(|job| job.id);
-        self.view.boards.iter_mut().for_each(|board| board.knows = knows);
+        let known_job = self.rollout.job.as_ref().map(|job| job.id);
+        self.view.boards.iter_mut().for_each(|board| board.known_job = known_job);
     }
 
     fn wait(&mut self, time: Duration) {
@@ -60,7 +60,7 @@ impl Scenario {
     }
 
     fn request(&mut self, request: OperatorRequest) {
-        self.rollout = grant(Some(&self.rollout), request).unwrap();
+        self.rollout = apply_request(Some(&self.rollout), request).unwrap();
         self.settle();
     }
 
@@ -155,8 +155,8 @@ fn only_a_reboot_needs_a_drain_and_another_server_runs_it() {
 fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
     let troubles: [fn(&mut RolloutBoard); 6] = [
         |board| board.state = None,
-        |board| board.knows = None,
-        |board| board.misses = Some("a".into()),
+        |board| board.known_job = None,
+        |board| board.unreachable_peer = Some("a".into()),
         |board| board.state.as_mut().unwrap().k3s = K3sState::Starting,
         |board| board.state.as_mut().unwrap().trouble = Some("has no leader".into()),
         |board| {
@@ -236,9 +236,9 @@ fn drain_blocked_by_a_budget_stops_the_rollout_until_budgets_are_ignored() {
         assert_eq!(scenario.rollout.ignores_budgets, ignores_budgets);
     }
     assert_eq!(scenario.succeed(), "a is uncordoning b");
-    assert!(wanted_errand(&scenario.rollout).is_some());
+    assert!(wanted_delegated_job(&scenario.rollout).is_some());
     scenario.request(OperatorRequest::Cancel);
-    assert_eq!(wanted_errand(&scenario.rollout), None);
+    assert_eq!(wanted_delegated_job(&scenario.rollout), None);
 }
 
 #[test]
@@ -301,7 +301,11 @@ fn restored_record_starts_no_step_and_its_node_is_uncordoned() {
 
     scenario.come_back("b");
     (scenario.rollout, scenario.view.history) = (backup, Some(2));
-    scenario.view.boards.iter_mut().for_each(|board| board.knows = Some(scenario.rollout.last_job));
+    scenario
+        .view
+        .boards
+        .iter_mut()
+        .for_each(|board| board.known_job = Some(scenario.rollout.last_job));
     assert_eq!(scenario.due(), None);
     scenario.settle();
 

@@ -22,7 +22,8 @@ pub struct RolloutReport {
     /// Whether the server is the leader.
     pub leads: bool,
     /// The name of a server that this one cannot reach.
-    pub misses: Option<String>,
+    #[serde(rename = "misses")]
+    pub unreachable_peer: Option<String>,
     /// The current [`Rollout::history`], or `None` until the server has read its store.
     pub history: Option<u32>,
     /// The server's copy of the rollout record, unless the rollout is over.
@@ -47,10 +48,10 @@ pub struct RolloutBoard {
     pub is_older: bool,
     /// The reported state, or `None` if the node is not responding or runs an older release.
     pub state: Option<BoardState>,
-    /// See [`RolloutReport::misses`].
-    pub misses: Option<String>,
+    /// See [`RolloutReport::unreachable_peer`].
+    pub unreachable_peer: Option<String>,
     /// The id of the job in the node's copy of the rollout record.
-    pub knows: Option<u64>,
+    pub known_job: Option<u64>,
 }
 
 impl RolloutBoard {
@@ -64,8 +65,8 @@ impl RolloutBoard {
     }
 
     /// Returns a sentence that explains why this node cannot accept a job now.
-    pub fn hindrance(&self) -> Option<String> {
-        self.lacks(BoardState::hindrance)
+    pub fn busy_reason(&self) -> Option<String> {
+        self.lacks(BoardState::busy_reason)
     }
 
     /// Returns a sentence that explains why this node is unhealthy, in which case no other node may
@@ -92,7 +93,7 @@ impl RolloutView {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
         for board in boards {
-            let answers = board.was_heard && board.silent_for < silence::UNANSWERED;
+            let answers = board.was_heard && board.silent_for < silence::UNRESPONSIVE;
             let name = board.member.name.clone();
             let Some(report) = board.section::<RolloutReport>().filter(|_| answers) else {
                 view.boards.push(RolloutBoard {
@@ -102,15 +103,16 @@ impl RolloutView {
                 });
                 continue;
             };
-            let knows = report.rollout.as_ref().and_then(|rollout| Some(rollout.job.as_ref()?.id));
-            let RolloutReport { board: state, leads, misses, .. } = report;
+            let known_job =
+                report.rollout.as_ref().and_then(|rollout| Some(rollout.job.as_ref()?.id));
+            let RolloutReport { board: state, leads, unreachable_peer, .. } = report;
             let state = Some(state);
             view.boards.push(RolloutBoard {
                 name,
                 leads,
                 state,
-                misses,
-                knows,
+                unreachable_peer,
+                known_job,
                 ..RolloutBoard::default()
             });
             if board.is_own {
@@ -157,12 +159,16 @@ impl RolloutView {
     /// it.
     pub fn unwell(&self, but: Option<&str>) -> Option<String> {
         let lack = |board: &RolloutBoard| {
-            if but == Some(&board.name) { board.hindrance() } else { board.unwell() }
+            if but == Some(&board.name) { board.busy_reason() } else { board.unwell() }
         };
         // Require all links to work: servers that cannot reach each other would lose the quorum
         // while this node is down.
         let link = |board: &RolloutBoard| {
-            Some(format!("{} has no working link to {}", board.name, board.misses.as_ref()?))
+            Some(format!(
+                "{} has no working link to {}",
+                board.name,
+                board.unreachable_peer.as_ref()?
+            ))
         };
         let (silent, all) = (self.boards.iter().filter(|one| one.state.is_none()), &self.boards);
         silent.chain(all).find_map(lack).or_else(|| all.iter().find_map(link))
@@ -191,7 +197,7 @@ mod tests {
     fn unreachable_or_older_server_or_an_unhealthy_worker_blocks_a_rollout() {
         let (ready, down) = (Some(K3sState::Ready), Some(K3sState::Down));
         let mut silent = with_worker("b", ready);
-        silent.silent_for = silence::UNANSWERED;
+        silent.silent_for = silence::UNRESPONSIVE;
         for (own, other, expected) in [
             (None, with_worker("b", ready), None),
             (None, with_worker("b", None), Some("w is not responding")),

@@ -112,7 +112,7 @@ impl WorkerEndpoint {
             view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, &name)).is_some();
         // Check the job against this report too, because the view may not include it yet.
         let job = if is_due { self.server.due_now(&name).await } else { None };
-        let job = job.filter(|job| state.hindrance().is_none() && !state.has_begun(job.id));
+        let job = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
         self.server.visited(&name, state);
         let order = job.map(|job| {
             let needs_token = matches!(&job.task, JobTask::Act(action) if action.needs_token());

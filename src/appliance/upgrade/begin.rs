@@ -111,7 +111,7 @@ pub async fn check(
     k3s: Option<K3sVersion>,
     key: Option<&PublicKey>,
 ) -> Result<Vec<ReportedBoard>, BeginError> {
-    command::admits(connection).await?;
+    command::check_can_start(connection).await?;
     let mut attempts = 1;
     loop {
         let boards = boards::ask(connection).await.map_err(RolloutError::from)?;

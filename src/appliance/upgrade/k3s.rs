@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - The [`former`] binary exists from before the binary is replaced until the step is over. After
+//! - The [`previous`] binary exists from before the binary is replaced until the step is over. After
 //!   a power cut, it therefore distinguishes a new binary that has yet to start from one that has
 //!   long been running.
 
@@ -26,7 +26,7 @@ const DOWNLOAD_ATTEMPTS: u32 = 6;
 const DOWNLOAD_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns the path of the hard link to the previous binary, which is next to the current one.
-fn former() -> PathBuf {
+fn previous() -> PathBuf {
     program::path().with_file_name(".k3s.former")
 }
 
@@ -64,8 +64,8 @@ pub(super) fn refusal(from: K3sVersion, to: K3sVersion) -> Option<String> {
 
 /// Returns whether reverting to the previous version is safe. The API server of a new minor version
 /// may have stored objects that the previous one cannot read; a worker stores none.
-fn may_go_back(former: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
-    is_worker || former.has_minor_of(new)
+fn may_go_back(previous: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
+    is_worker || previous.has_minor_of(new)
 }
 
 /// Returns the version of the K3s binary at `path`.
@@ -84,20 +84,20 @@ pub(super) fn replace(
         return Ok(FollowUp::Nothing);
     }
     let present = version_of(&program::path());
-    match step(to, source, present, former().exists())? {
+    match step(to, source, present, previous().exists())? {
         // Delete the binary saved by an earlier upgrade, so that this step cannot revert to it.
-        Step::Leave => return forget_former(context.env).map(|()| FollowUp::Nothing),
+        Step::Leave => return delete_previous(context.env).map(|()| FollowUp::Nothing),
         Step::Finish => return Ok(FollowUp::RestartK3s),
         Step::Replace => {}
     }
     let file = file()?;
-    forget_former(context.env)?;
-    let linked = fs::hard_link(program::path(), former()).and_then(|()| sync(context.env));
-    linked.map_err(|error| format!("{}: {error}", former().display()))?;
+    delete_previous(context.env)?;
+    let linked = fs::hard_link(program::path(), previous()).and_then(|()| sync(context.env));
+    linked.map_err(|error| format!("{}: {error}", previous().display()))?;
     let installed = install(context, to, file);
     if installed.is_err() && version_of(&program::path()) == present {
         // Ignore a cleanup error, because the installation error is more useful.
-        drop(forget_former(context.env));
+        drop(delete_previous(context.env));
     }
     installed
 }
@@ -126,32 +126,32 @@ fn install(
 }
 
 /// Restores the previous binary, if that is safe.
-pub(super) fn put_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
-    let kept = former();
-    let Some(former) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
-    if !may_go_back(former, new, context.is_worker) {
+pub(super) fn roll_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
+    let kept = previous();
+    let Some(previous) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
+    if !may_go_back(previous, new, context.is_worker) {
         return Err(format!(
-            "K3s {new} was not rolled back, because {former} may be unable to read the data \
+            "K3s {new} was not rolled back, because {previous} may be unable to read the data \
              that it stored; the previous binary is kept at {}",
             kept.display()
         ));
     }
-    let then = install(context, former, Some(kept))?;
-    forget_former(context.env).map(|()| then)
+    let then = install(context, previous, Some(kept))?;
+    delete_previous(context.env).map(|()| then)
 }
 
 /// Deletes the previous binary, after which the step can no longer be reverted.
-pub(super) fn forget_former(env: &Env) -> Result<(), String> {
-    match fs::remove_file(former()) {
+pub(super) fn delete_previous(env: &Env) -> Result<(), String> {
+    match fs::remove_file(previous()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed
             .and_then(|()| sync(env))
-            .map_err(|error| format!("{}: {error}", former().display())),
+            .map_err(|error| format!("{}: {error}", previous().display())),
     }
 }
 
 fn sync(env: &Env) -> io::Result<()> {
-    env.disk.sync_dir(former().parent().unwrap_or(Path::new("/")))
+    env.disk.sync_dir(previous().parent().unwrap_or(Path::new("/")))
 }
 
 #[cfg(test)]
@@ -192,9 +192,9 @@ mod tests {
 
     #[test]
     fn server_is_rolled_back_only_within_a_minor_version() {
-        let former = version("1.36.3");
-        assert!(may_go_back(former, version("1.36.4"), false));
-        assert!(!may_go_back(former, version("1.37.0"), false));
-        assert!(may_go_back(former, version("1.37.0"), true));
+        let previous = version("1.36.3");
+        assert!(may_go_back(previous, version("1.36.4"), false));
+        assert!(!may_go_back(previous, version("1.37.0"), false));
+        assert!(may_go_back(previous, version("1.37.0"), true));
     }
 }

@@ -128,7 +128,7 @@ impl UpgradeScheduler {
             && claimed
                 .is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= unix_seconds(now))
             && let Some(why) = view.unwell(None)
-            && self.rollouts.cancel_between_turns(waiting.id).await
+            && self.rollouts.cancel_between_steps(waiting.id).await
         {
             announce!(
                 EventId::AutoUpgradeSkipped,
@@ -139,7 +139,8 @@ impl UpgradeScheduler {
         if self.boards.own::<Installed>().is_none() {
             return Ok(Some("the installed K3s version is not known yet".to_owned()));
         }
-        let refusal = sequencing::admits(last.as_ref(), &view).err().map(|why| why.to_string());
+        let refusal =
+            sequencing::check_can_start(last.as_ref(), &view).err().map(|why| why.to_string());
         if let Some(why) = refusal.or_else(|| view.unwell(None)) {
             return Ok(Some(why));
         }

@@ -37,14 +37,14 @@ impl ActionHandler for Upgrade {
         if let Err(error) = unpacked::remove_old(&context.config.data_dir) {
             tracing::warn!("could not delete the files that the previous K3s unpacked: {error}");
         }
-        k3s::forget_former(context.env)
+        k3s::delete_previous(context.env)
     }
 
     /// Reverts a K3s upgrade. Packages cannot be reverted, because apt's repositories keep no
     /// previous versions.
     fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         match self {
-            Self::K3s(version, _) => k3s::put_back(context, *version),
+            Self::K3s(version, _) => k3s::roll_back(context, *version),
             Self::Updates | Self::Packages(_) => Ok(FollowUp::Nothing),
         }
     }

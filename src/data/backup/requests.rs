@@ -151,6 +151,6 @@ async fn with_s3(service: &BackupService, mut done: Done, task: Task, asked: &S3
 }
 
 fn reply(service: &BackupService, Done { files, troubles }: Done) -> BackupsReply {
-    let (trouble, room) = (troubles.join("\n"), Some(service.room_for_a_copy()));
+    let (trouble, room) = (troubles.join("\n"), Some(service.space_for_a_copy()));
     BackupsReply { files, trouble, room, ..BackupsReply::default() }
 }

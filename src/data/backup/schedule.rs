@@ -168,7 +168,7 @@ impl Scheduler {
             Vec::new()
         });
         let mut all = peers::inventories(&service).await;
-        let (server, room) = (service.node().status().node, Some(service.room_for_a_copy()));
+        let (server, room) = (service.node().status().node, Some(service.space_for_a_copy()));
         all.push(Inventory { server, files: own, room });
 
         let series = &service.options().name;

@@ -117,7 +117,7 @@ impl BackupService {
 
     /// Returns the size of the largest copy that this server would accept now. Without a schedule
     /// it accepts none.
-    pub(super) fn room_for_a_copy(&self) -> u64 {
+    pub(super) fn space_for_a_copy(&self) -> u64 {
         let options = self.options();
         if options.schedule.is_some() {
             self.directory().room().min(options.copies_room)

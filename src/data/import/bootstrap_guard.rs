@@ -96,7 +96,7 @@ fn decide(
     look: impl FnOnce() -> io::Result<ImportCandidates>,
     data_dir: &Path,
 ) -> Result<(), ImportRefusal> {
-    let by_hand = || {
+    let manual_fix = || {
         format!(
             "run `k3s-server import` as root, which imports the data or confirms that there is \
              none; to start an empty cluster, set `{EMPTY}: true`"
@@ -122,9 +122,9 @@ fn decide(
         Ok(ImportCandidates::Nothing) => Ok(()),
         Ok(ImportCandidates::Refused(refusal)) => Err(refusal),
         Ok(ImportCandidates::Datastore(found)) => {
-            Err(ImportRefusal { fix: by_hand(), ..not_asked(&found) })
+            Err(ImportRefusal { fix: manual_fix(), ..not_asked(&found) })
         }
-        Ok(ImportCandidates::SetAside(path)) => Err(ImportRefusal {
+        Ok(ImportCandidates::EtcdMoved(path)) => Err(ImportRefusal {
             why: format!(
                 "an earlier import moved K3s' etcd to {}, but the imported data is missing",
                 path.display()
@@ -138,7 +138,7 @@ fn decide(
                  datastore",
                 data_dir.display()
             ),
-            fix: by_hand(),
+            fix: manual_fix(),
             again: false,
         }),
         Err(error) => Err(ImportRefusal {
@@ -181,7 +181,7 @@ mod tests {
             "{hidden:?}"
         );
         assert!(
-            decide(None, || Ok(ImportCandidates::SetAside("/k3s/etcd.before-k3s-server".into())))
+            decide(None, || Ok(ImportCandidates::EtcdMoved("/k3s/etcd.before-k3s-server".into())))
                 .is_err()
         );
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::ImportProgress;
 use super::protocol::{self, ImportRefusal, RootSide};
 use super::root_side::ImportCommandError;
-use super::unprivileged_side::{Answer, Importer};
+use super::unprivileged_side::{ChildResult, Importer};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_cluster::client::block_on;
@@ -42,8 +42,8 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
     let mut requests = io::stdout();
     let mut root_side = RootSide { words: &mut words, asks: &mut requests };
     let answer = match block_on(importer.take(&mut root_side))? {
-        Ok(taken) => Answer::Done(taken),
-        Err(error) => Answer::Failed(ImportRefusal {
+        Ok(taken) => ChildResult::Done(taken),
+        Err(error) => ChildResult::Failed(ImportRefusal {
             why: error.to_string(),
             fix: error.remedy().to_owned(),
             again: error.may_pass(),

@@ -18,7 +18,7 @@ use k3s_server_settings::config::Config;
 const READ_ATTEMPTS: u32 = 3;
 
 /// Imports the datastore at `source`, or K3s' own if none is given.
-pub(super) fn by_hand(
+pub(super) fn run_manually(
     config: &Config,
     source: Option<&Path>,
     objection: Option<ImportRefusal>,
@@ -38,8 +38,8 @@ pub(super) fn by_hand(
                 run_child(config, &ReplyHeader::Nothing, &mut [])?;
                 return Ok(report::nothing(&places, out)?);
             }
-            ImportCandidates::SetAside(_) => {
-                (run_child(config, &ReplyHeader::SetAside, &mut [])?, None)
+            ImportCandidates::EtcdMoved(_) => {
+                (run_child(config, &ReplyHeader::EtcdMoved, &mut [])?, None)
             }
             ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
         },
@@ -63,7 +63,7 @@ pub(super) fn dry_run(
         ImportCandidates::Nothing => {
             return Ok(report::nothing(&ImportPaths::of(&config.data_dir), out)?);
         }
-        ImportCandidates::SetAside(path) => {
+        ImportCandidates::EtcdMoved(path) => {
             return Err(refused(
                 format!("an earlier import has already moved K3s' etcd to {}", path.display()),
                 "run `k3s-server import --back` to return it to K3s",
@@ -73,10 +73,11 @@ pub(super) fn dry_run(
         ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
     };
     let runs = source_locks::is_open(&datastore)?;
-    let mut odd = datastore.odd.clone();
-    odd.extend(objection.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
+    let mut warnings = datastore.warnings.clone();
+    warnings.extend(objection.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
     if runs {
-        odd.push("K3s is running: stop it before the import (`systemctl stop k3s`)".to_owned());
+        warnings
+            .push("K3s is running: stop it before the import (`systemctl stop k3s`)".to_owned());
     }
     // A running etcd rewrites its file constantly, so no copy of it would be consistent.
     let seen = if runs && datastore.kind == DatastoreKind::Etcd {
@@ -84,7 +85,7 @@ pub(super) fn dry_run(
     } else {
         measure(config, &datastore, runs)?
     };
-    Ok(report::dry_run(&datastore, seen.as_ref(), &odd, out)?)
+    Ok(report::dry_run(&datastore, seen.as_ref(), &warnings, out)?)
 }
 
 fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, ImportCommandError> {

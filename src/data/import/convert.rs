@@ -62,8 +62,8 @@ pub struct Summary {
     /// The names of the source's members, if it has any.
     pub members: Vec<String>,
     /// A warning that the source's last writes may be missing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub doubt: Option<String>,
+    #[serde(rename = "doubt", default, skip_serializing_if = "Option::is_none")]
+    pub loss_warning: Option<String>,
     /// The quota that forced the history to be compacted, if that happened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shrunk_for: Option<u64>,
@@ -141,7 +141,7 @@ pub(super) async fn shrink(
     if !fits(shrunk.bytes, Some(quota)) {
         return Err(ImportError::Quota { bytes: shrunk.bytes, quota });
     }
-    Ok(Summary { doubt: before.doubt, shrunk_for: Some(quota), ..shrunk })
+    Ok(Summary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
 }
 
 async fn fill(
@@ -178,7 +178,8 @@ async fn fill(
         applied.term = applied.term.max(succession.term);
         bump_revision(store, applied, succession).await?;
     }
-    let summary = Summary { doubt: source.doubt(), ..summary(store, from_log, facts.members)? };
+    let summary =
+        Summary { loss_warning: source.loss_warning(), ..summary(store, from_log, facts.members)? };
     store.write(|txn| {
         for (member, kind) in txn.alarms().to_vec() {
             txn.clear_alarm(member, kind)?;

@@ -92,8 +92,8 @@ impl ImportSource for Etcd {
         self.log.rewind();
     }
 
-    fn doubt(&self) -> Option<String> {
-        self.log.doubt()
+    fn loss_warning(&self) -> Option<String> {
+        self.log.loss_warning()
     }
 
     fn command(&mut self) -> Result<Option<LoggedEntry>, SourceReadError> {

@@ -195,7 +195,7 @@ impl Tail {
     }
 
     /// Returns a warning if the last writes may be missing.
-    pub(super) fn doubt(&self) -> Option<String> {
+    pub(super) fn loss_warning(&self) -> Option<String> {
         self.files.last().filter(|_| self.is_torn).map(|last| unfinished(&last.path))
     }
 

@@ -30,7 +30,7 @@ pub enum ImportCandidates {
     /// There is a datastore that can be imported.
     Datastore(SourceDatastore),
     /// An earlier import moved the etcd to this path, and K3s has no other etcd.
-    SetAside(PathBuf),
+    EtcdMoved(PathBuf),
     /// There is, or may be, a datastore that cannot be imported.
     Refused(ImportRefusal),
 }
@@ -44,13 +44,13 @@ pub struct SourceDatastore {
     /// Whether the operator named this datastore instead of the one that K3s would use.
     pub chosen: bool,
     /// Warnings for the operator.
-    pub odd: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl SourceDatastore {
     /// Describes K3s' own datastore, without warnings.
     pub(super) const fn new(kind: DatastoreKind, path: PathBuf) -> Self {
-        Self { kind, path, chosen: false, odd: Vec::new() }
+        Self { kind, path, chosen: false, warnings: Vec::new() }
     }
 }
 
@@ -100,7 +100,7 @@ impl ImportPaths {
     }
 
     /// Renames the etcd directory so that K3s no longer uses it, and returns the new path.
-    pub(super) fn set_aside(&self, env: &Env) -> io::Result<PathBuf> {
+    pub(super) fn move_etcd_away(&self, env: &Env) -> io::Result<PathBuf> {
         for path in self.moved_etcd_paths() {
             if !fs::exists(&path)? {
                 env.disk.rename(&self.etcd(), &path)?;
@@ -164,20 +164,20 @@ impl ImportPaths {
         let etcd = self.has_etcd()?;
         let (sqlite, dqlite) = (newest(&self.sqlite())?, newest(&self.dqlite())?);
         if !etcd && let Some(last_moved_etcd) = self.last_moved_etcd()? {
-            return Ok(ImportCandidates::SetAside(last_moved_etcd));
+            return Ok(ImportCandidates::EtcdMoved(last_moved_etcd));
         }
-        let mut odd = Vec::new();
+        let mut warnings = Vec::new();
         if etcd {
             let written = newest(&self.etcd().join("member"))?;
             if written < sqlite {
-                odd.push(format!(
+                warnings.push(format!(
                     "{} is newer than the etcd next to it; K3s uses the etcd, so that is what \
                      is imported",
                     self.sqlite().display()
                 ));
             }
             return Ok(ImportCandidates::Datastore(SourceDatastore {
-                odd,
+                warnings,
                 ..SourceDatastore::new(DatastoreKind::Etcd, self.etcd())
             }));
         }
@@ -188,7 +188,7 @@ impl ImportPaths {
             return Ok(ImportCandidates::Nothing);
         }
         if dqlite.is_some() {
-            odd.push(format!(
+            warnings.push(format!(
                 "{} was left by K3s 1.18 or earlier and is older than the SQLite datastore; its \
                  content is not imported",
                 self.dqlite().display()
@@ -198,14 +198,14 @@ impl ImportPaths {
         if self.sqlite().is_symlink()
             && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && 0 < log.len())
         {
-            odd.push(format!(
+            warnings.push(format!(
                 "{} is next to a symbolic link, where neither SQLite nor the import reads it; \
                  any writes in it will be missing",
                 stray.display()
             ));
         }
         Ok(ImportCandidates::Datastore(SourceDatastore {
-            odd,
+            warnings,
             ..SourceDatastore::new(DatastoreKind::Sqlite, self.sqlite())
         }))
     }
@@ -317,14 +317,14 @@ fn look_among(
                 }));
             }
             ImportCandidates::Datastore(here) if newest(&here.path)? < newest(&elsewhere.path)? => {
-                here.odd.push(format!(
+                here.warnings.push(format!(
                     "{} is newer; if K3s uses that one, set `data-dir: {}`",
                     elsewhere.path.display(),
                     other.display()
                 ));
             }
             ImportCandidates::Datastore(_)
-            | ImportCandidates::SetAside(_)
+            | ImportCandidates::EtcdMoved(_)
             | ImportCandidates::Refused(_) => {}
         }
     }
@@ -404,9 +404,9 @@ mod tests {
 
     fn kind(files: &[&str]) -> Option<(DatastoreKind, usize)> {
         match ImportPaths::of(host(files).path()).look().unwrap() {
-            ImportCandidates::Datastore(found) => Some((found.kind, found.odd.len())),
+            ImportCandidates::Datastore(found) => Some((found.kind, found.warnings.len())),
             ImportCandidates::Nothing
-            | ImportCandidates::SetAside(_)
+            | ImportCandidates::EtcdMoved(_)
             | ImportCandidates::Refused(_) => None,
         }
     }

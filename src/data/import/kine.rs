@@ -44,16 +44,16 @@ pub struct Kine {
     facts: DatabaseFacts,
     /// The id of the last row read.
     after: i64,
-    doubt: Option<String>,
+    loss_warning: Option<String>,
 }
 
 impl Kine {
     /// Opens a private copy of the database. SQLite may write to it to recover its write-ahead log.
-    /// Errors name `origin`, and `doubt` is the warning from the check of that log, if any.
+    /// Errors name `origin`, and `loss_warning` is the warning from the check of that log, if any.
     pub fn open(
         path: &Path,
         origin: &Path,
-        doubt: Option<String>,
+        loss_warning: Option<String>,
     ) -> Result<Self, SourceReadError> {
         let failed = |source| SourceReadError::Sqlite { path: origin.to_owned(), source };
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -87,7 +87,7 @@ impl Kine {
             last,
             ..DatabaseFacts::default()
         };
-        Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN, doubt })
+        Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN, loss_warning })
     }
 
     fn read_page(&mut self) -> rusqlite::Result<Vec<KeyChange>> {
@@ -124,8 +124,8 @@ impl ImportSource for Kine {
         self.after = i64::MIN;
     }
 
-    fn doubt(&self) -> Option<String> {
-        self.doubt.clone()
+    fn loss_warning(&self) -> Option<String> {
+        self.loss_warning.clone()
     }
 }
 

@@ -102,7 +102,7 @@ pub fn run(
 ) -> Result<(), ImportCommandError> {
     match request {
         ImportRequest::Import(source) => {
-            command::by_hand(config, source.as_deref(), objection, out)
+            command::run_manually(config, source.as_deref(), objection, out)
         }
         ImportRequest::DryRun(source) => {
             command::dry_run(config, source.as_deref(), objection, out)

@@ -111,7 +111,7 @@ pub enum ReplyHeader {
     /// There is a datastore, but it cannot be imported.
     Refused(ImportRefusal),
     /// An earlier import already renamed the old etcd, so its result should be used.
-    SetAside,
+    EtcdMoved,
     /// Import this datastore, unless the operator named another one earlier.
     Import(Offer),
     /// Import this datastore, which the operator has just named.
@@ -136,7 +136,7 @@ pub(super) fn give(
         ReplyHeader::Import(offer) | ReplyHeader::Named(offer) | ReplyHeader::Look(offer) => {
             &offer.files
         }
-        ReplyHeader::Nothing | ReplyHeader::Refused(_) | ReplyHeader::SetAside => &[],
+        ReplyHeader::Nothing | ReplyHeader::Refused(_) | ReplyHeader::EtcdMoved => &[],
     };
     let mut line = String::new();
     loop {

@@ -32,7 +32,7 @@ pub(super) fn taken(
             let from = datastore.map_or_else(String::new, |datastore| {
                 format!(" from the {} in {}", datastore.kind.words(), datastore.path.display())
             });
-            let verified = if summary.doubt.is_none() { " and verified" } else { "" };
+            let verified = if summary.loss_warning.is_none() { " and verified" } else { "" };
             writeln!(out, "imported{verified}{from}: {}", short(summary))?;
             print_data_warnings(summary, out)
         }
@@ -43,8 +43,8 @@ pub(super) fn taken(
 }
 
 fn print_data_warnings(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
-    if let Some(doubt) = &summary.doubt {
-        writeln!(out, "  warning: {doubt}")?;
+    if let Some(loss_warning) = &summary.loss_warning {
+        writeln!(out, "  warning: {loss_warning}")?;
     }
     if let Some(quota) = summary.shrunk_for.map(mib) {
         writeln!(
@@ -75,7 +75,7 @@ fn short(summary: &Summary) -> String {
 pub(super) fn dry_run(
     datastore: &SourceDatastore,
     seen: Option<&DryRun>,
-    odd: &[String],
+    warnings: &[String],
     out: &mut dyn Write,
 ) -> io::Result<()> {
     writeln!(out, "{} in {}", datastore.kind.words(), datastore.path.display())?;
@@ -104,8 +104,8 @@ pub(super) fn dry_run(
     } else {
         writeln!(out, "  its content cannot be inspected while K3s is running")?;
     }
-    for odd in odd {
-        writeln!(out, "  warning: {odd}")?;
+    for warnings in warnings {
+        writeln!(out, "  warning: {warnings}")?;
     }
     writeln!(out, "nothing was imported, and K3s' datastore was only read")
 }

@@ -20,7 +20,7 @@ use super::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
 use super::protocol::{self, DatastoreKind, ImportRefusal, Offer, ReplyHeader};
 use super::source_locks::{self, LockedSource};
-use super::unprivileged_side::{Answer, ImportOutcome};
+use super::unprivileged_side::{ChildResult, ImportOutcome};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_settings::config::{Config, Quota};
@@ -99,7 +99,7 @@ pub(super) fn import(
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = run_child(config, &word(offer), &mut files)?;
     if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
-        places.set_aside(&host::env())?;
+        places.move_etcd_away(&host::env())?;
     }
     drop((lock, beside));
     Ok(taken)
@@ -150,8 +150,8 @@ pub(super) fn run_child(
     drop(to);
     let ended = child.wait()?;
     match given.map(|line| serde_json::from_str(&line)) {
-        Ok(Ok(Answer::Done(taken))) => Ok(taken),
-        Ok(Ok(Answer::Failed(refusal))) => Err(ImportCommandError::Refused(refusal)),
+        Ok(Ok(ChildResult::Done(taken))) => Ok(taken),
+        Ok(Ok(ChildResult::Failed(refusal))) => Err(ImportCommandError::Refused(refusal)),
         Ok(Err(_)) | Err(_) => Err(refused(
             format!("the import process that writes to {} exited early ({ended})", dir.display()),
             "start again to resume the import",

@@ -36,7 +36,7 @@ pub trait ImportSource {
     fn rewind(&mut self);
 
     /// Returns a warning if the datastore's last writes may be missing.
-    fn doubt(&self) -> Option<String> {
+    fn loss_warning(&self) -> Option<String> {
         None
     }
 }

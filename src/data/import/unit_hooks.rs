@@ -77,7 +77,7 @@ pub(super) fn before(
         }
         ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_asked(&found)),
         ImportCandidates::Nothing => ReplyHeader::Nothing,
-        ImportCandidates::SetAside(_) => ReplyHeader::SetAside,
+        ImportCandidates::EtcdMoved(_) => ReplyHeader::EtcdMoved,
         ImportCandidates::Refused(refusal) => ReplyHeader::Refused(refusal),
     };
     run_child(config, &word, &mut [])?;
@@ -112,7 +112,7 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
             )?;
             return Ok(());
         }
-        let moved = places.set_aside(&env)?;
+        let moved = places.move_etcd_away(&env)?;
         writeln!(
             out,
             "K3s will use the cluster's data; its previous data on this server was moved to {}",

@@ -65,7 +65,7 @@ pub enum ImportOutcome {
 /// The child process's final message.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Answer {
+pub(super) enum ChildResult {
     /// The result of [`Importer::take`].
     Done(ImportOutcome),
     /// The error that ended the import.
@@ -116,11 +116,11 @@ impl Importer<'_> {
             (ReplyHeader::Look(offer), before) => self.dry_run(root_side, &offer, before).await,
             // A datastore that the operator named stays imported, whatever is in K3s' directory.
             (word, Some(ImportStage::Converted(converted)))
-                if converted.offer.chosen || word == ReplyHeader::SetAside =>
+                if converted.offer.chosen || word == ReplyHeader::EtcdMoved =>
             {
                 Ok(ImportOutcome::Ready(converted.summary))
             }
-            (ReplyHeader::SetAside, before) => {
+            (ReplyHeader::EtcdMoved, before) => {
                 self.record_stage(before, ImportStage::Refused(lost())).await
             }
             (ReplyHeader::Nothing, before) => self.record_stage(before, ImportStage::Nothing).await,
@@ -341,8 +341,12 @@ impl Importer<'_> {
                 };
                 let (log, index) = (copied(SQLITE_LOG)?, copied(SQLITE_INDEX)?);
                 let path = with_end(&offer.origin, "-wal");
-                let doubt = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
-                Box::new(Kine::open(&stage::copy_of(self.dir, &main.name), &offer.origin, doubt)?)
+                let loss_warning = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
+                Box::new(Kine::open(
+                    &stage::copy_of(self.dir, &main.name),
+                    &offer.origin,
+                    loss_warning,
+                )?)
             }
             DatastoreKind::Etcd => {
                 let mut log = Vec::new();

@@ -349,7 +349,9 @@ impl Scene {
                 );
                 sequencing::begin(before, &view, &plan, id).ok()
             }
-            Some(wish) => sequencing::grant(before, wish).ok().filter(|next| Some(next) != before),
+            Some(wish) => {
+                sequencing::apply_request(before, wish).ok().filter(|next| Some(next) != before)
+            }
             None => None,
         };
         if let Some(next) = next {

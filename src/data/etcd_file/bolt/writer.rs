@@ -52,7 +52,7 @@ pub enum WriteError {
         bytes: usize,
         bytes_max: usize,
     },
-    /// The same bucket was written twice.
+    /// A bucket was written twice.
     #[error("the bucket {0} was written twice")]
     BucketTwice(String),
     /// The writing pass produced different content from the measuring pass.

@@ -15,7 +15,7 @@ enum Outcome {
 fn outcome(kind: DatastoreKind, files: &Files) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     match import(&host::env(), dir.path(), kind, files) {
-        Ok(ImportOutcome::Ready(Summary { revision, doubt: None, .. })) => {
+        Ok(ImportOutcome::Ready(Summary { revision, loss_warning: None, .. })) => {
             Outcome::Verified(revision)
         }
         Ok(ImportOutcome::Ready(Summary { revision, .. })) => Outcome::Doubted(revision),
@@ -37,7 +37,7 @@ fn is_trusted(log: &[u8]) -> bool {
     let file = disk.open(&path, Open::Create).unwrap();
     file.write_at(log, 0).unwrap();
     let tail = etcd_log::Tail::open(vec![etcd_log::LogFile { path, file }], 9);
-    tail.is_ok_and(|tail| tail.doubt().is_none())
+    tail.is_ok_and(|tail| tail.loss_warning().is_none())
 }
 
 #[test]
