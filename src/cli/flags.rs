@@ -280,7 +280,7 @@ async fn roll_out(
     if !waits {
         return Ok(writeln!(out, "{}", rollout.summary())?);
     }
-    writeln!(out, "{}", plans::GOES_ON)?;
+    writeln!(out, "{}", plans::CONTINUES_NOTICE)?;
     Ok(command::follow(connection, &env, rollout.id, out).await?)
 }
 

@@ -210,7 +210,7 @@ async fn follow(
     if !waits {
         return Ok(writeln!(out, "{}", rollout.summary())?);
     }
-    if rollout.goes_on() {
+    if rollout.is_active() {
         writeln!(out, "The rollout goes on after Ctrl-C, and when this board reboots.")?;
     }
     command::follow(connection, &host::env(), rollout.id, out).await
@@ -247,7 +247,7 @@ fn show_table(
     let row = |board: &RolloutBoard| {
         let (done, all) = turns_of(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
-        let unwell = board.unwell().map(|why| why[board.name.len()..].trim().to_owned());
+        let unwell = board.unhealthy_reason().map(|why| why[board.name.len()..].trim().to_owned());
         [
             board.name.clone(),
             if board.is_worker { "worker" } else { "server" }.to_owned(),
@@ -269,7 +269,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "worker": board.is_worker,
             "turns_done": done,
             "turns": all,
-            "trouble": board.unwell(),
+            "trouble": board.unhealthy_reason(),
             "certificates_end": end.map(day),
         })
     };
@@ -285,7 +285,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "name": rollout.name,
             "state": state,
             "reason": reason,
-            "turn": rollout.turn(),
+            "turn": rollout.current_node(),
             "cordoned": rollout.cordoned,
         })
     });

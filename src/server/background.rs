@@ -168,7 +168,7 @@ impl Background<'_> {
             path: self.entered.dir.path.clone(),
             scrub: Arc::clone(scrubbing),
             book: Arc::clone(book),
-            slowly: conditions::IoCheckResults::default(),
+            io_results: conditions::IoCheckResults::default(),
         };
         tasks.duty("reading alarms and resets", conditions::run_io_checks(watched.clone()));
         tasks.duty("listing conditions", conditions::run(watched, monitor.clone()));

@@ -16,7 +16,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
 use super::election::{AddressReport, Election, ElectionView, Fitness, OtherServer};
-use super::protocol::{Obstacle, UnitAnswer, UnitRequest};
+use super::protocol::{Obstacle, UnitRequest, UnitResponse};
 use super::session::Session;
 use super::setting;
 use crate::boards::{Boards, K3sHealth, K3sState, ReportSection, ReportedBoard};
@@ -169,8 +169,8 @@ impl<'a> AddressTask<'a> {
         loop {
             let view = self.view();
             self.step(&view).await;
-            let is_taken = view.near().any(|other| other.standing.holds);
-            let is_wanted = view.near().any(|other| other.standing.fitness != Fitness::Unfit);
+            let is_taken = view.near().any(|other| other.report.holds);
+            let is_wanted = view.near().any(|other| other.report.fitness != Fitness::Unfit);
             if self.election.is_holder() || is_taken || !is_wanted {
                 if view.fitness == Fitness::Unfit {
                     return;
@@ -201,13 +201,11 @@ impl<'a> AddressTask<'a> {
             (false, true) => Fitness::Ready,
         };
         let other = |board: ReportedBoard| {
-            let standing = board.section::<AddressReport>();
+            let report = board.section::<AddressReport>();
             OtherServer {
                 id: board.member.id,
                 silent_for: if board.was_heard { board.silent_for } else { Duration::MAX },
-                standing: standing
-                    .filter(|it| it.address == Some(self.address))
-                    .unwrap_or_default(),
+                report: report.filter(|it| it.address == Some(self.address)).unwrap_or_default(),
             }
         };
         let others = boards.all().into_iter().filter(|board| !board.is_own).map(other).collect();
@@ -215,20 +213,20 @@ impl<'a> AddressTask<'a> {
     }
 
     async fn step(&mut self, view: &ElectionView) {
-        let (was_holder, before) = (self.election.is_holder(), self.election.standing().conflict);
+        let (was_holder, before) = (self.election.is_holder(), self.election.report().conflict);
         let order = self.election.step(self.clock.now(), view);
         if self.election.is_holder() {
             // Publish before the first announcement, so that no server takes the announcement for a
             // withdrawn claim.
-            self.boards.publish(self.election.standing());
+            self.boards.publish(self.election.report());
         }
         let answer = self.ask(&order).await;
         self.election.see(self.clock.now(), answer);
-        self.boards.publish(self.election.standing());
+        self.boards.publish(self.election.report());
         if was_holder != self.election.is_holder() {
             self.log_move();
         }
-        let (address, conflict) = (self.address, self.election.standing().conflict);
+        let (address, conflict) = (self.address, self.election.report().conflict);
         if let Some(mac) = conflict.filter(|_| conflict != before) {
             announce!(
                 EventId::ClusterAddressConflict,
@@ -239,7 +237,7 @@ impl<'a> AddressTask<'a> {
         self.log_obstacle();
     }
 
-    async fn ask(&mut self, order: &UnitRequest) -> Result<UnitAnswer, String> {
+    async fn ask(&mut self, order: &UnitRequest) -> Result<UnitResponse, String> {
         let now = self.clock.now();
         let session = match (self.session.take(), &self.started) {
             (Some(session), _) => Ok(session),
@@ -275,7 +273,7 @@ impl<'a> AddressTask<'a> {
 
     fn log_obstacle(&mut self) {
         let (now, address) = (self.clock.now(), self.address);
-        let obstacle = self.election.standing().obstacle.as_ref();
+        let obstacle = self.election.report().obstacle.as_ref();
         // A missing network link affects more than the address, and is logged elsewhere.
         let Some(obstacle) = obstacle.filter(|it| !matches!(it, Obstacle::NoCarrier(_))) else {
             self.obstacle_since = None;

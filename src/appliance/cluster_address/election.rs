@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::protocol::{
-    ArpRequest, DesiredState, LIFETIME, Mac, NetworkLink, Obstacle, UnitAnswer, UnitRequest,
+    ArpRequest, DesiredState, LIFETIME, Mac, NetworkLink, Obstacle, UnitRequest, UnitResponse,
 };
 use crate::boards::ReportSection;
 use k3s_server_base::types::NodeId;
@@ -107,7 +107,7 @@ pub struct OtherServer {
     /// The time since the member's last report.
     pub silent_for: Duration,
     /// The member's election state, or the default if its report does not cover this address.
-    pub standing: AddressReport,
+    pub report: AddressReport,
 }
 
 /// The election's inputs other than ARP traffic.
@@ -136,7 +136,7 @@ impl ElectionView {
     }
 
     fn is_server(&self, mac: Mac) -> bool {
-        self.others.iter().any(|other| other.standing.macs.contains(&mac))
+        self.others.iter().any(|other| other.report.macs.contains(&mac))
     }
 }
 
@@ -197,7 +197,7 @@ enum Role {
 /// [`Election::step`] must be followed by an [`Election::see`].
 #[derive(Debug)]
 pub struct Election {
-    standing: AddressReport,
+    report: AddressReport,
     role: Role,
     /// The network link. `None` before the unit's first response, and while there is an obstacle.
     link: Option<NetworkLink>,
@@ -226,7 +226,7 @@ impl Election {
     /// Creates the election state of a server that has just learned of `address`.
     pub fn new(address: Ipv4Addr) -> Self {
         Self {
-            standing: AddressReport { address: Some(address), ..AddressReport::default() },
+            report: AddressReport { address: Some(address), ..AddressReport::default() },
             role: Role::Standby,
             link: None,
             gave_up: None,
@@ -243,8 +243,8 @@ impl Election {
     }
 
     /// Returns the report section to publish to the other servers.
-    pub const fn standing(&self) -> &AddressReport {
-        &self.standing
+    pub const fn report(&self) -> &AddressReport {
+        &self.report
     }
 
     /// Returns whether the last request to the unit was to hold the address.
@@ -259,7 +259,7 @@ impl Election {
 
     /// Advances the election, and returns the request to send to the address unit.
     pub fn step(&mut self, now: Instant, view: &ElectionView) -> UnitRequest {
-        self.standing.fitness = match self.link {
+        self.report.fitness = match self.link {
             None => Fitness::Unfit,
             Some(_) if view.has_majority() => view.fitness,
             Some(_) => view.fitness.min(Fitness::Alive),
@@ -277,27 +277,27 @@ impl Election {
         if want == DesiredState::Hold {
             self.renewed = Some(now);
         }
-        self.standing.holds = is_within(now, self.renewed, LIFETIME + Duration::from_secs(1));
+        self.report.holds = is_within(now, self.renewed, LIFETIME + Duration::from_secs(1));
         UnitRequest { want, send: self.requests(now, view) }
     }
 
     /// Processes the unit's response to the last request, or the error that prevented one.
-    pub fn see(&mut self, now: Instant, answer: Result<UnitAnswer, String>) {
+    pub fn see(&mut self, now: Instant, answer: Result<UnitResponse, String>) {
         if answer.is_ok() && !self.is_holder() {
-            (self.renewed, self.standing.holds) = (None, false);
+            (self.renewed, self.report.holds) = (None, false);
         }
         let (link, heard) = match answer {
-            Ok(UnitAnswer { link, heard }) => (link, heard),
+            Ok(UnitResponse { link, heard }) => (link, heard),
             Err(failure) => (Err(Obstacle::Unit(failure)), <_>::default()),
         };
         match &link {
-            Ok(link) => self.standing.macs.clone_from(&link.macs),
+            Ok(link) => self.report.macs.clone_from(&link.macs),
             // The address is this host's own, so its ARP replies count like those of any other
             // conflicting device.
-            Err(Obstacle::Own(_)) => self.standing.macs.clear(),
+            Err(Obstacle::Own(_)) => self.report.macs.clear(),
             Err(_) => {}
         }
-        (self.link, self.standing.obstacle) = (link.clone().ok(), link.err());
+        (self.link, self.report.obstacle) = (link.clone().ok(), link.err());
         for mac in heard.claims {
             if self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&mac) {
                 let new = Claim { first: now, last: now, unknown_since: now };
@@ -312,7 +312,7 @@ impl Election {
     pub fn pause(&self, now: Instant) -> Duration {
         let is_urgent = match self.role {
             Role::Holder(since) => is_within(now, Some(since), BURST) || !self.claims.is_empty(),
-            Role::Candidate(_) => self.standing.conflict.is_none(),
+            Role::Candidate(_) => self.report.conflict.is_none(),
             // Step quickly if the holder's announcement is overdue.
             Role::Standby => {
                 let last = self.claims.values().map(|claim| claim.last).max();
@@ -326,7 +326,7 @@ impl Election {
     fn review_claims(&mut self, now: Instant, view: &ElectionView) {
         let count = self.claims.len();
         let is_withdrawn = |mac: &Mac| {
-            view.near().any(|other| !other.standing.holds && other.standing.macs.contains(mac))
+            view.near().any(|other| !other.report.holds && other.report.macs.contains(mac))
         };
         self.claims.retain(|mac, _| !is_withdrawn(mac));
         if self.claims.len() < count {
@@ -342,11 +342,11 @@ impl Election {
         let is_foreign = |(_, claim): &(&Mac, &Claim)| {
             grace_period <= claim.last.duration_since(claim.unknown_since)
         };
-        self.standing.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
+        self.report.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
     }
 
     fn is_outbid(&self, now: Instant) -> bool {
-        self.standing.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
+        self.report.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
     /// Returns whether a report or any ARP packet has arrived within `time`.
@@ -356,16 +356,13 @@ impl Election {
     }
 
     fn reason_to_give_up(&mut self, now: Instant, view: &ElectionView) -> Option<ReleaseReason> {
-        let fitness = self.standing.fitness;
+        let fitness = self.report.fitness;
         let Some(link) = self.link.as_ref().filter(|_| fitness != Fitness::Unfit) else {
             return Some(
-                self.standing
-                    .obstacle
-                    .clone()
-                    .map_or(ReleaseReason::Stops, ReleaseReason::Obstacle),
+                self.report.obstacle.clone().map_or(ReleaseReason::Stops, ReleaseReason::Obstacle),
             );
         };
-        let is_outranked = view.near().any(|other| fitness < other.standing.fitness);
+        let is_outranked = view.near().any(|other| fitness < other.report.fitness);
         self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
         // Servers notice the loss of the majority at different moments.
         let is_early =
@@ -386,11 +383,11 @@ impl Election {
 
     /// Returns the next role of a server that is not the holder.
     fn next_role(&self, now: Instant, view: &ElectionView) -> Role {
-        let rank = (self.standing.fitness, Reverse(view.own));
+        let rank = (self.report.fitness, Reverse(view.own));
         let goes_first = |other: &OtherServer| {
-            other.standing.holds || rank < (other.standing.fitness, Reverse(other.id))
+            other.report.holds || rank < (other.report.fitness, Reverse(other.id))
         };
-        if self.standing.fitness == Fitness::Unfit || view.near().any(goes_first) {
+        if self.report.fitness == Fitness::Unfit || view.near().any(goes_first) {
             return Role::Standby;
         }
         let since = if let Role::Candidate(since) = self.role { since } else { now };
@@ -414,7 +411,7 @@ impl Election {
         let pace = |since, later| if is_within(now, Some(since), BURST) { QUICK } else { later };
         let mut wanted = match self.role {
             Role::Standby => vec![],
-            Role::Candidate(since) if self.standing.fitness == Fitness::Ready => {
+            Role::Candidate(since) if self.report.fitness == Fitness::Ready => {
                 vec![(ArpRequest::Demand, pace(since, TICK))]
             }
             Role::Candidate(since) => vec![(ArpRequest::Probe, pace(since, TICK))],
@@ -448,15 +445,15 @@ mod tests {
         let (mut election, start) = (Election::new([10, 0, 0, 50].into()), Instant::now());
         let mut conflict = |second, macs: &[Mac], claims: &[Mac]| {
             let now = start + Duration::from_secs(second);
-            let standing =
+            let report =
                 AddressReport { holds: true, macs: macs.to_vec(), ..AddressReport::default() };
             let others =
-                vec![OtherServer { id: NodeId::new(2), silent_for: Duration::ZERO, standing }];
+                vec![OtherServer { id: NodeId::new(2), silent_for: Duration::ZERO, report }];
             let heard = ArpObservations { claims: claims.to_vec(), ..ArpObservations::default() };
-            election.see(now, Ok(UnitAnswer { link: Err(Obstacle::Unit(String::new())), heard }));
+            election.see(now, Ok(UnitResponse { link: Err(Obstacle::Unit(String::new())), heard }));
             election
                 .step(now, &ElectionView { own: NodeId::new(1), fitness: Fitness::Ready, others });
-            election.standing().conflict
+            election.report().conflict
         };
         assert!((0..5).all(|second| conflict(second, &[HOLDER], &[HOLDER]).is_none()));
         assert_eq!(conflict(5, &[], &[]), None);

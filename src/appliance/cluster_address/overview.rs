@@ -28,14 +28,14 @@ impl AddressOverview {
             boards.iter().find(|board| board.is_own)?.section::<AddressReport>()?.address?;
         let mut overview = Self { address, holder: None, conflict: None, obstacles: Vec::new() };
         for board in boards.iter().filter(|board| board.silent_for < SILENCE) {
-            let standing = board.section::<AddressReport>();
-            let Some(standing) = standing.filter(|one| one.address == Some(address)) else {
+            let report = board.section::<AddressReport>();
+            let Some(report) = report.filter(|one| one.address == Some(address)) else {
                 continue;
             };
             let name = || board.member.name.clone();
-            overview.holder = overview.holder.or(standing.holds.then(name));
-            overview.conflict = overview.conflict.or(standing.conflict);
-            overview.obstacles.extend(standing.obstacle.map(|obstacle| (name(), obstacle)));
+            overview.holder = overview.holder.or(report.holds.then(name));
+            overview.conflict = overview.conflict.or(report.conflict);
+            overview.obstacles.extend(report.obstacle.map(|obstacle| (name(), obstacle)));
         }
         Some(overview)
     }

@@ -1,7 +1,7 @@
 //! The protocol between the daemon and the privileged address unit: lines of JSON on a Unix socket.
 //!
 //! The first line is the address. After that, the unit responds to each [`UnitRequest`] with a
-//! [`UnitAnswer`]. Both ends are the same binary, and the unit exits when the connection closes.
+//! [`UnitResponse`]. Both ends are the same binary, and the unit exits when the connection closes.
 
 use std::fmt;
 use std::time::Duration;
@@ -129,7 +129,7 @@ pub struct ArpObservations {
 
 /// The unit's response, sent after it has carried out the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitAnswer {
+pub struct UnitResponse {
     /// The network link, or an obstacle, in which case the address is not held.
     pub link: Result<NetworkLink, Obstacle>,
     /// The ARP traffic received on that link.

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::election::SILENCE;
 use super::protocol::{
-    ArpRequest, DesiredState, LEASE, Mac, Obstacle, SOCKET, UnitAnswer, UnitRequest,
+    ArpRequest, DesiredState, LEASE, Mac, Obstacle, SOCKET, UnitRequest, UnitResponse,
 };
 
 /// The timeout for the first response, which has to wait for the unit's process to load from the
@@ -34,7 +34,7 @@ impl Session {
     }
 
     /// Sends a request and waits for the response. After an error, the session is unusable.
-    pub(super) async fn ask(&mut self, request: &UnitRequest) -> io::Result<UnitAnswer> {
+    pub(super) async fn ask(&mut self, request: &UnitRequest) -> io::Result<UnitResponse> {
         // The short timeout is needed only if the address may be held and must be renewed in time.
         let next = if request.want == DesiredState::Look { START_TIMEOUT } else { LEASE };
         let time_limit = std::mem::replace(&mut self.time_limit, next);
@@ -58,7 +58,7 @@ pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let (request, mut began) =
         (UnitRequest { want: DesiredState::Look, send: vec![ArpRequest::Probe] }, None);
     loop {
-        let UnitAnswer { link, heard } = session.ask(&request).await.map_err(failed)?;
+        let UnitResponse { link, heard } = session.ask(&request).await.map_err(failed)?;
         link?;
         if !heard.claims.is_empty() || SILENCE <= began.get_or_insert_with(Instant::now).elapsed() {
             return Ok(heard.claims.first().copied());

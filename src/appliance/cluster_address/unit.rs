@@ -18,7 +18,7 @@ use super::arp::{ArpSocket, Packet};
 use super::interface;
 use super::link::{self, Port};
 use super::protocol::{
-    ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, UnitAnswer, UnitRequest,
+    ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, UnitRequest, UnitResponse,
 };
 
 /// The interval between renewals. Each renewal wakes every program that watches the host's
@@ -90,7 +90,7 @@ impl Unit {
         }
     }
 
-    fn handle_request(&mut self, request: &UnitRequest) -> io::Result<UnitAnswer> {
+    fn handle_request(&mut self, request: &UnitRequest) -> io::Result<UnitResponse> {
         let found = link::find(self.address)?;
         self.wire = match (self.wire.take(), found.clone()) {
             (Some((known, socket)), Ok(port)) if known.hardware == port.hardware => {
@@ -103,7 +103,7 @@ impl Unit {
             self.keep(request.want == DesiredState::Hold && self.wire.is_some())?;
         }
         request.send.iter().for_each(|request| self.send(*request));
-        Ok(UnitAnswer { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
+        Ok(UnitResponse { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
     }
 
     fn keep(&mut self, holds: bool) -> io::Result<()> {

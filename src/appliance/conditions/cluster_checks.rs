@@ -77,7 +77,7 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
 fn is_planned(overview: &Overview) -> bool {
     let mut voters = overview.boards.iter().filter(|board| board.is_voter);
     let is_current_step = |board: &BoardOverview| {
-        overview.shared.turn() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
+        overview.shared.current_node() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
     };
     voters.clone().count() == 2 && voters.any(|board| !board.is_own && is_current_step(board))
 }

@@ -66,8 +66,8 @@ impl ClusterOverview {
     }
 
     /// Returns the name of the node that the rollout is currently working on.
-    pub fn turn(&self) -> Option<&str> {
-        self.rollout.as_ref()?.turn()
+    pub fn current_node(&self) -> Option<&str> {
+        self.rollout.as_ref()?.current_node()
     }
 
     /// Returns the name of the server that holds the cluster address.
@@ -127,9 +127,9 @@ impl ClusterOverview {
 /// Reports a rollout that makes no progress. This matters because certificates are renewed by a
 /// rollout, and only one can run at a time.
 pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
-    let rollout = view.rollout.as_ref().filter(|rollout| rollout.goes_on())?;
+    let rollout = view.rollout.as_ref().filter(|rollout| rollout.is_active())?;
     let (name, limit) = (&rollout.name, Timings::of_process().turn_patience);
-    let (how, grace_period, warning_after) = match (rollout.turn(), &rollout.state) {
+    let (how, grace_period, warning_after) = match (rollout.current_node(), &rollout.state) {
         (Some(board), _) => {
             (format!("is stuck on {board}"), limit * STUCK_STEP_FACTOR, Duration::ZERO)
         }
@@ -137,7 +137,7 @@ pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
             ("is paused".to_owned(), Duration::ZERO, PAUSED_WARNING_AFTER)
         }
         (None, _) => {
-            let why = view.unwell(Some(&rollout.step()?.board));
+            let why = view.unhealthy_reason(Some(&rollout.step()?.board));
             let why = why.unwrap_or_else(|| "a node has not been uncordoned yet".to_owned());
             (format!("is waiting because {why}"), OBSTACLE_GRACE_PERIOD, limit)
         }
@@ -145,7 +145,7 @@ pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     let sentence = one_line(&format!("The rollout \"{name}\" {how}"));
     let remedy = "resolve the cause, or run `k3s-server rollout resume` or `k3s-server rollout cancel`: \
          certificates are not renewed while a rollout is unfinished";
-    let board = rollout.turn().map(one_line);
+    let board = rollout.current_node().map(one_line);
     Some(Finding {
         board,
         grace_period,
@@ -242,8 +242,8 @@ mod tests {
         assert!(found(&running).is_empty());
         assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
         let [running, stopped] = [running, stopped].map(|boards| ClusterOverview::of(&boards));
-        assert_eq!((running.turn(), running.rollout_state()), (Some("pi-2"), "running"));
-        assert_eq!((stopped.turn(), stopped.rollout_state()), (None, "stopped"));
+        assert_eq!((running.current_node(), running.rollout_state()), (Some("pi-2"), "running"));
+        assert_eq!((stopped.current_node(), stopped.rollout_state()), (None, "stopped"));
     }
 
     #[test]

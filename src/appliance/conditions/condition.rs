@@ -108,7 +108,7 @@ kinds! {
     /// A server's clock is not set, or differs widely from the other servers' clocks.
     ClockWrong = "clock-wrong",
     /// A background task of a server is stuck or keeps failing.
-    DutyFailing = "duty-failing",
+    TaskFailing = "duty-failing",
     /// A server cannot renew the datastore's own certificates.
     RenewalFailed = "renewal-failed",
     /// A server's configuration has errors, so it runs without some of its settings.

@@ -47,7 +47,7 @@ pub struct IoCheckInputs {
     /// The records about peers, including any other partition of a split brain.
     pub book: Arc<PeerRecords>,
     /// The channel on which [`run_io_checks`] publishes its results.
-    pub slowly: IoCheckResults,
+    pub io_results: IoCheckResults,
 }
 
 /// The results of the latest I/O checks.
@@ -69,14 +69,14 @@ pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 
 /// Repeats the I/O checks for as long as the node runs.
 pub async fn run_io_checks(watched: IoCheckInputs) {
-    let IoCheckInputs { node, path, slowly, .. } = &watched;
+    let IoCheckInputs { node, path, io_results, .. } = &watched;
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched)) {
             Ok(facts) => {
                 let aside = blocking(|| quarantined::list(path)).unwrap_or_default();
                 let refuses_at = refuses_at(&watched).await;
-                slowly.0.send_replace(Some(SlowFacts { aside, refuses_at, ..facts }));
+                io_results.0.send_replace(Some(SlowFacts { aside, refuses_at, ..facts }));
             }
             Err(error) => task_health::failed(error),
         }

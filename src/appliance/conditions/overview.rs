@@ -75,7 +75,7 @@ impl Overview {
                     .then(|| not_reported(&board.name).at(wall)),
             );
         }
-        let conditions = merged(found, &reachable, shared.turn(), wall);
+        let conditions = merged(found, &reachable, shared.current_node(), wall);
 
         let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
         let backups = vitals().filter_map(|vitals| vitals.backup.as_ref());
@@ -270,7 +270,7 @@ mod tests {
         silent.silent_for = AWAY;
         assert_eq!(with_second(silent), [r#"server-away Some("pi-2") 1799999995"#]);
         let hangs =
-            TaskConditions(vec![condition(Kind::DutyFailing, Some("pi-2"), Severity::Warning, 3)]);
+            TaskConditions(vec![condition(Kind::TaskFailing, Some("pi-2"), Severity::Warning, 3)]);
         assert_eq!(with_second(board(2).with(&hangs)), [r#"duty-failing Some("pi-2") 3"#]);
     }
 }

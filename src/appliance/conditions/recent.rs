@@ -87,11 +87,13 @@ fn boards(before: &Overview, now: &Overview) -> Vec<String> {
 
 fn shared(before: &ClusterOverview, now: &ClusterOverview) -> Vec<String> {
     let holder = now.holder().filter(|new| before.holder() != Some(new));
-    let turn = now.turn().filter(|new| before.turn() != Some(new));
+    let current_node = now.current_node().filter(|new| before.current_node() != Some(new));
     let ended = before.rollout.as_ref().filter(|_| now.rollout.is_none());
     let events = [
         holder.map(|holder| format!("{holder} has taken over the cluster address")),
-        turn.and_then(|_| now.rollout_summary()).map(|summary| format!("Rollout {summary}")),
+        current_node
+            .and_then(|_| now.rollout_summary())
+            .map(|summary| format!("Rollout {summary}")),
         ended.map(|rollout| format!("The rollout \"{}\" has ended", rollout.name)),
     ];
     events.iter().flatten().map(|sentence| one_line(sentence)).collect()

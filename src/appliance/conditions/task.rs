@@ -58,7 +58,7 @@ pub async fn run(inputs: IoCheckInputs, monitor: Monitor) {
         cluster: Tracker::default(),
     };
     loop {
-        let slow = checker.inputs.slowly.0.borrow().clone();
+        let slow = checker.inputs.io_results.0.borrow().clone();
         checker.check(&slow.unwrap_or_default());
         task_health::rest(&*node.env().clock, CHECK_INTERVAL).await;
     }
@@ -67,10 +67,10 @@ pub async fn run(inputs: IoCheckInputs, monitor: Monitor) {
 /// Waits until every server has either reported or timed out; before that, the cluster would
 /// wrongly look healthy. The wait for the first I/O check is bounded, because the card may be
 /// stuck.
-async fn wait_for_first_reports(IoCheckInputs { node, boards, slowly, .. }: &IoCheckInputs) {
+async fn wait_for_first_reports(IoCheckInputs { node, boards, io_results, .. }: &IoCheckInputs) {
     let is_known =
         |board: &ReportedBoard| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
-    let mut slow = slowly.0.subscribe();
+    let mut slow = io_results.0.subscribe();
     tokio::select! {
         _ = slow.wait_for(Option::is_some) => {}
         () = node.env().clock.sleep(crate::boards::silence::AWAY) => {}

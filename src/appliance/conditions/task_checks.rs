@@ -42,7 +42,7 @@ fn finding(name: &str, ailing: &[TaskFailure]) -> Option<Finding> {
     let remedy = "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
          on that server";
     let finding = Finding::new(
-        Kind::DutyFailing,
+        Kind::TaskFailing,
         one_line(&format!("On {name}, the background task {all}")),
         remedy,
     );

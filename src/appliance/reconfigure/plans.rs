@@ -4,7 +4,8 @@ use crate::rollout::{Action, EncryptStep, Pass, RolloutPlan, RolloutView, Scope}
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 /// The message that a command prints before it follows its rollout.
-pub const GOES_ON: &str = "the change is applied to one node at a time, and continues after Ctrl-C";
+pub const CONTINUES_NOTICE: &str =
+    "the change is applied to one node at a time, and continues after Ctrl-C";
 
 /// Returns whether these flags enable the encryption of Secrets.
 pub(super) fn encrypts(record: &ClusterFlags) -> bool {

@@ -107,7 +107,7 @@ pub async fn follow(
         match look(connection).await {
             Ok((Some(mut rollout), view)) if rollout.id == id => {
                 // This server may not have applied a resume yet, so confirm with a quorum read.
-                if !rollout.goes_on()
+                if !rollout.is_active()
                     && let Ok(found) = record::get_through::<Rollout>(connection).await
                 {
                     rollout = found.value.filter(|newer| newer.id == id).unwrap_or(rollout);

@@ -70,7 +70,7 @@ impl Coordinator {
 
     /// Overrides the time for which a node may be unreachable during its step.
     #[must_use]
-    pub fn with_patience(self, step_timeout: Duration) -> Self {
+    pub fn with_step_timeout(self, step_timeout: Duration) -> Self {
         Self { step_timeout, ..self }
     }
 
@@ -203,7 +203,7 @@ impl Coordinator {
         ];
         let own_trouble = own_trouble.into_iter().find(|(is_so, _)| *is_so);
         board.trouble = own_trouble.map(|(_, why)| why.to_owned());
-        let job = rollout.as_ref().filter(|one| one.goes_on()).and_then(|one| one.job.as_ref());
+        let job = rollout.as_ref().filter(|one| one.is_active()).and_then(|one| one.job.as_ref());
         let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
         let mut known = known.unwrap_or_default();
         known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
@@ -289,7 +289,7 @@ impl Coordinator {
         let wants = |name: &String| view.state(name).is_some_and(|state| state.wants_renewal);
         let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
         let is_early = loop_state.renewal_begun.is_some_and(|at| now < at + DAILY);
-        if !names.is_empty() && !is_early && view.unwell(None).is_none() {
+        if !names.is_empty() && !is_early && view.unhealthy_reason(None).is_none() {
             let plan =
                 RolloutPlan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
             self.begin(plan).await?;

@@ -169,7 +169,7 @@ impl BoardState {
 
     /// Returns the reason why this node is unhealthy, in which case no other node may be taken
     /// down.
-    pub fn unwell(&self) -> Option<&str> {
+    pub fn unhealthy_reason(&self) -> Option<&str> {
         let is_missed = matches!(self.k3s, K3sState::Down | K3sState::Starting);
         self.busy_reason().or(is_missed.then_some("has a K3s that is not ready"))
     }

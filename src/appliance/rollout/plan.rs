@@ -133,7 +133,7 @@ impl ClusterRecord for Rollout {
 impl Rollout {
     /// Returns whether the rollout is running or paused. In both states, a step in progress is
     /// completed.
-    pub const fn goes_on(&self) -> bool {
+    pub const fn is_active(&self) -> bool {
         matches!(self.state, RolloutState::Running | RolloutState::Paused)
     }
 
@@ -154,15 +154,15 @@ impl Rollout {
 
     /// Returns the name of the node whose step is in progress, and which is therefore expected to
     /// be unavailable. Returns `None` once the rollout has stopped.
-    pub fn turn(&self) -> Option<&str> {
-        let step = self.step().filter(|_| self.goes_on() && self.stage != StepStage::Waiting)?;
+    pub fn current_node(&self) -> Option<&str> {
+        let step = self.step().filter(|_| self.is_active() && self.stage != StepStage::Waiting)?;
         Some(&step.board)
     }
 
     /// Returns a one-line summary of the progress.
     pub fn summary(&self) -> String {
         let progress = format!("{}: {} of {} done", self.name, self.done, self.steps.len());
-        match (&self.state, self.turn()) {
+        match (&self.state, self.current_node()) {
             (RolloutState::Stopped(why), _) => format!("{progress}, stopped: {why}"),
             (RolloutState::Cancelled(why), _) => format!("{progress}, cancelled {why}"),
             (RolloutState::Paused, Some(board)) => {

@@ -41,9 +41,10 @@ pub fn begin(
     let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
     // Unhealthy nodes go first, because they block every step but their own. The leader goes last,
     // so that leadership moves only once.
-    boards.sort_by_key(|board| (board.is_worker, board.unwell().is_none(), board.leads));
+    boards.sort_by_key(|board| (board.is_worker, board.unhealthy_reason().is_none(), board.leads));
     let servers = || boards.iter().filter(|board| !board.is_worker);
-    let one = servers().min_by_key(|board| board.unwell().is_some()).map(|board| &board.name);
+    let one =
+        servers().min_by_key(|board| board.unhealthy_reason().is_some()).map(|board| &board.name);
     let mut steps = Vec::new();
     for pass in &plan.passes {
         if let Scope::Boards(names) = &pass.on
@@ -106,7 +107,7 @@ pub fn apply_request(
 ) -> Result<Rollout, RolloutError> {
     let mut next = rollout.filter(|one| !one.has_ended()).ok_or(RolloutError::Idle)?.clone();
     match request {
-        OperatorRequest::Pause if next.goes_on() => next.state = RolloutState::Paused,
+        OperatorRequest::Pause if next.is_active() => next.state = RolloutState::Paused,
         // The rollout has already stopped; keep the reason.
         OperatorRequest::Pause => {}
         OperatorRequest::Resume => next.state = RolloutState::Running,
@@ -130,7 +131,7 @@ pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
 /// Such a drain is still delivered to its server, which aborts it immediately. The reported outcome
 /// proves that the server will not cordon the node later.
 pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&Job> {
-    let drains = rollout.goes_on() && rollout.stage == StepStage::Draining;
+    let drains = rollout.is_active() && rollout.stage == StepStage::Draining;
     rollout
         .delegated_job
         .as_ref()
@@ -143,8 +144,9 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     let is_new = |job: &&Job| job.board == name && !own.has_begun(job.id);
     let job = rollout.job.as_ref().filter(is_new).filter(|job| {
         let knows_job = |board: &RolloutBoard| board.is_worker || board.known_job == Some(job.id);
-        let is_safe = view.unwell(Some(name)).is_none() && view.boards.iter().all(knows_job);
-        rollout.goes_on() && (is_safe || is_planted(Mutant::TurnUnchecked))
+        let is_safe =
+            view.unhealthy_reason(Some(name)).is_none() && view.boards.iter().all(knows_job);
+        rollout.is_active() && (is_safe || is_planted(Mutant::TurnUnchecked))
     });
     rollout
         .delegated_job
@@ -156,7 +158,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 
 /// Describes what a running or paused rollout is currently doing or waiting for.
 pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
-    let board = &rollout.step().filter(|_| rollout.goes_on())?.board;
+    let board = &rollout.step().filter(|_| rollout.is_active())?.board;
     if let Some(delegated_job) = &rollout.delegated_job {
         let working = view.state(&delegated_job.board).and_then(|state| state.working());
         let doing = working.map_or_else(|| delegated_job.task.to_string(), |job| job.doing.clone());
@@ -166,10 +168,10 @@ pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
         return Some(format!("{board} {}", working.doing));
     }
     let why = match rollout.stage {
-        StepStage::Returning => view.board(board)?.unwell(),
+        StepStage::Returning => view.board(board)?.unhealthy_reason(),
         StepStage::Waiting if rollout.state == RolloutState::Paused => None,
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => {
-            view.unwell(Some(board))
+            view.unhealthy_reason(Some(board))
         }
     };
     why.map(|why| format!("waiting, because {why}"))
@@ -184,14 +186,20 @@ fn is_held_back(rollout: &Rollout, view: &RolloutView) -> bool {
 
 /// Returns the problem that will stop the rollout if it lasts for the step timeout.
 fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<String> {
-    let board = view.board(rollout.turn()?)?;
+    let board = view.board(rollout.current_node()?)?;
     match rollout.stage {
-        StepStage::Acting | StepStage::Rebooting if board.state.is_none() => board.unwell(),
+        StepStage::Acting | StepStage::Rebooting if board.state.is_none() => {
+            board.unhealthy_reason()
+        }
         // The node stays drained during this wait, so the wait must be bounded.
-        StepStage::Rebooting if is_held_back(rollout, view) => view.unwell(Some(&board.name)),
-        StepStage::Returning => board.unwell(),
-        StepStage::Draining if board.state.is_none() => board.unwell(),
-        StepStage::Draining if rollout.delegated_job.is_none() => view.unwell(Some(&board.name)),
+        StepStage::Rebooting if is_held_back(rollout, view) => {
+            view.unhealthy_reason(Some(&board.name))
+        }
+        StepStage::Returning => board.unhealthy_reason(),
+        StepStage::Draining if board.state.is_none() => board.unhealthy_reason(),
+        StepStage::Draining if rollout.delegated_job.is_none() => {
+            view.unhealthy_reason(Some(&board.name))
+        }
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => None,
     }
 }
@@ -258,7 +266,7 @@ pub fn step(
     if next == *rollout {
         stop_if_overdue(&mut next, view, waited, step_timeout);
     }
-    if next.goes_on() {
+    if next.is_active() {
         advance(&mut next, view);
     }
     uncordon(&mut next, view);
@@ -271,7 +279,7 @@ fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<Job> {
 }
 
 fn stop(rollout: &mut Rollout, why: String) {
-    if rollout.goes_on() {
+    if rollout.is_active() {
         rollout.state = RolloutState::Stopped(why);
     }
 }
@@ -296,7 +304,7 @@ fn follow_delegated_job(
     let has_ended = match view.outcome(&delegated_job) {
         Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
-            let was_going = rollout.goes_on();
+            let was_going = rollout.is_active();
             stop(
                 rollout,
                 format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
@@ -306,7 +314,7 @@ fn follow_delegated_job(
         Some(JobOutcome::Done | JobOutcome::NeedsReboot) => {
             if matches!(delegated_job.task, JobTask::Uncordon(_)) {
                 rollout.cordoned = None;
-            } else if rollout.goes_on() && rollout.stage == StepStage::Draining {
+            } else if rollout.is_active() && rollout.stage == StepStage::Draining {
                 order_reboot(rollout);
             }
             true
@@ -399,7 +407,7 @@ fn skip_removed_node(rollout: &mut Rollout, view: &RolloutView) {
 fn choose_delegate<'v>(rollout: &Rollout, view: &'v RolloutView) -> Option<&'v str> {
     let is_able = |board: &&RolloutBoard| {
         let is_ready = board.state.as_ref().is_some_and(|state| state.k3s == K3sState::Ready);
-        !board.is_worker && is_ready && board.unwell().is_none()
+        !board.is_worker && is_ready && board.unhealthy_reason().is_none()
     };
     let is_current =
         |board: &&RolloutBoard| rollout.step().is_some_and(|step| step.board == board.name);
@@ -412,7 +420,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
         return;
     }
     let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
-    let is_safe = view.unwell(Some(&name)).is_none();
+    let is_safe = view.unhealthy_reason(Some(&name)).is_none();
     let runner = choose_delegate(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {
@@ -434,7 +442,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
                 None => order_reboot(rollout),
             }
         }
-        StepStage::Returning if is_clear && board.unwell().is_none() => end_step(rollout),
+        StepStage::Returning if is_clear && board.unhealthy_reason().is_none() => end_step(rollout),
         StepStage::Waiting
         | StepStage::Acting
         | StepStage::Draining
@@ -444,7 +452,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
 }
 
 fn uncordon(rollout: &mut Rollout, view: &RolloutView) {
-    let is_kept = match rollout.goes_on() {
+    let is_kept = match rollout.is_active() {
         true => rollout.stage == StepStage::Rebooting,
         false => is_planted(Mutant::CordonLeft),
     };

@@ -181,7 +181,7 @@ fn node_that_stays_down_stops_the_rollout_keeps_its_step_and_is_uncordoned() {
     assert_eq!([scenario.succeed(), scenario.report(None)], ["a is draining b", "b is rebooting"]);
     scenario.board("b").state = None;
     scenario.wait(STEP_TIMEOUT / 2);
-    assert_eq!((scenario.rollout.turn(), scenario.due()), (Some("b"), None));
+    assert_eq!((scenario.rollout.current_node(), scenario.due()), (Some("b"), None));
 
     scenario.wait(STEP_TIMEOUT);
     assert_eq!(scenario.stopped(), "b is not responding (timed out after 10 minutes)");

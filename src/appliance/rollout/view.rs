@@ -71,8 +71,8 @@ impl RolloutBoard {
 
     /// Returns a sentence that explains why this node is unhealthy, in which case no other node may
     /// be taken down.
-    pub fn unwell(&self) -> Option<String> {
-        self.lacks(BoardState::unwell)
+    pub fn unhealthy_reason(&self) -> Option<String> {
+        self.lacks(BoardState::unhealthy_reason)
     }
 }
 
@@ -122,7 +122,7 @@ impl RolloutView {
             for (name, state) in report.workers {
                 // A worker that switched servers appears in two reports. Use the less healthy
                 // state.
-                if reported.get(&name).is_none_or(|before| before.unwell().is_none()) {
+                if reported.get(&name).is_none_or(|before| before.unhealthy_reason().is_none()) {
                     reported.extend(state.map(|state| (name, state)));
                 }
             }
@@ -157,9 +157,9 @@ impl RolloutView {
     /// Returns the reason why the node `but` cannot start its step now or, with `None`, why the
     /// cluster is not fully healthy. K3s on `but` itself may be down, because the step may repair
     /// it.
-    pub fn unwell(&self, but: Option<&str>) -> Option<String> {
+    pub fn unhealthy_reason(&self, but: Option<&str>) -> Option<String> {
         let lack = |board: &RolloutBoard| {
-            if but == Some(&board.name) { board.busy_reason() } else { board.unwell() }
+            if but == Some(&board.name) { board.busy_reason() } else { board.unhealthy_reason() }
         };
         // Require all links to work: servers that cannot reach each other would lose the quorum
         // while this node is down.
@@ -207,7 +207,7 @@ mod tests {
             (ready, server("b"), Some("b runs a release that does not support rollouts")),
         ] {
             let view = RolloutView::of(&[with_worker("a", own), other]);
-            assert_eq!(view.unwell(None).as_deref(), expected);
+            assert_eq!(view.unhealthy_reason(None).as_deref(), expected);
         }
     }
 }

@@ -197,7 +197,7 @@ fn rollout_progress(rollout: &Rollout) -> Markup {
     html! {
         p.sentence { (one_line(&rollout.summary())) }
         progress max=(rollout.steps.len()) value=(rollout.done) {}
-        @if let Some(next) = rollout.steps.get(rollout.done + usize::from(rollout.turn().is_some())) {
+        @if let Some(next) = rollout.steps.get(rollout.done + usize::from(rollout.current_node().is_some())) {
             p.quiet { "Next: " (one_line(&next.board)) }
         }
     }

@@ -127,7 +127,7 @@ impl UpgradeScheduler {
         if let Some(waiting) = last.as_ref().filter(|last| last.name == NAME)
             && claimed
                 .is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= unix_seconds(now))
-            && let Some(why) = view.unwell(None)
+            && let Some(why) = view.unhealthy_reason(None)
             && self.rollouts.cancel_between_steps(waiting.id).await
         {
             announce!(
@@ -141,7 +141,7 @@ impl UpgradeScheduler {
         }
         let refusal =
             sequencing::check_can_start(last.as_ref(), &view).err().map(|why| why.to_string());
-        if let Some(why) = refusal.or_else(|| view.unwell(None)) {
+        if let Some(why) = refusal.or_else(|| view.unhealthy_reason(None)) {
             return Ok(Some(why));
         }
         if record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?

@@ -195,7 +195,7 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     doubts.extend(rights::closed_to_backups(config));
     if let Ok(StartPlan::Found) = plan {
         doubts.extend(awaited_token(config));
-        match bootstrap_guard::outlook(config, &host::env(), &config.db_dir) {
+        match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
             Ok(None) => {}
             Ok(Some(text)) => match (sources.objection)() {
                 None => doubts.push(Problem::note(config.origin("cluster-init"), text)),

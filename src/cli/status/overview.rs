@@ -116,7 +116,7 @@ pub(super) fn as_json(overview: &Overview, volumes: &[LocalVolume]) -> Json {
         "rollout": shared.rollout.as_ref().map(|rollout| json!({
             "name": rollout.name,
             "state": shared.rollout_state(),
-            "turn": rollout.turn(),
+            "turn": rollout.current_node(),
             "done": rollout.done,
             "steps": rollout.steps.len(),
         })),

@@ -37,7 +37,7 @@ pub(super) fn not_asked(found: &SourceDatastore) -> ImportRefusal {
 
 /// Checks that a cluster may be bootstrapped, using the result that the import recorded before this
 /// start or, if there is none, K3s' files.
-pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRefusal> {
+pub fn may_bootstrap(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(());
     }
@@ -47,7 +47,11 @@ pub fn may_found(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRef
 
 /// Describes the data that the unit's first start will use, given that it imports before it
 /// bootstraps. Returns `None` if it will start empty, as far as this user can see.
-pub fn outlook(config: &Config, env: &Env, dir: &Path) -> Result<Option<String>, ImportRefusal> {
+pub fn describe_first_start(
+    config: &Config,
+    env: &Env,
+    dir: &Path,
+) -> Result<Option<String>, ImportRefusal> {
     if config.boolean(EMPTY) {
         return Ok(None);
     }

@@ -104,8 +104,8 @@ pub(super) fn dry_run(
     } else {
         writeln!(out, "  its content cannot be inspected while K3s is running")?;
     }
-    for warnings in warnings {
-        writeln!(out, "  warning: {warnings}")?;
+    for warning in warnings {
+        writeln!(out, "  warning: {warning}")?;
     }
     writeln!(out, "nothing was imported, and K3s' datastore was only read")
 }

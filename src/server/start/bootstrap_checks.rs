@@ -15,7 +15,7 @@ use k3s_server_settings::config::Config;
 /// K3s.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     check_token(config, env).await?;
-    Ok(bootstrap_guard::may_found(config, env, path)?)
+    Ok(bootstrap_guard::may_bootstrap(config, env, path)?)
 }
 
 /// Refuses a first start for as long as K3s has the datastore open that this cluster begins with.

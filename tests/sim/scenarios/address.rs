@@ -12,7 +12,7 @@ use k3s_server::cluster_address::election::{
 };
 use k3s_server::cluster_address::protocol::{
     ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, Mac, NetworkLink, Obstacle,
-    UnitAnswer, UnitRequest,
+    UnitRequest, UnitResponse,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -188,7 +188,7 @@ impl Lan {
         let other = |(other, report): (usize, &Option<(Instant, AddressReport)>)| OtherServer {
             id: id(other),
             silent_for: report.as_ref().map_or(Duration::MAX, |(heard, _)| self.now - *heard),
-            standing: report.clone().map(|(_, standing)| standing).unwrap_or_default(),
+            report: report.clone().map(|(_, standing)| standing).unwrap_or_default(),
         };
         let others = board.reports.iter().enumerate().filter(|(other, _)| *other != at);
         let fitness = match (board.is(&[Stop]), board.is(&[K3sDown])) {
@@ -207,7 +207,7 @@ impl Lan {
         let link = link.filter(|_| !board.is(&[Cable])).ok_or(Obstacle::NoCarrier(String::new()));
         board.held = (want == DesiredState::Hold && link.is_ok()).then_some(now);
         let heard = mem::take(&mut board.heard);
-        board.election.see(now, Ok(UnitAnswer { link, heard }));
+        board.election.see(now, Ok(UnitResponse { link, heard }));
         board.due = now + board.election.pause(now);
         send.into_iter().for_each(|request| self.send(at, request));
     }
@@ -239,11 +239,11 @@ impl Lan {
     /// Each second, and at once after a change.
     fn report(&mut self, from: usize) {
         let (now, board) = (self.now, &mut self.boards[from]);
-        let is_news = board.published != *board.election.standing();
+        let is_news = board.published != *board.election.report();
         if !board.runs() || !is_news && now < board.next_report {
             return;
         }
-        let standing = board.election.standing().clone();
+        let standing = board.election.report().clone();
         (board.published, board.next_report) = (standing.clone(), now + SECOND);
         board.due = if is_news { now } else { board.due };
         for to in 0..self.boards.len() {

@@ -194,7 +194,7 @@ async fn daemon(model: Shared, at: usize) {
         };
         let local = BoardAgent::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
         let server =
-            Coordinator::new(live.node.clone(), live.boards.clone()).with_patience(PATIENCE);
+            Coordinator::new(live.node.clone(), live.boards.clone()).with_step_timeout(PATIENCE);
         let k3s = async {
             loop {
                 let is_down = model.lock().boards[at].down.is_some();
